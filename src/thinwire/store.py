@@ -12,6 +12,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext, suppress
+from glob import has_magic
 from pathlib import Path
 from typing import Any
 
@@ -253,4 +254,34 @@ class UrlStore(Store):
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
             with suppress(FileNotFoundError):
-                self._fs.rm(f"{self._path}/{name}", recursive=True)
+                remove_tree(self._fs, f"{self._path}/{name}")
+
+
+# fsspec's `rm`, `mv`, `copy` and `cat` read a path with *, ? or [ as a pattern: for them "seed[1]"
+# means "seed1". Its calls for a single file, and `find`, take a path literally.
+
+
+def remove_tree(fs: Any, path: str) -> None:
+    """Removes the object or the folder of exactly this path from a file system of fsspec."""
+    if not has_magic(path):
+        # An object store then removes many objects with one request.
+        fs.rm(path, recursive=True)
+        return
+    for file in fs.find(path):
+        with suppress(FileNotFoundError):
+            fs.rm_file(file)
+    # Only a store that has real folders keeps them once they are empty.
+    for folder in sorted(fs.find(path, withdirs=True), reverse=True):
+        with suppress(OSError):
+            fs.rmdir(folder)
+
+
+def move_file(fs: Any, source: str, target: str) -> None:
+    """Moves the file of exactly this path, in a file system of fsspec."""
+    # A file system that cannot copy has an `mv` of its own, which only renames.
+    with suppress(NotImplementedError):
+        if has_magic(source):
+            fs.cp_file(source, target)
+            fs.rm_file(source)
+            return
+    fs.mv(source, target)

@@ -2,7 +2,7 @@
 
 It remembers listings unless told otherwise, lists nothing for a folder that is empty, has no
 folders but names with a slash, answers a refused creation with an OSError, and counts requests as
-S3 bills them.
+S3 bills them. Its `rm` reads a path as a pattern.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from fnmatch import fnmatchcase
 from typing import Any, ClassVar
 
 from fsspec.spec import AbstractFileSystem
@@ -69,14 +70,19 @@ class LikeS3(AbstractFileSystem):
             found = self.dircache[key] = sorted({f"{key}/{name.split('/')[0]}" for name in inside})
         if not found:
             raise FileNotFoundError(path)
-        return [{"name": name} for name in found] if detail else list(found)
+        kinds = ("file" if name in self.objects else "directory" for name in found)
+        infos = [{"name": name, "type": kind} for name, kind in zip(found, kinds, strict=True)]
+        return infos if detail else list(found)
 
     def invalidate_cache(self, path: str | None = None) -> None:
         self.dircache.clear()
 
+    def rm_file(self, path: str) -> None:
+        self.objects.pop(self._ask("DELETE", path), None)
+
     def rm(self, path: str, recursive: bool = False, maxdepth: Any = None) -> None:
         key = self._ask("DELETE", path)
-        gone = [k for k in list(self.objects) if k == key or k.startswith(f"{key}/")]
+        gone = [k for k in list(self.objects) if fnmatchcase(f"{k}/", f"{key}/*")]
         if not gone:
             raise FileNotFoundError(path)
         for k in gone:

@@ -40,6 +40,16 @@ def test_an_object_is_made_once_and_read_whole(store: Store) -> None:
     assert store.names("a/b") == []
 
 
+@pytest.mark.parametrize("name", ["seed[1]", "seed?", "seed*"])
+def test_a_name_is_never_read_as_a_pattern(store: Store, name: str) -> None:
+    for run in (name, "seed1"):
+        assert store.create(f"{run}/lists/0", b"list")
+        assert store.create(f"{run}/rounds/0/1", b"update")
+    store.remove([f"{name}/lists/0", f"{name}/rounds/0", f"{name}/never/there"])
+    assert store.names(f"{name}/lists") == store.names(f"{name}/rounds") == []
+    assert (store.get("seed1/lists/0"), store.get("seed1/rounds/0/1")) == (b"list", b"update")
+
+
 def test_of_eight_that_create_an_object_one_succeeds(store: Store) -> None:
     with ThreadPoolExecutor(8) as threads:
         won = list(threads.map(lambda n: store.create("lists/5", b"%d" % n), range(8)))

@@ -187,6 +187,16 @@ def test_a_lock_of_a_dead_process_of_this_machine_is_taken_over_by_url() -> None
     Remote(url).claim("b", {"a"})
 
 
+@pytest.mark.parametrize("name", ["seed[1]", "seed?", "seed*"])
+def test_a_url_is_never_read_as_a_pattern(name: str) -> None:
+    url = in_memory()
+    own, other = Remote(f"{url}/{name}"), Remote(f"{url}/seed1")
+    other._fs.pipe_file(other._at("x.part"), b"another run is writing this")
+    own.write("x.tws", lambda file: file.write(b"own"))
+    assert (own.names(), other.names()) == (["x.tws"], ["x.part"])
+    assert own.read("x.tws") == b"own"
+
+
 def test_who_lost_the_lock_writes_no_more() -> None:
     url = in_memory()
     first, second = Remote(url), Remote(url)

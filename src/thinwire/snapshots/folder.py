@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.files import NoLocks, Sealed, lock, open_lock_of_machine, whole, written
+from thinwire.store import move_file
 
 MAGIC = b"twsnap\x00\x01"
 LOCK = "lock"
@@ -376,7 +377,7 @@ class Remote(Folder):
                 sealed = Sealed(file, MAGIC)
                 fill(sealed)
                 sealed.end()
-            self._fs.mv(temporary, self._at(name))
+            move_file(self._fs, temporary, self._at(name))
         except BaseException:
             if self._fs.exists(temporary):
                 self._fs.rm_file(temporary)
