@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -57,6 +59,17 @@ def test_an_exchange_that_cannot_lose_a_worker_is_refused(exchange: tw.Exchange,
 
     with pytest.raises(ConfigError):
         join()
+
+
+@pytest.mark.parametrize("make", [lambda: Lighthouse(1), lambda: Quorum("http://a:1", 1, "a")])
+def test_a_torchft_that_cannot_be_imported_is_named(
+    make: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "torchft.py").write_text("from json import LoggingHandler")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "torchft", raising=False)
+    with pytest.raises(ConfigError, match=r"cannot be imported: .*LoggingHandler.*pip install"):
+        make()
 
 
 def test_a_policy_that_could_not_be_taken_back_is_refused() -> None:

@@ -73,7 +73,7 @@ class Quorum(Elastic):
 
     Raises:
         ConfigError: with this min_replicas both halves of a split network could continue, the key
-            file holds no key, or torchft is not installed.
+            file holds no key, or torchft is not installed or cannot be imported.
 
     Example:
         >>> import thinwire as tw
@@ -378,7 +378,7 @@ class Lighthouse:
         bind: address and port; port 0 picks a free one.
 
     Raises:
-        ConfigError: torchft is not installed.
+        ConfigError: torchft is not installed, or cannot be imported.
 
     Example:
         >>> with Lighthouse(min_replicas=3) as lighthouse:  # doctest: +SKIP
@@ -411,12 +411,20 @@ class Lighthouse:
 
 
 def check_installed() -> None:
-    """Raises a ConfigError if torchft is not installed."""
+    """Raises a ConfigError if torchft is not installed, or cannot be imported."""
     if importlib.util.find_spec("torchft") is None:
         raise ConfigError(
             "thinwire.elastic runs over torchft, which is not installed: "
             "pip install 'thinwire[elastic]'"
         )
+    try:
+        importlib.import_module("torchft")
+    except ImportError as error:
+        raise ConfigError(
+            "thinwire.elastic runs over torchft, which is installed but cannot be imported: "
+            f"{error}. Install the versions that it needs, such as opentelemetry-sdk below 1.46: "
+            "pip install 'thinwire[elastic]'"
+        ) from error
 
 
 class _SiteLost(Exception):
