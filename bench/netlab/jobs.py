@@ -6,6 +6,7 @@ import contextlib
 import math
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -85,3 +86,11 @@ def together() -> Iterator[list[subprocess.Popen[bytes]]]:
         yield running
     finally:
         end_processes(running, GRACE)
+
+
+def compile_kernels() -> None:
+    """Compiles thinwire's kernels, which an installation does once, so that no run times it."""
+    with together() as running:
+        program = "from thinwire.kernels import cpu; cpu.warm()"
+        running.append(start([sys.executable, "-c", program], {}))
+        wait(running)

@@ -185,11 +185,7 @@ class Lab:
 
     def counters(self, name: str) -> tuple[int, int]:
         """Returns the bytes that eth0 of a host has received and sent."""
-        table = _ip("netns", "exec", name, "cat", "/proc/net/dev")
-        numbers = re.search(r"eth0:\s*(.*)", table)
-        assert numbers is not None
-        columns = numbers[1].split()
-        return int(columns[0]), int(columns[8])
+        return _counters(_ip("netns", "exec", name, "cat", "/proc/net/dev"), "eth0")
 
     def _raise(self) -> None:
         _ip("netns", "add", self.switch)
@@ -256,6 +252,11 @@ def report(**said: Any) -> None:
         Path(folder, f"{os.environ['RANK']}.json").write_text(json.dumps(said))
 
 
+def own_counters(interface: str = "eth0") -> tuple[int, int]:
+    """Returns the bytes that an interface of this host has received and sent; 0 without it."""
+    return _counters(Path("/proc/net/dev").read_text(), interface)
+
+
 def names() -> list[str]:
     """Returns the namespaces of all labs on this machine."""
     listed = _ip("netns", "list").splitlines()
@@ -286,6 +287,14 @@ def clear(name: str) -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(pid), signal.SIGKILL)
         time.sleep(0.01)
+
+
+def _counters(table: str, interface: str) -> tuple[int, int]:
+    numbers = re.search(rf"\b{interface}:\s*(.*)", table)
+    if numbers is None:
+        return 0, 0
+    columns = numbers[1].split()
+    return int(columns[0]), int(columns[8])
 
 
 def _framed(files: Sequence[Path]) -> int | None:

@@ -34,13 +34,19 @@ ROUNDS = Path(__file__).with_name("rounds.py")
 Results = list[dict[str, Any]]
 
 
-def in_lab(arguments: list[str], rate: str, burst: float | None = None) -> Results:
-    """Returns what rounds.py says of its methods on shaped hosts; see `Lab`."""
+def in_lab(
+    arguments: list[str],
+    rate: str,
+    burst: float | None = None,
+    hosts: int = HOSTS,
+    log: Path | None = None,
+) -> Results:
+    """Returns what rounds.py says of its methods on shaped hosts; see `Lab` and its `job`."""
     with tempfile.TemporaryDirectory(prefix="rounds-") as folder:
         out = Path(folder) / "out.json"
         bits = None if rate == "unlimited" else units.rate(rate)
-        with Lab(HOSTS, bits, burst) as lab:
-            lab.job([str(ROUNDS), *arguments, "--out", str(out)], {}, torchrun=False)
+        with Lab(hosts, bits, burst) as lab:
+            lab.job([str(ROUNDS), *arguments, "--out", str(out)], {}, torchrun=False, log=log)
         found: Results = json.loads(out.read_text())
         return found
 

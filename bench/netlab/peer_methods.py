@@ -68,7 +68,9 @@ def hooked(model: nn.Module, said: dict[str, Any]) -> DistributedDataParallel:
     # PowerSGD with several buckets crashes or hangs over Gloo, and post-local SGD gains nothing by
     # them; for the others they are torch's own choice.
     one = 1000 if hook in ("powersgd", "post_local_sgd") else None
-    wrapped = DistributedDataParallel(model, bucket_cap_mb=one)
+    # Only passed where it is given, since older versions of torch lack it.
+    start = {"init_sync": said["init_sync"]} if "init_sync" in said else {}
+    wrapped = DistributedDataParallel(model, bucket_cap_mb=one, **start)
     if hook == "fp16":
         wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
     elif hook == "powersgd":

@@ -19,7 +19,8 @@ from tune import table as tuned
 from thinwire.runs import ran_on
 
 VERSIONS = ("torchft-nightly", "torchft")
-PRODUCT = "product"
+PRODUCT = "extrapolated"
+ALL_HOSTS = "that peer sends >= 8x as much, all hosts together, without start-up"
 TITLES = {
     "mlp": "the MLP of 1.86 M parameters on MNIST, batch 32, to 97 % test accuracy",
     "gpt": "the byte-level GPT of 0.84 M parameters, batch 2 x 128 bytes, to 4 bits a byte",
@@ -34,7 +35,7 @@ class Row:
     Args:
         name: the peer's.
         peer: its settings.
-        how: "whole", or "product" of counted steps and probed seconds a step.
+        how: "whole", or "extrapolated": the product of counted steps and probed seconds a step.
         seconds: of training, by seed.
         steps: by seed.
         reached: whether every seed came to the goal.
@@ -42,6 +43,8 @@ class Row:
         framed: bytes of thinwire's frames in them; None for others.
         busy: seconds a step of the same model with no communication, same hosts and rate.
         ends: how good the same settings become, by seed: accuracy, or minus the bits a byte.
+        busiest: bytes of the busiest link in its busier direction, start-up included, mean over
+            seeds; None if a cell did not record them.
     """
 
     name: str
@@ -54,6 +57,7 @@ class Row:
     framed: float | None
     busy: float
     ends: list[float]
+    busiest: float | None
 
     @property
     def mean(self) -> float:
@@ -86,10 +90,12 @@ def row(name: str, rate: str, cells: Cells, tuning: Cells, ended: Cells) -> Row 
         # Where probes have changed the choice, a peer has whole runs of several settings.
         whole = min(by.values(), key=_worth)
         framed = fmean(c["framed"] for c in whole) if whole[0]["framed"] else None
+        busiest = fmean(c["busiest"] for c in whole) if all("busiest" in c for c in whole) else None
         return Row(
             name, whole[0]["peer"], "whole", [c["seconds"] for c in whole],
             [c["done"] for c in whole], all(c["reached_at"] for c in whole),
             fmean(c["sent"] for c in whole), framed, busy, _ends(name, whole[0]["peer"], ended),
+            busiest,
         )  # fmt: skip
     found = choose(name, rate, tuning, probed(cells))
     if found is None:
@@ -107,9 +113,13 @@ def row(name: str, rate: str, cells: Cells, tuning: Cells, ended: Cells) -> Row 
     framed = probe["framed"] and probe["framed"] * rounds / (probe["steps"] / H)
     # What a peer sends as it starts is not of a round: DDP shares its parameters, and its first
     # gradients go uncompressed.
-    sent = probe["sent_later"] * rounds / (probe["steps"] // H - SKIPPED // H)
+    probed_rounds = probe["steps"] // H - SKIPPED // H
+    sent, busiest = probe["sent_later"] * rounds / probed_rounds, None
+    if "busiest" in probe:
+        more = rounds - probe["steps"] // H
+        busiest = probe["busiest"] + probe["busiest_later"] * more / probed_rounds
     ends = _ends(name, peer, ended)
-    return Row(name, peer, PRODUCT, seconds, steps, True, sent, framed, busy, ends)
+    return Row(name, peer, PRODUCT, seconds, steps, True, sent, framed, busy, ends, busiest)
 
 
 def _ends(name: str, peer: Peer, ended: Cells) -> list[float]:
@@ -133,9 +143,11 @@ def settings(peer: Peer) -> str:
 def table(rows: Sequence[Row]) -> list[str]:
     lines = [
         "| peer | settings | seconds to the goal, by seed | mean | steps | s a step | MB sent, all "
-        "hosts | framed MB (the rest of sent) | utilisation | how | quality in the end |",
-        "|---|---|---|---|---|---|---|---|---|---|---|",
+        "hosts | framed MB (the rest of sent) | utilisation | how | quality in the end "
+        "| MB on the busiest link, start-up included | fewer bytes than DDP |",
+        "|---|---|---|---|---|---|---|---|---|---|---|---|---|",
     ]
+    ddp = next((r.busiest for r in rows if r.name == "DDP"), None)
     for r in sorted(rows, key=lambda r: (not r.reached, r.mean)):
         a_step = r.mean / fmean(r.steps)
         framed = "-"
@@ -143,10 +155,12 @@ def table(rows: Sequence[Row]) -> list[str]:
             framed = f"{r.framed / 1e6:.2f} ({100 * (r.sent / r.framed - 1):.1f} %)"
         each = " ".join(f"{s:.1f}" for s in r.seconds)
         mean = f"{r.mean:.1f}" if r.reached else "goal not reached"
+        busiest = f"{r.busiest / 1e6:.2f}" if r.busiest else "-"
+        fewer = f"{ddp / r.busiest:.1f}x" if ddp and r.busiest else "-"
         lines.append(
             f"| {r.name} | {settings(r.peer)} | {each} | {mean} "
             f"| {' '.join(map(str, r.steps))} | {a_step:.4f} | {r.sent / 1e6:.2f} | {framed} "
-            f"| {r.utilisation:.1%} | {r.how} | {quality(r.ends)} |"
+            f"| {r.utilisation:.1%} | {r.how} | {quality(r.ends)} | {busiest} | {fewer} |"
         )
     return lines
 
@@ -183,9 +197,9 @@ def goals(rows: dict[str, list[Row]]) -> list[str]:
         )
         line(goal, said, ratio >= times)
         if goal.endswith("best other peer"):
-            fewer = other.sent / best.sent
+            part = other.sent / best.sent
             mb = f"{best.sent / 1e6:.2f} and {other.sent / 1e6:.2f} MB"
-            line(f"{rate}: with >= 8x fewer bytes than it", f"{fewer:.1f}x: {mb}", fewer >= 8)
+            line(f"{rate}: {ALL_HOSTS}", f"{part:.1f}x: {mb}", part >= 8)
 
     over("100mbit", "100mbit: >= 20x faster than DDP", 20, lambda r: r.name == "DDP")
     over("100mbit", "100mbit: >= 3x faster than tuned PowerSGD", 3, lambda r: "Power" in r.name)
@@ -214,13 +228,14 @@ def write(target: Path, runs: Path) -> None:
         "Seconds count zero_grad, forward, backward and step with all that it waits for; drawing "
         "batches, judging, imports and connecting are left out for every peer alike. The model is "
         "judged where all workers share it: every 16 steps, or at each round's end where H is "
-        'more. "whole" is a run to the goal on the shaped links; "product" is steps counted '
+        'more. "whole" is a run to the goal on the shaped links; "extrapolated" is steps counted '
         "unshaped, in lock-step (`tune.py`), x seconds a step measured shaped. Utilisation is the "
         "time of as many steps of the same model with no communication, four at once on this "
         "machine, over wall time. Quality in the end: after "
         f"{Mlp.steps} steps of the MLP and {Gpt.steps} of the GPT with the same settings, in "
         "lock-step, mean and standard deviation over seeds. Bytes are read from the hosts' "
-        "interfaces. Not tuned: PowerSGD and DDP's post-local SGD begin after two steps and have "
+        "interfaces; those of all hosts together leave out the start-up. "
+        "Not tuned: PowerSGD and DDP's post-local SGD begin after two steps and have "
         "one bucket of all gradients; inner steps keep their rate, without warm-up or decay.",
         "",
     ]

@@ -8,7 +8,6 @@ from __future__ import annotations
 import gc
 import json
 import os
-import re
 import sys
 import time
 from pathlib import Path
@@ -16,7 +15,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from lab import report
+from lab import own_counters, report
 from peer_costs import SKIPPED
 from peer_methods import KINDS
 from tasks import Task, task
@@ -37,6 +36,9 @@ def run(what: Task, cell: dict[str, Any]) -> dict[str, Any]:
     peer, seed = cell["peer"], cell["seed"]
     rank, N = dist.get_rank(), dist.get_world_size()
     model = what.model(seed)
+    at_first = at_later = own_counters()
+    # No rank sends for this cell before all have read their counters.
+    dist.barrier()
     module, optimizer, close = KINDS[peer["kind"]](model, lambda m: what.inner(m, peer), peer)
     batches = what.batches(seed, rank, N)
     every, reached, curve, each, cpu = judged_every(peer), None, [], [], 0.0
@@ -48,7 +50,7 @@ def run(what: Task, cell: dict[str, Any]) -> dict[str, Any]:
     inside = interface("lo")
     for step in range(1, cell["steps"] + 1):
         if step == SKIPPED + 1:
-            started = interface()
+            started, at_later = interface(), own_counters()
         x, y = next(batches)
         began, busy = time.perf_counter(), time.process_time()
         optimizer.zero_grad()
@@ -68,7 +70,7 @@ def run(what: Task, cell: dict[str, Any]) -> dict[str, Any]:
                     break
     now = interface()
     own = [sum(each), now - before, _framed(optimizer) - framed, now - started]
-    own += [interface("lo") - inside, cpu, sum(waited)]
+    own += [interface("lo") - inside, cpu, sum(waited), busier(at_first), busier(at_later)]
     facts = [torch.tensor(own, dtype=torch.float64) for _ in range(N)]
     dist.all_gather(facts, facts[rank].clone())
     sent, said, later, inside = (int(sum(float(f[i]) for f in facts)) for i in range(1, 5))
@@ -79,6 +81,7 @@ def run(what: Task, cell: dict[str, Any]) -> dict[str, Any]:
         "seconds": max(float(f[0]) for f in facts), "sent": sent, "framed": said or None,
         "sent_later": later, "inside": inside, "cpu": cpu,
         "waited": max(float(f[6]) for f in facts),
+        "busiest": max(int(f[7]) for f in facts), "busiest_later": max(int(f[8]) for f in facts),
         "each": [round(s, 6) for s in each], "curve": curve,
     }  # fmt: skip
 
@@ -109,10 +112,12 @@ def whole(what: Task, model: nn.Module, optimizer: torch.optim.Optimizer) -> nn.
 
 def interface(name: str = "eth0") -> int:
     """Returns the bytes that this host has sent there, for its first rank; 0 for others."""
-    if os.environ["LOCAL_RANK"] != "0":
-        return 0
-    found = re.search(rf"{name}:\s*(.*)", Path("/proc/net/dev").read_text())
-    return 0 if found is None else int(found[1].split()[8])
+    return own_counters(name)[1] if os.environ["LOCAL_RANK"] == "0" else 0
+
+
+def busier(before: tuple[int, int]) -> int:
+    """Returns the bytes of this host's busier direction since its counters were those."""
+    return max(now - then for then, now in zip(before, own_counters(), strict=True))
 
 
 def warm_up(what: Task, cells: list[dict[str, Any]]) -> None:

@@ -7,9 +7,9 @@
 
 First `tune.py` counts every peer's steps. A probe is a few steps and rounds of a peer on links of a
 rate; with them each peer's settings are chosen. Where a whole run takes ten minutes at most, it is
-made; elsewhere steps x seconds a step stands in its place, marked so. The quick form has fixed
-settings: it needs no counting and no probes, and is no part of RESULTS.md. Each cell is a file in
---runs, and is not run again, unless it failed: the next call tries that again. Needs root.
+made; elsewhere steps x seconds a step stands in its place, as "extrapolated". The quick form has
+fixed settings: it needs no counting and no probes, and is no part of RESULTS.md. Each cell is a
+file in --runs, and is not run again, unless it failed: the next call tries that again. Needs root.
 """
 
 from __future__ import annotations

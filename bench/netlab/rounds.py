@@ -1,6 +1,6 @@
 """One rank of a job that times rounds of methods: seconds, framed bytes, and how the time splits.
 
-Run by bench/netlab/lab.py, lines.py and predict.py, as in
+Run by bench/netlab/lab.py, lines.py, settled.py and predict.py, as in
 `lab.py run -- bench/netlab/rounds.py --methods ring --params 25600000`.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import math
 import os
 import statistics
 import time
@@ -19,7 +20,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from lab import line, report
+from lab import line, own_counters, report
+from torch import nn
 
 import thinwire as tw
 from thinwire.compress import QSGD
@@ -36,26 +38,70 @@ METHODS: dict[str, Any] = {
     "ring": tw.qprsgd_ring(H=1),
     "ring hops": tw.qprsgd_ring(H=1, form="ring"),
     "gossip": tw.qprsgd_gossip(H=1),
-    "server": tw.qsparse_local_sgd(H=1, density=0.01),
+    "server": tw.qsparse_local_sgd(H=1, density=0.01, exchange=tw.Server()),
     "gather": tw.qsparse_local_sgd(H=1, density=0.01, exchange=tw.Gather()),
     "server 8 bits": tw.qsparse_local_sgd(1, EIGHT, tw.Server(tw.Feedback(), downlink=EIGHT)),
     "gather 8 bits": tw.qsparse_local_sgd(1, EIGHT, tw.Gather()),
+    "settled default": tw.qsparse_local_sgd(1, tw.qsparse_local_sgd()["compressor"].settled),
 }
 ALL_REDUCE = "torch's all_reduce"
+DILOCO = "torchft DiLoCo"
+POWERSGD = {f"PowerSGD, rank {rank}": rank for rank in (1, 4)}
 MOST = 40
 """The most rounds of one kind that are timed."""
 
 
-class Bare:
-    """torch's own all_reduce of the same vector, as a round."""
+class Weights(nn.Module):
+    """A model that computes nothing: one vector, or square matrices of about as many entries."""
 
-    def __init__(self, weight: torch.Tensor) -> None:
-        self.weight = weight
-        self.stats = Stats()
+    def __init__(self, params: int, matrices: int) -> None:
+        super().__init__()
+        shapes = [(math.isqrt(params // matrices),) * 2] * matrices if matrices else [(params,)]
+        self.w = nn.ParameterList(torch.randn(shape) for shape in shapes)
+
+    def forward(self) -> list[torch.Tensor]:
+        return [w.view_as(w) for w in self.w]
+
+
+class Peer:
+    """Another library's communication, as a round of the same weights.
+
+    Args:
+        method: torch's all_reduce, torchft's DiLoCo, or DDP with PowerSGD, whose round is a step.
+        model: the weights.
+    """
+
+    def __init__(self, method: str, model: Weights) -> None:
+        self.method, self.model, self.stats = method, model, Stats()
+        self.close: Callable[[], None] = lambda: None
+        if method == ALL_REDUCE:
+            return
+        # Imported late, since it takes seconds.
+        import peer_methods
+
+        def inner(model: nn.Module) -> torch.optim.Optimizer:
+            return torch.optim.SGD(model.parameters(), lr=0.1)
+
+        if method == DILOCO:
+            given = {"algorithm": "diloco", "H": 1, "outer_lr": 0.7, "momentum": 0.9}
+            _, self.optimizer, self.close = peer_methods.torchft(model, inner, given)
+        else:
+            given = {"hook": "powersgd", "rank": POWERSGD[method], "init_sync": False}
+            self.wrapped = peer_methods.hooked(model, given)
+            # Its first two steps are not compressed; `timed` leaves out those and this one.
+            self.sync()
 
     def sync(self) -> None:
-        dist.all_reduce(self.weight)
-        self.weight /= dist.get_world_size()
+        if self.method == ALL_REDUCE:
+            for weight in self.model.w:
+                dist.all_reduce(weight.detach())
+                weight.detach().div_(dist.get_world_size())
+        elif self.method == DILOCO:
+            self.optimizer.step()  # Without gradients it only runs torchft's hooks.
+        else:
+            # The weights stand in for their gradients.
+            self.model.zero_grad()
+            torch.autograd.backward(self.wrapped(), [w.detach() for w in self.model.w])
 
 
 def agreed(seconds: float) -> float:
@@ -73,11 +119,13 @@ class Took:
         local: seconds of its local steps.
         sync: seconds of the rest.
         step: seconds on a core of one of those steps.
+        ended: when it ended, by the clock that all hosts of a lab share.
     """
 
     local: float
     sync: float
     step: float
+    ended: float
 
 
 def flowing(one: Callable[[int, bool], Took], H: int, rounds: int) -> float:
@@ -90,31 +138,45 @@ def flowing(one: Callable[[int, bool], Took], H: int, rounds: int) -> float:
     return statistics.median(b - a for a, b in pairwise(ends))
 
 
+def spanned(took: list[Took]) -> list[float]:
+    """Returns the seconds of each round, from the first rank's start to the last rank's end."""
+    # Ranks that share cores do not leave a barrier at once, so each one's own seconds are fewer.
+    marks = torch.tensor([[t.sync - t.ended, t.ended] for t in took], dtype=torch.float64)
+    dist.all_reduce(marks, dist.ReduceOp.MAX)
+    return marks.sum(1).tolist()
+
+
 def timed(method: str, said: argparse.Namespace) -> dict[str, Any]:
     """Returns what rounds of a method took on the slowest rank, local steps between them."""
     rank, N = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
-    weight = torch.nn.Parameter(torch.randn(said.params))
-    inner = torch.optim.SGD([weight], lr=0.1)
+    model = Weights(said.params, said.matrices)
+    d = sum(weight.numel() for weight in model.w)
     delay = line()
     group = None if delay is None else tw.Paced(delay)
-    optimizer: Any = Bare(weight.detach())
-    if method != ALL_REDUCE:
-        optimizer = tw.LocalSGD([("w", weight)], inner, group=group, **METHODS[method])
-    work = None if method == ALL_REDUCE else Work(optimizer.worker.members.transport)
+    optimizer: Any
+    if method in METHODS:
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = tw.LocalSGD(model, inner, group=group, **METHODS[method])
+    else:
+        optimizer = Peer(method, model)
+    # The planner's model of coding is that of one vector.
+    split = method in METHODS and not said.matrices
+    work = Work(optimizer.worker.members.transport) if split else None
     draw = torch.Generator().manual_seed(rank)
 
     def one(H: int, together: bool = True) -> Took:
         dist.barrier() if together else None
         began, worked = time.perf_counter(), time.thread_time()
         for _ in range(H):
-            with torch.no_grad():
-                weight.add_(torch.randn(said.params, generator=draw), alpha=0.01)
+            for weight in model.w:
+                weight.detach().add_(torch.randn(weight.shape, generator=draw), alpha=0.01)
         stepped, step = time.perf_counter(), (time.thread_time() - worked) / H
         dist.barrier() if together and said.apart else None
         talked = time.perf_counter()
         optimizer.sync() if work is None else work.note(optimizer.sync)
-        return Took(stepped - began, time.perf_counter() - talked, step)
+        ended = time.perf_counter()
+        return Took(stepped - began, ended - talked, step, ended)
 
     # The first round loads kernels, the second says how long one takes.
     one(said.hs[0])
@@ -126,9 +188,13 @@ def timed(method: str, said: argparse.Namespace) -> dict[str, Any]:
         work.rounds.clear()
     rounds = max(said.rounds, min(MOST, int(said.seconds / alone)))
     took: dict[int, list[Took]] = {H: [] for H in said.hs}
+    counted = own_counters()
     for _ in range(rounds):
         for H in said.hs:
             took[H].append(one(H))
+    dist.barrier()
+    most_counted = max(b - a for a, b in zip(counted, own_counters(), strict=True))
+    interface = agreed(most_counted) / (rounds * len(said.hs))
     _, sent, received = (
         (b - a) / (rounds * len(said.hs))
         for a, b in zip(before, optimizer.stats.totals(), strict=True)
@@ -159,15 +225,21 @@ def timed(method: str, said: argparse.Namespace) -> dict[str, Any]:
         times[H]["freely"] = agreed(seconds)
     worked: list[Any] = [None] * N
     dist.all_gather_object(worked, medians)
-    return {"method": method, "params": said.params, "workers": N, "busiest": most[0],
+    spans = spanned(took[said.hs[-1]])
+    if isinstance(optimizer, Peer):
+        optimizer.close()
+    return {"method": method, "params": d, "workers": N, "busiest": most[0],
+            "interface": interface, "spans": spans,
             "framed": own[1], "times": times, "step": most[-1], "rounds": rounds,
             "work": worked, "coding": coding}  # fmt: skip
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--methods", nargs="+", choices=(*METHODS, ALL_REDUCE), default=["ring"])
+    methods = *METHODS, ALL_REDUCE, DILOCO, *POWERSGD
+    parser.add_argument("--methods", nargs="+", choices=methods, default=["ring"])
     parser.add_argument("--params", type=int, default=1_000_000)
+    parser.add_argument("--matrices", type=int, default=0, help="so many, instead of one vector")
     parser.add_argument("--hs", type=int, nargs="+", default=[1], help="local steps of a round")
     parser.add_argument("--rounds", type=int, default=3, help="of each H, at least")
     parser.add_argument("--seconds", type=float, default=0.0, help="so many more as fill them")

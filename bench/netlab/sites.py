@@ -239,7 +239,8 @@ def write(target: Path, runs: list[dict[str, Any]], counts: list[Peer]) -> None:
         ),
         *(
             goal(
-                f">= 50x fewer bytes between sites than torchft {what}", way.sent / own.sent, 50,
+                f"both sites together, without start-up: >= 50x as much sent by torchft {what}",
+                way.sent / own.sent, 50,
                 f"{own.sent / 1e6:.2f} and {way.sent / 1e6:.2f} MB ({settings(way.peer)})",
             )
             for what, way in (("at its fastest", theirs[0]), ("where it sends least", fewest))

@@ -150,6 +150,19 @@ def test_results_ignore_quick_cells(load, tmp_path) -> None:
     assert row.busy == 0.25
 
 
+def test_fewer_bytes_are_those_of_the_busiest_link_against_ddp(load, tmp_path) -> None:
+    results = load("peer_results")
+    _, ddp, sign = bench_of(load, tmp_path, peers=["DDP", "thinwire SignTopK"]).quick("100mbit")
+    ours = {**measured(sign), "how": "whole", "reached_at": 256, "busiest": 2e6}
+    # 5 MB at the start, and 1 MB in each of 16 steps; `later` leaves out the first two.
+    probe = {**measured(ddp), "how": "probe", "busiest": 21e6, "busiest_later": 14e6}
+    tuning = [{"task": "mlp", "peer": ddp["peer"], "seed": 0, "reached_at": 95}]
+    rows = [results.row(c["peer"]["name"], "100mbit", [c], tuning, []) for c in (probe, ours)]
+    lines = results.table(rows)
+    assert lines[2].endswith("| extrapolated | - | 100.00 | 1.0x |")
+    assert lines[3].endswith("| whole | - | 2.00 | 50.0x |")
+
+
 def test_only_the_methods_that_lack_a_prediction_are_measured(load, tmp_path, monkeypatch) -> None:
     predict = load("predict")
     asked: list[list[str]] = []
@@ -213,3 +226,6 @@ def test_peers_quick_runs_from_nothing_and_prints_its_table(tmp_path: Path) -> N
         assert re.search(rf"^\| {name} \| .* \| \d+\.\d% \|$", said, re.MULTILINE)
     kept = [json.loads(file.read_text()) for file in runs.glob("*.json")]
     assert [cell["how"] for cell in kept] == ["quick"] * 3
+    # DDP's busiest link carries its share of all steps, and the model at the start.
+    (ddp,) = (cell for cell in kept if cell["peer"]["name"] == "DDP")
+    assert ddp["busiest"] > ddp["sent"] / 4 + 4 * 1_863_690
