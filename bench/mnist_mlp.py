@@ -34,6 +34,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire.busiest import ddp_link
 from thinwire.compress import QSGD
 from thinwire.errors import NonFiniteError
 from thinwire.exchange import DPSGD, Exchange, Gossip, Ring
@@ -179,17 +180,15 @@ def train(setting: Setting, data: Digits) -> dict[str, Any]:
     stack = [p.expand(N, *p.shape).clone() for p in task.start]
     steps = setting.epochs * task.per_epoch
     if setting.method == "vanilla":
-        sent = steps * 2 * (N - 1) / N * 4 * task.d
+        sent = ddp_link(task.d, N, steps)
         vanilla(task, stack, steps)
     else:
         cluster = LockStep([worker(task, stack, rank) for rank in range(N)])
-        joined = [w.stats.totals()[1] for w in cluster.workers]
         try:
             local(task, stack, steps, cluster)
         except NonFiniteError:
             diverged = True
-        each = [w.stats.totals()[1] for w in cluster.workers]
-        sent = max(after - before for before, after in zip(joined, each, strict=True))
+        sent = max(w.stats.link for w in cluster.workers)
     middle = [p.mean(0) for p in stack]
     spread = sum(
         float((p - m).double().square().sum()) / N for p, m in zip(stack, middle, strict=True)
@@ -205,7 +204,7 @@ def train(setting: Setting, data: Digits) -> dict[str, Any]:
         "worst": min(workers),
         "consensus": (spread / size) ** 0.5,
         "sent": sent,
-        "vanilla_sent": steps * 2 * (N - 1) / N * 4 * task.d,
+        "vanilla_sent": ddp_link(task.d, N, steps),
         "diverged": diverged,
         "seconds": time.monotonic() - began,
     }
@@ -352,7 +351,7 @@ def listed(accuracies: list[float]) -> str:
 def main_table(tables: dict[bool, list[Row]]) -> list[str]:
     lines = [
         "| shards | method | lr | test accuracy of the mean model, each seed | mean | "
-        "mean over workers | worst worker | workers' distance, relative | MB sent a rank | "
+        "mean over workers | worst worker | workers' distance, relative | MB on the busiest link | "
         "against float32 ring |",
         "|---|---|---|---|---|---|---|---|---|---|",
     ]
@@ -489,8 +488,8 @@ def report(runs: Runs, base: Setting, seeds: int, command: str) -> str:
             "2 x 8 torus is another, but a hypercube's degree of 4 sends more than a tenth of the "
             f"baseline. Corrected gossip is `Gossip(correction={CORRECTION:g})`: not one byte "
             "more. Baseline of bytes: a float32 ring all-reduce every step, 2 (N - 1)/N * 4d a "
-            "rank a step, counted; all other bytes are frames that left a rank, measured (the "
-            "rank that sent most).",
+            "rank a step, counted; all other bytes are the frames on the busiest link, measured. "
+            "Start-up is included on both sides.",
             "",
             f"## (a) Ring and gossip against vanilla, {base.epochs} epochs each",
             "",

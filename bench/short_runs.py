@@ -1,8 +1,8 @@
 """How runs of 3 to 3000 rounds learn: DDP, the exact mean, and updates that thin out or do not.
 
 Four workers in lock-step, H = 8 local steps a round, feedback on, each its own quarter of the data.
-DDP is one model with the mean gradient of all four; its bytes are a float32 gradient a worker and
-step. Other bytes are the workers' own frames.
+DDP is one model with the mean gradient of all four; its bytes are those of a ring all-reduce.
+Other bytes are the frames on the busiest link (`thinwire.busiest`).
 
     python bench/short_runs.py --data DIR                    # DIR holds MNIST's four files
     python bench/short_runs.py --data DIR --tasks digits --rounds 3 30 --out digits.md
@@ -31,6 +31,7 @@ from torch.nn.functional import cross_entropy
 
 import thinwire as tw
 from thinwire import flat
+from thinwire.busiest import ddp_link, times_fewer
 from thinwire.runs import ran_on
 from thinwire.wire.body import pack
 from thinwire.wire.frame import HEADER
@@ -44,7 +45,7 @@ N, H = 4, 8
 def thinned(a: float = 0.75, floor: float = 0.05, code: Any = None, decay: float = 1.0) -> Any:
     """Returns the default method with another exponent, floor, quantizer or decay."""
     C = tw.TopK(density=floor, thinning=a) >> (code or tw.TwoLevel())
-    return tw.qsparse_local_sgd(H, C, tw.Server(tw.Feedback(decay)))
+    return tw.qsparse_local_sgd(H, C, tw.Gather(tw.Feedback(decay)))
 
 
 EXACT, CONSTANT, DEFAULT, WHOLE = "exact mean", "density=0.01", "default", "last round whole"
@@ -221,15 +222,15 @@ def inner_optimizers(model: nn.Module, kind: str, lr: float) -> list[torch.optim
 
 
 def send_residuals(cluster: tw.LockStep) -> int:
-    """Applies the mean of all residuals, in 8 bits, to the first model; returns their bytes."""
+    """Applies the mean of all residuals, in 8 bits, to the first model; returns a link's bytes."""
     C, first = tw.QSGD(bits=8, norm="max", bucket=1024), cluster.workers[0]
     payloads = [C.compress(o.residual, tw.Key(0, 0, r)) for r, o in enumerate(cluster.workers)]
     flat.write(first.anchor - sum(map(C.decompress, payloads)) / N, first.worker.params)
-    return sum(HEADER + len(pack(payload, C)) for payload in payloads)
+    return (N - 1) * max(HEADER + len(pack(payload, C)) for payload in payloads)
 
 
 def run(task: Task, name: str, inner: str, lr: float, rounds: int, seed: int) -> dict[str, float]:
-    """Trains once; returns the model's score, and how many times fewer bytes than DDP were sent."""
+    """Trains once; returns the model's score, and DDP's link over the busiest link."""
     (make, loss, judge), method = task, METHODS[name]
     torch.manual_seed(seed)
     first = make()
@@ -250,12 +251,12 @@ def run(task: Task, name: str, inner: str, lr: float, rounds: int, seed: int) ->
             (loss(models[rank % len(models)], rank, draws[rank]) * len(models) / N).backward()
         for each in clusters or inners[0]:
             each.step()
-    dense = 4 * sum(p.numel() for p in first.parameters()) * N * rounds * H
-    sent = sum(o.stats.uplink for cluster in clusters for o in cluster.workers) or dense
+    dense = ddp_link(sum(p.numel() for p in first.parameters()), N, rounds * H)
+    link = max(sum(each.workers[rank].stats.link for each in clusters) for rank in range(N))
     if name == WHOLE:
-        sent += sum(map(send_residuals, clusters))
+        link += sum(map(send_residuals, clusters))
     with torch.no_grad():
-        return {"score": judge(first), "fewer": dense / sent}
+        return {"score": judge(first), "fewer_than_ddp": times_fewer(link or dense, dense)}
 
 
 class Runs:
@@ -270,7 +271,8 @@ class Runs:
         self.data, self.log = data, log
         log.parent.mkdir(parents=True, exist_ok=True)
         lines = log.read_text(encoding="utf-8").splitlines() if log.is_file() else []
-        self.done = {tuple(found["run"]): found for found in map(json.loads, lines)}
+        # A line without the busiest link's figure cannot enter the table: its run is repeated.
+        self.done = {tuple(r["run"]): r for r in map(json.loads, lines) if "fewer_than_ddp" in r}
 
     def one(self, row: Row, method: str, lr: float, seed: int) -> dict[str, float]:
         key = (row.task, method, row.inner, lr, row.rounds, seed)
@@ -287,7 +289,7 @@ class Runs:
         best = max if UNITS[row.task] == "%" else min
         lr = best(rates, key=lambda lr: self.one(row, method, lr, 0)["score"])
         runs = [self.one(row, method, lr, seed) for seed in range(row.seeds)]
-        return mean(r["score"] for r in runs), mean(r["fewer"] for r in runs)
+        return mean(r["score"] for r in runs), mean(r["fewer_than_ddp"] for r in runs)
 
     def shown(self, row: Row, method: str) -> str:
         return "{:#.4g}, {:.0f}x".format(*self.cell(row, method))
@@ -325,7 +327,8 @@ def page(runs: Runs, rows: list[Row]) -> str:
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/short_runs.py --data DIR`. "
         f"{ran_on()}.",
         f"{N} workers, H = {H}. Each cell has the score on held-out data, and how many times fewer "
-        "bytes than DDP's float32 gradients the workers sent. In rows marked as tuned each method "
+        "bytes than under DDP crossed the busiest link, start-up included. "
+        "In rows marked as tuned each method "
         "has the best of three step sizes, chosen with seed 0 on the same held-out data; in the "
         "others all have the middle one. The GPT has 119,040 parameters. Of the pretrained "
         "distilbert the last block is fine-tuned, and one of its 400 test texts is 0.25 points.",

@@ -49,7 +49,7 @@ with tw.Snapshots(FOLDER, every_steps=200, signals=stop_on) as snapshots:
         if rank == 0 and not snapshots.stopped:
             with optimizer.agreed_model():  # The model that all ranks hold after the last round.
                 accuracy = (model(x[5000:]).argmax(1) == y[5000:]).float().mean().item()
-            cost = {"uplink": N * optimizer.stats.uplink, "seconds": time.monotonic() - began}
+            cost = {"busiest_link": optimizer.stats.link, "seconds": time.monotonic() - began}
             at = {"step": snapshots.step, "epoch": loader.epoch}
             log.write("evaluation", accuracy=accuracy, **at, **cost)
             print(f"epoch {loader.epoch}: {accuracy:.1%}")

@@ -32,8 +32,6 @@ for _ in range(200):
     optimizer.step()
 optimizer.sync()  # A last round, for the steps that no round has carried yet.
 
-sent, dense = optimizer.stats.uplink, 4 * len(optimizer.anchor) * 200
 if dist.get_rank() == 0:
-    print(f"loss {loss.item():.3f} after {optimizer.round} rounds; this rank sent {sent} bytes")
-    print(f"for its half of the model, {dense / sent:.0f} times less than its gradient every step")
+    print(f"loss {loss.item():.3f}; for this rank's half of the model, {optimizer.stats}")
 dist.destroy_process_group()

@@ -28,8 +28,6 @@ for _ in range(200):
 optimizer.sync()  # A last round, for the steps that no round has carried yet.
 
 if rank == 0:
-    sent, dense = optimizer.stats.uplink, 4 * len(optimizer.anchor) * 200
-    print(f"loss {loss.item():.3f} after {optimizer.round} rounds; sent {sent} bytes,")
-    print(f"{dense / sent:.0f} times less than a dense gradient every step")
+    print(f"loss {loss.item():.3f} after {optimizer.stats}")
 if dist.is_initialized():
     dist.destroy_process_group()

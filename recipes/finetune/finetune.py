@@ -27,6 +27,7 @@ from transformers import (
 )
 
 import thinwire as tw
+from thinwire.busiest import ddp_link
 from thinwire.compress import compressor_of
 from thinwire.huggingface import ThinwireCallback
 
@@ -83,6 +84,15 @@ def loopback() -> int:
     return next((int(line.split(":")[1].split()[0]) for line in lines if "lo:" in line), 0)
 
 
+def busiest(own: int) -> int:
+    """Returns the most bytes on any worker's link, given those on this one's."""
+    if not dist.is_initialized():
+        return own
+    links = [0] * dist.get_world_size()
+    dist.all_gather_object(links, own)
+    return max(links)
+
+
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--method", choices=METHODS, default="thinwire")
@@ -96,7 +106,8 @@ def main() -> None:
     measured = Measured()
     rounds, adamw = METHODS[c.method]
     adamw = adamw if c.lr is None else {**adamw, "learning_rate": c.lr}
-    callbacks = [measured, ThinwireCallback(**rounds)] if rounds else [measured]
+    thin = ThinwireCallback(**rounds) if rounds else None
+    callbacks = [measured, thin] if thin else [measured]
     with TemporaryDirectory() as folder:
         args = TrainingArguments(
             folder, max_steps=c.steps, per_device_train_batch_size=1, per_device_eval_batch_size=8,
@@ -108,11 +119,14 @@ def main() -> None:
             eval_dataset=windows(tokenizer, judged=True)[:JUDGED], callbacks=callbacks,
         )  # fmt: skip
         trainer.train()
+        d = sum(p.numel() for p in model.parameters())
+        link = busiest(thin.rounds.stats.link) if thin else ddp_link(d, args.world_size, c.steps)
         loss = trainer.evaluate()["eval_loss"]
     if trainer.is_world_process_zero():
         found = {
             "method": c.method, "workers": args.world_size, "seed": c.seed, "steps": c.steps,
             "perplexity": math.exp(loss), "seconds": measured.seconds, "bytes": measured.sent,
+            "busiest_link": link,
         }  # fmt: skip
         print(json.dumps(found))
         if c.out is not None:

@@ -22,6 +22,7 @@ from typing import Any
 from finetune import METHOD, MODEL
 
 import thinwire as tw
+from thinwire.busiest import times_fewer
 from thinwire.exchange.traffic import Sizes
 from thinwire.flat import Spans
 from thinwire.runs import ran_on
@@ -47,7 +48,8 @@ Found = dict[str, list[dict[str, Any]]]
 def found_in(file: Path) -> Found:
     """Returns the results of each row, one a seed."""
     lines = file.read_text(encoding="utf-8").splitlines() if file.is_file() else []
-    results = [json.loads(line) for line in lines]
+    # A line without the busiest link's bytes cannot enter the table: its run is repeated.
+    results = [r for r in map(json.loads, lines) if "busiest_link" in r]
     return {
         name: [r for r in results if (r["method"], r["workers"]) == which]
         for name, which in RUNS.items()
@@ -76,21 +78,26 @@ def seconds_on_the_line(name: str, step: float) -> float:
     return run_sizes(method, [LINK] * N, STEPS // given["H"], Compute(step)).now
 
 
+def busiest_link(runs: list[dict[str, Any]]) -> float:
+    """Returns the bytes on the busiest link, the mean over seeds."""
+    return mean(r["busiest_link"] for r in runs)
+
+
 def table(found: Found) -> list[str]:
     """Returns the table, one row a method."""
     step = min(r["seconds"] for r in found["no exchange"]) / STEPS
-    dense = mean(r["bytes"] for r in found["DDP"])
+    dense = busiest_link(found["DDP"])
     lines = [
-        "| | perplexity | bytes on the wire | fewer | seconds at 100 Mbit/s |",
-        "|---|---|---|---|---|",
+        "| | perplexity | all links | busiest link | fewer bytes | seconds at 100 Mbit/s |",
+        "|---|---|---|---|---|---|",
     ]
     for name, runs in found.items():
         seen, sent = [r["perplexity"] for r in runs], mean(r["bytes"] for r in runs)
-        exchanged = name != "no exchange"
+        cells = "- | - | -"
+        if link := busiest_link(runs):
+            cells = f"{sent / 1e9:.3g} GB | {link / 1e9:.3g} GB | {times_fewer(link, dense):.0f}x"
         lines.append(
-            f"| {name} | {mean(seen):.2f} +- {stdev(seen):.2f} | "
-            f"{f'{sent / 1e9:.3g} GB' if exchanged else '-'} | "
-            f"{f'{dense / sent:.0f}x' if exchanged else '-'} | "
+            f"| {name} | {mean(seen):.2f} +- {stdev(seen):.2f} | {cells} | "
             f"{seconds_on_the_line(name, step):.0f} |"
         )
     return lines
@@ -99,7 +106,7 @@ def table(found: Found) -> list[str]:
 def verdict(found: Found, beside: str) -> str:
     """Returns the goal, and whether it was held beside that row."""
     ddp, ours = ([r["perplexity"] for r in found[name]] for name in (beside, "thinwire"))
-    fewer = mean(r["bytes"] for r in found[beside]) / mean(r["bytes"] for r in found["thinwire"])
+    fewer = times_fewer(busiest_link(found["thinwire"]), busiest_link(found[beside]))
     held = mean(ours) <= max(ddp) and fewer >= 200
     return (
         f"- {beside}, up to {max(ddp):.2f}: {mean(ours):.2f} with {fewer:.0f} times fewer, "
@@ -116,14 +123,14 @@ def draw(found: Found, file: Path) -> None:
 
     figure, axes = plt.subplots(figsize=(7, 3.6), layout="constrained")
     for name, marker in (("DDP", "o"), (ALIKE, "x"), ("thinwire", "D")):
-        sent, seen = ([r[key] for r in found[name]] for key in ("bytes", "perplexity"))
+        sent, seen = ([r[key] for r in found[name]] for key in ("busiest_link", "perplexity"))
         axes.scatter([n / 1e9 for n in sent], seen, marker=marker, s=45, label=name)
     axes.legend(loc="lower center")
     alone = [r["perplexity"] for r in found["no exchange"]]
     axes.axhspan(min(alone), max(alone), color="0.9")
     axes.text(0.5, mean(alone), "no exchange", transform=axes.get_yaxis_transform(), ha="center",
               va="center")  # fmt: skip
-    axes.set(xscale="log", xlabel="GB on the wire, all workers together", ylabel="perplexity")
+    axes.set(xscale="log", xlabel="GB on the busiest link", ylabel="perplexity")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(file, dpi=130)
@@ -156,8 +163,10 @@ def main() -> None:
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/finetune/run.py`, seeds 0 to "
         f"{c.seeds - 1}, mean +- standard deviation. {ran_on()}.",
         "",
-        f"{N} workers, {STEPS} steps of a window of 128 tokens each, AdamW. Bytes: all that "
-        "crossed the loopback interface during training. Seconds: as the planner reckons them for "
+        f"{N} workers, {STEPS} steps of a window of 128 tokens each, AdamW. All links: what "
+        "crossed the loopback interface during training. Busiest link: the most bytes that one "
+        "worker sent or received, start-up included; DDP's as a ring all-reduce sends them. "
+        "Seconds: as the planner reckons them for "
         "workers on machines of their own, each with one core of this one.",
         "",
         "DDP and the worker without an exchange use a learning rate of 2e-4. thinwire uses 3e-4 "

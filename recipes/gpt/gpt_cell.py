@@ -20,6 +20,7 @@ from torch import nn
 
 import thinwire as tw
 from thinwire import flat
+from thinwire.busiest import ddp_link, ring_bytes, times_fewer
 from thinwire_cli.train.snapshots import LockstepSnapshots
 
 BETAS, WEIGHT_DECAY, CLIP = (0.9, 0.95), 0.1, 1.0
@@ -163,14 +164,25 @@ def step_size(cell: Cell, step: int) -> float:
 
 
 def finished(log: Path) -> dict[str, Any] | None:
-    """Returns a run's result where its log says that it ended, and else None."""
+    """Returns a run's result where its log says that it ended, and else None.
+
+    Raises:
+        ConfigError: the result lacks the bytes of the busiest link.
+    """
     if not log.is_file():
         return None
     lines = log.read_text(encoding="utf-8").splitlines()
     if len(lines) < 2 or json.loads(lines[-1]).get("status") != "done":
         return None
     result = json.loads(lines[-2])
-    return result if result["event"] == "result" else None
+    if result["event"] != "result":
+        return None
+    if "busiest_link" not in result:
+        raise tw.ConfigError(
+            f"{log} holds a finished run without the bytes of its busiest link, which the table "
+            "needs; remove it to repeat the run, or give another --out"
+        )
+    return result
 
 
 def run(
@@ -182,7 +194,7 @@ def run(
         cell: the run.
         text: what is learned.
         log: its file; snapshots lie beside it until the run is done.
-        tell: is told step, round, loss, and bytes that the first worker said and sent.
+        tell: gets step, round, loss, and the bytes on the first worker's link and on DDP's.
         norms: whether to log norms of residual and pseudo-gradient.
     """
     if (before := finished(log)) is not None:
@@ -213,11 +225,20 @@ def run(
         x, y = text.judged(cell.windows, cell.shape.context)
         every = max(1, last // cell.evaluations)
 
+        def link(worker: Worker, step: int) -> int:
+            """Returns the bytes on a worker's link. Exact means count as a ring all-reduce."""
+            if ddp:
+                return ddp_link(d, N, step)
+            if cell.method.kind == "diloco":
+                return ring_bytes(4 * d * (dense + worker.optimizer.round), N)
+            return ring_bytes(4 * d * dense, N) + sum(o.stats.link for o in worker.optimizers)
+
         def cost(step: int) -> dict[str, Any]:
             """Of all workers together; of DDP what a ring all-reduce of float32 says and sends."""
             said = 4 * d * N * (step if ddp else dense)
             own = [] if ddp else [o.stats.totals() for w in workers for o in w.optimizers]
             return {
+                "busiest_link": max(link(w, step) for w in workers),
                 "uplink": said + sum(uplink for uplink, _, _ in own),
                 "sent": 2 * (N - 1) * said // N + sum(sent for _, sent, _ in own),
                 "seconds": round(seconds.total, 2),
@@ -256,16 +277,20 @@ def run(
                 cluster.sync()
             seconds.total += time.perf_counter() - began
             if tell is not None:
-                said, sent, _ = first.optimizer.stats.totals()
-                tell(step + dense, first.optimizer.round, loss, said, sent)
+                at = step + dense
+                tell(at, first.optimizer.round, loss, link(first, at), ddp_link(d, N, at))
             if step % every == 0 and step < last:
                 evaluate(step + dense, loss)
             stopped = kept.after_step()
         if stopped:
             raise KeyboardInterrupt
         found = evaluate(last + dense, loss)
-        ratio = 4 * d * N * cell.steps / found["uplink"]
-        result = {**found, "classes": dict(measured.classes), "ratio": ratio}
+        result = {
+            **found,
+            "classes": dict(measured.classes),
+            "fewer_than_ddp": times_fewer(found["busiest_link"], ddp_link(d, N, cell.steps)),
+            "ratio": 4 * d * N * cell.steps / found["uplink"],  # The papers' uplink figure.
+        }
         lines.write("result", **result)
     _forget(folder)
     return {"event": "result", **result}

@@ -64,7 +64,7 @@ class Method:
             kept = tw.TopK(density=self.density, scope="chunk")
             return kept >> tw.TwoLevel(), tw.Gather(tw.Feedback(self.decay))
         if self.kind == "qsparse":
-            return tw.TopK(density=self.density) >> tw.Sign(), tw.Server(tw.Feedback(self.decay))
+            return tw.TopK(density=self.density) >> tw.Sign(), tw.Gather(tw.Feedback(self.decay))
         preset = tw.qsparse_local_sgd() if self.kind == "default" else tw.qprsgd_ring()
         return preset["compressor"], preset["exchange"]
 
@@ -101,8 +101,8 @@ GRIDS: dict[str, Grid] = {
 }  # fmt: skip
 """Levers by kind: tuning goes through them in this order, keeping the best so far (one seed).
 
-Any of them leaves 200 times fewer bytes than DDP's, and so 50 times fewer than DiLoCo's at H = 4; a
-dense step of 1220 is 1 / 1220 of DDP's.
+With any of them a worker's own updates are at most a 200th of its float32 gradients; a dense step
+of 1220 is 1 / 1220 of those.
 """
 
 

@@ -27,9 +27,9 @@ import torch
 from gpt_cell import Cell, finished, run
 from gpt_data import Text, load
 from gpt_methods import METHODS, Method, grid, variants
-from gpt_model import parameters
 
 import thinwire as tw
+from thinwire.busiest import fewer_or_more
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on
 from thinwire_cli.output import Board, RunProgress, board
@@ -125,14 +125,14 @@ def _begin(files: list[Path], told: Any) -> None:
 
 def one(cell: Cell, log: Path) -> None:
     """Runs one cell in a process of the pool."""
-    name, d = f"{cell.method.name} seed {cell.seed}", parameters(cell.shape)
+    name = f"{cell.method.name} seed {cell.seed}"
 
     def tell(step: int, *rest: Any) -> None:
         if step % 5 == 0 or step == cell.steps:
-            _told.put((name, cell.steps, d, step, *rest))
+            _told.put((name, cell.steps, step, *rest))
 
     result = run(cell, _text, log, tell, norms=True)
-    _told.put((name, result["bits_per_byte"], result["ratio"]))
+    _told.put((name, result["bits_per_byte"], result["fewer_than_ddp"]))
 
 
 def _show(told: Any, drawn: Board, shown: dict[str, RunProgress]) -> None:
@@ -144,11 +144,11 @@ def _show(told: Any, drawn: Board, shown: dict[str, RunProgress]) -> None:
         if len(rest) == 2:
             if name in shown:
                 shown.pop(name).end()
-            drawn.echo(f"{name}: {rest[0]:.4f} bits per byte, {rest[1]:.0f}x fewer bytes")
+            drawn.echo(f"{name}: {rest[0]:.4f} bits per byte, {fewer_or_more(rest[1])}")
             continue
-        steps, d, *where = rest
+        steps, *where = rest
         if name not in shown:
-            shown[name] = drawn.add(name, steps, d)
+            shown[name] = drawn.add(name, steps)
         shown[name].update(*where)
 
 
@@ -181,7 +181,7 @@ def table(ended: dict[str, list[Job]], found: Found) -> list[str]:
     """Returns the table of the final runs."""
     ddp = mean(r["bits_per_byte"] for r in found["ddp"]) if "ddp" in found else None
     lines = [
-        "| method | settings | bits per byte | against DDP | uplink, all workers | fewer bytes |",
+        "| method | settings | bits per byte | against DDP | busiest link | fewer bytes |",
         "|---|---|---|---|---|---|",
     ]
     for name, results in found.items():
@@ -197,17 +197,18 @@ def table(ended: dict[str, list[Job]], found: Found) -> list[str]:
         gap = "-" if ddp is None or name == "ddp" else f"{100 * (mean(bits) / ddp - 1):+.1f} %"
         lines.append(
             f"| {method.name} | {', '.join(f'{k} {v:g}' for k, v in told.items())} | "
-            f"{mean(bits):.4f}{spread} | {gap} | {mean(r['uplink'] for r in results) / 1e6:.2f} MB "
-            f"| {mean(r['ratio'] for r in results):.0f}x |"
+            f"{mean(bits):.4f}{spread} | {gap} | "
+            f"{mean(r['busiest_link'] for r in results) / 1e6:.2f} MB | "
+            f"{mean(r['fewer_than_ddp'] for r in results):.0f}x |"
         )
     return lines
 
 
 def verdict(found: Found) -> list[str]:
     """Returns the goals, what was measured beside each, and whether it was held."""
+    keys = "bits_per_byte", "busiest_link", "fewer_than_ddp"
     mean_of = {
-        name: {key: mean(r[key] for r in runs) for key in ("bits_per_byte", "uplink", "ratio")}
-        for name, runs in found.items()
+        name: {key: mean(r[key] for r in runs) for key in keys} for name, runs in found.items()
     }
     lines = ["| goal | measured | |", "|---|---|---|"]
     for name, ours in mean_of.items():
@@ -215,7 +216,7 @@ def verdict(found: Found) -> list[str]:
         if kind not in ("sparseloco", "qsparse"):
             continue
         if (peer := mean_of.get(f"diloco-{H}")) is not None:
-            fewer = peer["uplink"] / ours["uplink"]
+            fewer = peer["busiest_link"] / ours["busiest_link"]
             lines.append(
                 f"| {name}: better than DiLoCo at equal H, with >= 50x fewer bytes | "
                 f"{ours['bits_per_byte']:.4f} and {peer['bits_per_byte']:.4f} bits per byte, "
@@ -224,9 +225,10 @@ def verdict(found: Found) -> list[str]:
             )
         if (ddp := mean_of.get("ddp")) is not None:
             gap = 100 * (ours["bits_per_byte"] / ddp["bits_per_byte"] - 1)
+            fewer = ours["fewer_than_ddp"]
             lines.append(
                 f"| {name}: at most 5 % behind DDP, with >= 100x fewer bytes | {gap:+.1f} %, "
-                f"{ours['ratio']:.0f}x | {_held(gap <= 5 and ours['ratio'] >= 100)} |"
+                f"{fewer:.0f}x | {_held(gap <= 5 and fewer >= 100)} |"
             )
     return lines
 
@@ -248,9 +250,9 @@ def publish(ended: dict[str, list[Job]], plan: Plan, command: str, out: Path) ->
         f"{task}. {c.tokens / 1e6:g} M tokens for every method, {c.workers} workers, local batch "
         f"{c.batch} windows of {c.shape.context} bytes, {c.steps} local steps, AdamW. Each method "
         f"tuned lever by lever on a {TUNED_ON}th of the tokens, seed 0, by the same held-out "
-        "windows, and where messages are sparse within a 200th of DDP's bytes (12.5 %: a 100th). "
-        "Uplink: framed bytes of all workers' own messages; DDP's and dense first steps': "
-        "a float32 gradient each. Fewer bytes: against DDP's.",
+        "windows, and sparse updates within a 200th of the float32 gradients (12.5 %: a 100th). "
+        "Busiest link: the most bytes that one worker sent or received, start-up included; DDP, "
+        "DiLoCo and dense first steps count as ring all-reduces. Fewer bytes: against DDP's link.",
         "",
         *table(ended, found),
         "",
@@ -301,10 +303,10 @@ def _one_run(cell: Cell, c: argparse.Namespace) -> None:
     torch.set_num_threads(c.processes)
     text = load(c.data, cell.shape.context)
     with board() as drawn:
-        bar = drawn.add(cell.method.name, cell.steps, parameters(cell.shape))
+        bar = drawn.add(cell.method.name, cell.steps)
         result = run(cell, text, c.out / f"{c.method}-seed{c.seed}.jsonl", bar.update, norms=True)
     print(f"{cell.method.name}: {result['bits_per_byte']:.4f} bits per byte, "
-          f"{result['ratio']:.0f}x fewer bytes than DDP")  # fmt: skip
+          f"{fewer_or_more(result['fewer_than_ddp'])} on the busiest link")  # fmt: skip
 
 
 if __name__ == "__main__":

@@ -126,10 +126,14 @@ class Trainer:
         return {"top1": top1 / n, "top5": top5 / n, "loss": loss / n}
 
     def cost(self) -> dict[str, Any]:
-        """Returns what all workers have said and sent."""
+        """Returns the bytes of all workers together, and those of the busiest link."""
         own = torch.tensor(self.optimizer.stats.totals()[:2], dtype=torch.float64)
         uplink, sent = self._over_all(own).tolist()
-        return {"uplink": int(uplink), "sent": int(sent), "seconds": self.clock.seconds}
+        link = torch.tensor(self.optimizer.stats.link)
+        if dist.is_initialized():
+            dist.all_reduce(link, dist.ReduceOp.MAX)
+        counts = {"busiest_link": int(link), "uplink": int(uplink), "sent": int(sent)}
+        return {**counts, "seconds": self.clock.seconds}
 
     def _over_all(self, sums: Tensor) -> Tensor:
         if dist.is_initialized():
@@ -165,14 +169,14 @@ def train(chosen: argparse.Namespace, rank: int, N: int) -> None:
                 )
             )
             tw.Measured(t.optimizer, log, norms=chosen.norms, step=snapshots.step)
-            bar = stack.enter_context(board()).add(method, steps, len(t.optimizer.anchor))
+            bar = stack.enter_context(board()).add(method, steps)
         while snapshots.step < steps:
             epoch, first = divmod(snapshots.step, per_epoch)
             for x, y in t.share.epoch(epoch, first):
                 loss, step = t.descend(x, y), snapshots.step + 1
                 if bar is not None:
-                    said, sent, _ = t.optimizer.stats.totals()
-                    bar.update(step, t.optimizer.round, float(loss), said, sent)
+                    stats = t.optimizer.stats
+                    bar.update(step, t.optimizer.round, float(loss), stats.link, stats.ddp_link)
                 if step % per_epoch == 0:
                     if step == steps and step % chosen.H:
                         t.optimizer.sync()

@@ -76,8 +76,7 @@ def one(name: str, setting: Setting, folder: Path, whole: bool) -> None:
 
         def tell(p: Progress) -> None:
             lines.write("evaluation", **vars(p))
-            said, sent, _ = met[0].stats.totals()
-            where = p.step, p.round, p.loss, said, sent
+            where = p.step, p.round, p.loss, met[0].stats.link, met[0].stats.ddp_link
             _told.put((log.name, f"{name} seed {setting.seed}", *where))
 
         train(replace(setting, target_error=0.0) if whole else setting, _digits, tell, meet=meet)
@@ -178,7 +177,7 @@ def _show(told: Any, shown: Board, bars: dict[str, RunProgress], steps: int) -> 
                 bars.pop(file).end()
             continue
         if file not in bars:
-            bars[file] = shown.add(name, steps, D)
+            bars[file] = shown.add(name, steps)
         bars[file].update(*numbers)
 
 
@@ -224,7 +223,8 @@ def publish(c: argparse.Namespace) -> None:
         "c a / (a + t). The target is reached when the mean of three evaluations in a row, one "
         "every max(8, H) steps (8 where each worker speaks at gaps of its own), is at most 0.10. "
         "Uplink, all workers together, in the paper's fixed-width accounting and as framed "
-        "(`len(frame)`). QTopK says 4 bits a value. Asynchronous: each worker's gaps are drawn "
+        "(`len(frame)`). All factors are the paper's uplink figure: the master's replies are not "
+        "counted. QTopK says 4 bits a value. Asynchronous: each worker's gaps are drawn "
         "from {1, ..., H}.",
         "",
         "## (a) one shared step size: c = 0.3, a = 1570 for every scheme",

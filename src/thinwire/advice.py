@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import os
 import sys
 import warnings
@@ -20,7 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from thinwire.compress import ByTensor, Compressor
+from thinwire.compress import ByTensor, Compressor, TwoLevel
 from thinwire.flat import Spans
 from thinwire.settings import Settings
 from thinwire.stats import Stats
@@ -63,19 +64,56 @@ def announce(run: Run) -> Progress:
     """Logs what a run is about to send, and when it ends, what it has sent."""
     settings, d = run.settings, run.spans.d
     H, C = H_at(settings.H, 0), settings.compressor
-    first, later = (format_size(HEADER + each.nbytes(run.spans)) for each in (C, C.settled))
-    most = later if first == later else f"{first}, falling to {later} by round {C.changes[-1]}"
-    when, dense = f"{H} local steps", format_size(4 * d * H)
-    if isinstance(settings.H, Timed):
-        when, dense = f"{settings.H.seconds:g} seconds", f"{format_size(4 * d)} a step"
+    first, later = (format_size(expected_bytes(c, run.spans)) for c in (C.in_round(0), C.settled))
+    size = later if first == later else f"{first}, falling to {later} by round {C.changes[-1]}"
+    when = (
+        f"{settings.H.seconds:g} seconds" if isinstance(settings.H, Timed) else f"{H} local steps"
+    )
+    about = "up to" if _may_shrink_much(C, run.spans) else "about"
     LOG.info(
-        "%d workers train %s parameters. After every %s each sends an update of at most %s; "
-        "gradients at every step would take %s. Method: %r, %r",
-        run.place[1], f"{d:,}", when, most, dense, C, settings.exchange,
+        "%d workers train %s parameters. After every %s each sends an update of %s %s; "
+        "uncompressed it would have %s. Method: %r, %r",
+        run.place[1], f"{d:,}", when, about, size, format_size(4 * d), C, settings.exchange,
     )  # fmt: skip
     progress = Progress(run)
     finalize(run, progress.ended, run.stats, os.getpid())
     return progress
+
+
+def expected_bytes(C: Compressor, spans: Spans) -> int:
+    """Returns about how long the frame of an update is, without compressing one.
+
+    The positions of k entries of n take about log2 C(n, k) bits; `nbytes` allows for a bitmap.
+    Codes count at their full width, though entropy coding may shorten them.
+
+    Args:
+        C: the compressor of one round.
+        spans: the tensors.
+
+    Example:
+        >>> from thinwire import Sign, TopK
+        >>> expected_bytes(TopK(density=0.01) >> Sign(), Spans.of(1_000_000))
+        11379
+    """
+    if isinstance(C, ByTensor):
+        runs = C.runs(spans)
+        return HEADER + sum(expected_bytes(run.compressor, run.spans) - HEADER for run in runs)
+    most = HEADER + C.nbytes(spans)
+    if not C.sends_index:
+        return most
+    at = C.layout(spans)
+    domains = zip(at.domains.diff().tolist(), at.domain_counts.tolist(), strict=True)
+    nats = sum(math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1) for n, k in domains)
+    return most - max(0, at.index_bytes - math.ceil(nats / math.log(2) / 8))
+
+
+def _may_shrink_much(C: Compressor, spans: Spans) -> bool:
+    """Whether entropy coding may make frames far shorter than `expected_bytes`."""
+    each = [run.compressor for run in C.runs(spans)] if isinstance(C, ByTensor) else [C]
+    # TwoLevel fits its levels so that all four codes are frequent.
+    return any(
+        c.quantizer.coding == "smallest" and not isinstance(c.quantizer, TwoLevel) for c in each
+    )
 
 
 class Progress:

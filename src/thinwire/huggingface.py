@@ -241,8 +241,12 @@ class ThinwireCallback:
 
     def _add_rounds(self, logs: dict[str, Any]) -> None:
         if self.rounds is not None:
-            sent = sum(self.rounds.stats.sent.values())
+            stats = self.rounds.stats
+            sent = sum(stats.sent.values())
             logs |= {"rounds": self.rounds.round, "sent_megabytes": round(sent / 1e6, 3)}
+            logs["link_megabytes"] = round(stats.link / 1e6, 3)
+            if stats.fewer_than_ddp is not None:
+                logs["fewer_than_ddp"] = round(stats.fewer_than_ddp, 2)
 
 
 class Evaluation:

@@ -267,8 +267,8 @@ class RoundRunner:
     def _report(self, report: RoundReport) -> None:
         """Reports a round to the log and to `on_round`, once it is applied."""
         worker = self.worker
-        worker.stats.rounds += 1
-        worker.stats.gradients += 4 * worker.spans.d * report.local_steps
+        N = worker.members.N if worker.members.elastic is None else 0
+        worker.stats.count_round(worker.spans.d, N, report.local_steps)
         if worker.site.rank == 0:
             report.log(worker.members.rank)
         if self.on_round is not None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from thinwire.busiest import ddp_link, fewer_or_more, format_times, ring_bytes, times_fewer
 from thinwire.exchange.shares import HELD
 from thinwire.host import Bytes
 from thinwire.transport.base import AllReduceOp, CommResult, CommStep, GroupOp
@@ -22,7 +23,7 @@ UP = (
 )
 DOWN = (Kind.REPLY.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
 LOST = "LOST"
-NOT_SUMS = ("shares", "held", "witness")
+NOT_SUMS = ("shares", "held", "witness", "_d", "_N")
 PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}
 
 
@@ -39,6 +40,9 @@ counted, from 0 to 1, and for how many rounds in a row."""
 class Stats:
     """Counts the frames of one worker; every figure is a sum of `len(frame)`.
 
+    A worker knows only its own `link`. The run's figure is that of the busiest worker; see
+    `thinwire.busiest`. If several ranks hold a replica together, each counts its part of the link.
+
     Attributes:
         framed: bytes of the frames this worker made, by kind. As in the papers, each frame counts
             once, however many receive it, and also if this worker itself does.
@@ -49,7 +53,7 @@ class Stats:
         repairs: dense rounds among this worker and its neighbours, which replaced what it had
             missed; their bytes are "REPAIR" in the counts by kind.
         rounds: rounds done.
-        gradients: bytes this worker would have sent with gradients at every step.
+        gradients: bytes of a float32 gradient for each local step of these rounds.
         shares: the share with which each rank's update counted in the last round, if there is a
             bound.
         held: by rank, the rounds in a row in which its update counted less than half.
@@ -68,6 +72,39 @@ class Stats:
         self.shares: list[float] = []
         self.held: Counter[int] = Counter()
         self.witness: Callable[[Bytes, bool], None] | None = None
+        self._d = self._N = 0
+
+    def count_round(self, d: int, N: int, local_steps: int) -> None:
+        """Counts a finished round of d parameters among N workers; N is 0 if it is not fixed."""
+        self.rounds += 1
+        self.gradients += 4 * d * local_steps
+        self._d, self._N = d, N
+
+    @property
+    def link(self) -> int:
+        """Bytes on this worker's link: those sent or those received, whichever are more.
+
+        Start-up is included. The engine's all-reduce counts as a ring's.
+        """
+        return max(self._both_ways())
+
+    def _both_ways(self) -> tuple[int, int]:
+        ring = ring_bytes(self.reduced, self._N)
+        return sum(self.sent.values()) + ring, sum(self.received.values()) + ring
+
+    @property
+    def ddp_link(self) -> int:
+        """Bytes that DDP would have put on this worker's link in as many steps.
+
+        It is 0 until this process has finished a round, and if the number of workers is not fixed:
+        with a hub, a bucket or a quorum.
+        """
+        return ddp_link(self._d, self._N, self.gradients / (4 * self._d)) if self._d else 0
+
+    @property
+    def fewer_than_ddp(self) -> float | None:
+        """`ddp_link` / `link`: how many times fewer bytes this link carried; None if unknown."""
+        return times_fewer(self.link, self.ddp_link)
 
     @property
     def uplink(self) -> int:
@@ -116,17 +153,23 @@ class Stats:
 
     @property
     def fewer(self) -> float:
-        """How many times fewer bytes this worker sends than with gradients at every step."""
+        """The papers' uplink figure: `gradients` over this worker's own updates, each once.
+
+        It leaves out copies, replies and start-up; `fewer_than_ddp` counts them.
+        """
         return self.gradients / max(self.uplink + self.reduced, 1)
 
     def __repr__(self) -> str:
-        sent, received = (format_size(sum(each.values())) for each in (self.sent, self.received))
-        times = f"{self.fewer:,.0f}" if self.fewer >= 10 else f"{self.fewer:.2g}"
+        sent, received = map(format_size, self._both_ways())
+        text = f"{self.rounds} round{'s' * (self.rounds != 1)}: sent {sent}, received {received}"
+        if (times := self.fewer_than_ddp) is not None:
+            return (
+                f"{text}, start-up included. This worker's link carried {fewer_or_more(times)} "
+                f"({format_size(self.ddp_link)} each way)"
+            )
         return (
-            f"{self.rounds} round{'s' * (self.rounds != 1)}: sent {sent}, received {received}, "
-            "with the first model and replies. "
-            f"This worker's own updates were {format_size(self.uplink + self.reduced)}: "
-            f"{times} times fewer bytes than with gradients at every step"
+            f"{text}. This worker's own updates were {format_size(self.uplink + self.reduced)}: "
+            f"the papers' uplink figure is {format_times(self.fewer)}x"
         )
 
     def totals(self) -> tuple[int, int, int]:

@@ -20,6 +20,7 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
+from thinwire.busiest import format_times, times_fewer
 from thinwire.errors import ConfigError
 from thinwire.files import check_writable, write_atomically
 from thinwire.runs import RunLog, machine
@@ -147,15 +148,12 @@ class RunProgress:
     Args:
         name: of the run.
         steps: local steps it will take.
-        d: parameters; a dense gradient has 4 d bytes.
         console: where to print a line now and then, if there is no bar.
         bar: what draws it on a terminal.
     """
 
-    def __init__(
-        self, name: str, steps: int, d: int, console: Console, bar: Progress | None
-    ) -> None:
-        self._name, self._steps, self._dense = name, steps, 4 * d
+    def __init__(self, name: str, steps: int, console: Console, bar: Progress | None) -> None:
+        self._name, self._steps = name, steps
         self._console, self._bar = console, bar
         self._task: TaskID | None = None
         if bar is not None:
@@ -163,23 +161,24 @@ class RunProgress:
         self._began: tuple[float, int, int] | None = None
         self._line = 0
 
-    def update(self, step: int, round: int, loss: float, uplink: int, sent: int) -> None:
+    def update(self, step: int, round: int, loss: float, link: int, ddp: int) -> None:
         """Shows where the run stands.
 
         Args:
             step: local steps done.
             round: rounds done.
             loss: the newest.
-            uplink: bytes of a worker's own messages, which the ratio is of.
-            sent: bytes that left it.
+            link: bytes on one worker's link so far, as `Stats.link` counts them.
+            ddp: bytes that DDP would have put on that link; 0 if unknown.
         """
         now = time.monotonic()
-        since, first, before = self._began = self._began or (now, step, sent)
+        since, first, before = self._began = self._began or (now, step, link)
         seconds = max(now - since, 1e-9)
-        ratio = f"{self._dense * step / uplink:.0f}x" if uplink else "-"
+        times = times_fewer(link, ddp)
+        beside = "" if times is None else f" (DDP: {format_times(times)}x)"
         note = (
-            f"round {round}, loss {loss:.3f}, {size(sent)} sent, {ratio}, "
-            f"{size((sent - before) / seconds if step > first else 0)}/s"
+            f"round {round}, loss {loss:.3f}, {size(link)} on this link{beside}, "
+            f"{size((link - before) / seconds if step > first else 0)}/s"
         )
         if self._bar is not None and self._task is not None:
             self._bar.update(self._task, completed=step, note=note)
@@ -203,9 +202,9 @@ class Board:
     def __init__(self, console: Console, bar: Progress | None) -> None:
         self._console, self._bar = console, bar
 
-    def add(self, name: str, steps: int, d: int) -> RunProgress:
-        """Returns what to tell of a run of so many steps, of a model of d parameters."""
-        return RunProgress(name, steps, d, self._console, self._bar)
+    def add(self, name: str, steps: int) -> RunProgress:
+        """Returns the progress display of a run of so many steps."""
+        return RunProgress(name, steps, self._console, self._bar)
 
     def echo(self, text: str) -> None:
         """Prints a line above the bars."""

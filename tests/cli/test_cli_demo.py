@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 from launcher_jobs import alive
 
+from thinwire.busiest import format_times
 from thinwire.link import Link
-from thinwire_cli.demo import sentence, table, times
+from thinwire_cli.demo import sentence, table
 from thinwire_cli.demo.train import LEARNING_RATES, METHODS, save_digits
 
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -61,7 +62,8 @@ def test_demo_counts_ddp_as_a_ring_all_reduce_of_every_gradient(tiny):
     N, steps = 2, 1438 // 2 // 16
     assert ddp["rounds"] == steps
     assert ddp["bytes"] == N * steps * 2 * (4 * D) * (N - 1) // N
-    assert ddp["ratio"] == 1
+    assert ddp["busiest_link"] == 4 * D + steps * 4 * D
+    assert ddp["ratio"] == ddp["fewer_than_ddp"] == 1
 
 
 @pytest.mark.network
@@ -74,6 +76,9 @@ def test_demo_leaves_equal_replicas_and_compresses(tiny):
     assert results["Qsparse TopK>>QSGD, H=8"]["ratio"] > 200
     for r in results.values():
         assert r["bytes"] == r["bytes_up"] + r["bytes_down"] == r["curve"][-1]["bytes"]
+        # Two workers: one of them sends half of all bytes or more, and start-up comes on top.
+        assert r["bytes"] / 2 < r["busiest_link"] == r["curve"][-1]["busiest_link"] < r["bytes"]
+        assert r["fewer_than_ddp"] == results["DDP"]["busiest_link"] / r["busiest_link"]
 
 
 @pytest.mark.network
@@ -159,15 +164,16 @@ def test_every_learning_rate_is_of_the_stated_grid():
 
 def result(method, accuracy, bytes, seconds, ratio):
     return {
-        "method": method, "accuracy": accuracy, "bytes": bytes, "ratio": ratio, "workers": 4,
-        "epochs": 1, "rounds": 9, "bytes_up": bytes, "bytes_down": 0, "seconds_here": seconds,
+        "method": method, "accuracy": accuracy, "busiest_link": bytes, "fewer_than_ddp": ratio,
+        "workers": 4, "epochs": 1, "rounds": 9, "seconds_here": seconds,
         "seconds_at_100_mbit": 1.0, "test_images": 200, "link": None,
     }  # fmt: skip
 
 
 def test_the_sentence_says_what_is_lost_as_well():
     said = sentence([result("DDP", 0.9, 1000, 2.0, 1.0), result("Thin", 0.88, 10, 3.0, 100.0)])
-    assert "Thin sent 100 times fewer bytes than DDP and got 4 test images fewer right" in said
+    assert "Thin put 100 times fewer bytes than DDP on the busiest link and got 4 test" in said
+    assert "got 4 test images fewer right" in said
     assert "between 88.0% (Thin) and 90.0% (DDP)" in said
     assert "the slowest here was Thin (3.0 s; DDP 2.0 s)" in said
 
@@ -183,4 +189,4 @@ def test_the_table_has_one_row_a_method():
 
 
 def test_large_ratios_are_plain_numbers():
-    assert times(123_456.0) == "123456"
+    assert format_times(123_456.0) == "123456"

@@ -80,6 +80,24 @@ def test_a_curve_is_the_mean_of_its_seeds_within_their_band(page: Path) -> None:
     assert series.ratio == pytest.approx(4 * 1000 * 4 * 48 / series.last("uplink")[0])
 
 
+def test_fewer_bytes_compares_the_busiest_link_with_ddps(page: Path, tmp_path: Path) -> None:
+    with RunLog("case", 0, {"workers": 4}, tmp_path / "a.jsonl", parameters=1000) as log:
+        for step in (5, 10):
+            log.write("evaluation", step=step, loss=1 / step, busiest_link=64 * step, uplink=step)
+    assert report(tmp_path / "a.jsonl", "-o", tmp_path / "r.html") == 0
+    text = (tmp_path / "r.html").read_text()
+    heads, cells = (re.findall(rf"<{tag}(?: [^>]*)?>(.*?)</{tag}>", text) for tag in ("th", "td"))
+    row = dict(zip(heads, cells, strict=True))
+    # DDP: 4 kB at its start, and 6 kB at each step.
+    assert (row["busiest link"], row["fewer bytes"]) == ("640 B", "100x")
+    assert "16000x" in row.values()
+    assert text.count("<figure>") == 2
+    assert "loss against bytes on the busiest link" in text
+    # Logs that have only the uplink make no claim about links.
+    assert "fewer bytes" not in page.read_text()
+    assert "uplink figure" in page.read_text()
+
+
 def test_the_page_asks_for_nothing_outside_itself(page: Path) -> None:
     text = page.read_text()
     links = re.findall(r'(?:src|href)="([^"]*)"', text)

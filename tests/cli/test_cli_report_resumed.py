@@ -49,7 +49,7 @@ def test_a_run_and_its_resumption_are_one_curve(counted: int, tmp_path: Path) ->
     assert [(p.x, p.y) for p in curve] == [
         (240, 0.9), (480, 0.5), (720, 0.25), (960, 0.2), (1200, 0.1)
     ]  # fmt: skip
-    assert (row(page)["loss"], row(page)["steps"], row(page)["bytes sent"]) == (
+    assert (row(page)["loss"], row(page)["steps"], row(page)["uplink"]) == (
         "0.1",
         "40",
         "1.20 kB",

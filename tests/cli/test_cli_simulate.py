@@ -34,6 +34,20 @@ def test_it_trains_for_real_and_draws_who_computes(tmp_path, capsys, monkeypatch
     assert "machines compute" in out
 
 
+@pytest.mark.parametrize("more", [[], ["--params", "7850"]], ids=["real", "sizes"])
+def test_a_masters_link_is_compared_with_ddps(more, tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    job = ["--workers", "4", "--rounds", "3", "--preset", "local_sgd", "--H", "1"]
+    code, out, _ = run([*job, "--json", "r.json", *more], capsys)
+    assert code == 0
+    (result,) = json.loads((tmp_path / "r.json").read_text())["results"]
+    # A master moves three models a step, where a ring moves one and a half.
+    assert result["ddp_link"] == 4 * 7850 * (1 + 3 * 1.5)
+    assert result["busiest_link"] == pytest.approx(4 * 7850 * 3 * 3, rel=0.02)
+    assert result["fewer_than_ddp"] == result["ddp_link"] / result["busiest_link"]
+    assert "times more bytes than DDP" in out
+
+
 def test_sizes_only_says_so_and_is_the_same_again(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     said = "--workers 8 --params 7B --preset qprsgd_gossip --rounds 3 --straggle 5%"

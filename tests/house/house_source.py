@@ -21,6 +21,7 @@ ROOMS = (
         "host",
         "files",
         "units",
+        "busiest",
         "encryption",
         "store",
     ),

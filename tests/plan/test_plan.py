@@ -12,6 +12,7 @@ import thinwire as tw
 from thinwire.exchange.traffic import Sizes
 from thinwire.link import Link
 from thinwire.simulate.plan import (
+    DEFAULT,
     LEAST_ROUNDS,
     MOST_H,
     Coding,
@@ -22,7 +23,10 @@ from thinwire.simulate.plan import (
     most_compared,
     options,
     sent_entries,
+    totals,
 )
+from thinwire.simulate.run import Method, run_sizes
+from thinwire.simulate.virtual_time import Compute
 from thinwire.wire.frame import HEADER
 from thinwire_cli import main
 from thinwire_cli.mesh import mesh_code
@@ -61,6 +65,16 @@ def test_a_master_hears_all_and_answers_all() -> None:
     # The answers share the master's line, and so all come with the last.
     line = (found.sent + 7 * Sizes(C, 10_000_000).whole) * 8 / 1e8 * 1.0456
     assert found.talk == pytest.approx(line + 0.02, rel=0.01)
+
+
+@pytest.mark.parametrize("N", [3, 12])
+def test_the_defaults_total_is_that_of_all_its_rounds(N: int) -> None:
+    option, job = BY_NAME[DEFAULT], replace(JOB, params=1 << 17, workers=N, steps=80)
+    assert option.code == "tw.qsparse_local_sgd(H={H})"
+    method = Method(option.preset["exchange"], Sizes(option.preset["compressor"], job.params), 8)
+    ended = run_sizes(method, [job.link] * N, 10, Compute(job.step))
+    _, link = totals(cost(option, job), 8, job)
+    assert link == pytest.approx(max(*ended.sent, *ended.received), rel=0.05)
 
 
 def test_the_needed_H_is_the_fewest_that_reaches_the_utilisation() -> None:
@@ -254,6 +268,9 @@ def test_the_command_prints_a_table_a_reason_and_code_within_80_columns(
     told = {r["method"]: r for r in json.loads(file.read_text())["results"]}
     assert told["vanilla, all-reduce"]["H_needed"] is None
     assert told["local SGD, all-reduce"]["H_needed"] > 1
+    take = json.loads(file.read_text())["take"]
+    assert take["fewer_than_ddp"] == 4e7 * (1 + 10_000 * 1.75) / take["busiest_link"]
+    assert "times fewer bytes than DDP" in " ".join(out.split())
 
 
 def test_workers_of_several_ranks_are_told_of_their_mesh(capsys, monkeypatch, tmp_path) -> None:

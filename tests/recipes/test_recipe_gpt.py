@@ -50,9 +50,11 @@ def test_every_method_sees_the_same_tokens_and_leaves_one_log(
     assert list(tmp_path.iterdir()) == [log]
     if name == "ddp":
         assert result["uplink"] == 4 * parameters(TINY) * 2 * 12
-        assert result["ratio"] == 1.0
+        assert result["busiest_link"] == 4 * parameters(TINY) * (1 + 12)
+        assert result["ratio"] == result["fewer_than_ddp"] == 1.0
     else:
         assert result["ratio"] > 2.4
+        assert result["fewer_than_ddp"] == 4 * parameters(TINY) * 13 / result["busiest_link"] > 2
     assert run(cell(name), text, log) == finished(log)
 
 
@@ -159,8 +161,8 @@ def test_a_plan_tunes_lever_by_lever_and_tabulates_what_it_trained(tmp_path: Pat
 
 
 def test_a_goal_is_held_or_missed_as_the_means_say() -> None:
-    def runs(bits: float, uplink: float) -> list[dict[str, float]]:
-        each = {"uplink": uplink, "ratio": 4e4 / uplink}
+    def runs(bits: float, link: float) -> list[dict[str, float]]:
+        each = {"busiest_link": link, "fewer_than_ddp": 4e4 / link}
         return [{"bits_per_byte": bits + spread, **each} for spread in (-0.01, 0.01)]
 
     found = {"ddp": runs(2.0, 4e4), "diloco-h4": runs(2.2, 1e4), "qsparse-h4": runs(2.08, 200.0),

@@ -70,6 +70,7 @@ def test_rank_0_says_what_a_run_will_send_and_what_it_has_sent(told: list[dict])
     # One line when training starts, one when it ends; the program has set up no logging.
     assert "thinwire: 2 workers train 4 parameters. After every 2 local steps each sends" in first
     assert "thinwire: training ended after 1 round: sent" in first
+    assert "start-up included. This worker's link carried" in first
     assert "2 workers train" not in second
 
 

@@ -49,6 +49,9 @@ def test_the_trainers_logs_have_rounds_and_bytes(whole) -> None:
     # A round after each third step, and a last one; none for the checkpoint after step 4.
     assert [log["rounds"] for log in logs] == [0, 1, 2, 2, 4]
     assert logs[-1]["sent_megabytes"] > logs[1]["sent_megabytes"] > 0
+    assert logs[-1]["link_megabytes"] >= logs[-1]["sent_megabytes"]
+    assert "fewer_than_ddp" not in logs[0]
+    assert logs[-1]["fewer_than_ddp"] > 0
 
 
 def test_a_run_goes_on_from_the_trainers_checkpoint_in_the_same_bits(whole, tmp_path) -> None:

@@ -316,7 +316,9 @@ def _some(names: Sequence[str], between: str = ", ") -> str:
 
 PLACES = ("step", "epoch", "round")
 """Keys that give a line's place in a run, the most reliable first."""
-COUNTS = ("uplink", "sent", "received", "bits", "seconds", "link_seconds", "tokens", "epoch")
+BYTES = ("uplink", "sent", "busiest_link")
+"""Keys of an evaluation that count bytes from the start of a run."""
+COUNTS = (*BYTES, "received", "bits", "seconds", "link_seconds", "tokens", "epoch")
 """Keys of an evaluation whose values only grow."""
 CLASSES = ("header", "index", "scale", "value")
 """Keys of a round whose values only grow: bytes so far by class."""
@@ -424,7 +426,7 @@ def _missing(
     if at is None:
         at = max(last[-1] if last else 0.0, here[0] - apart)
         # Between two tests only the bytes themselves show where they were 0.
-        zeros = (_zero(_points(new, by, key)) for key in ("uplink", "sent"))
+        zeros = (_zero(_points(new, by, key)) for key in BYTES)
         at = next((zero for zero in zeros if zero is not None and zero > at), at)
     found: dict[str, float] = {}
     for key in keys:

@@ -23,9 +23,10 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
 
+from thinwire.busiest import ddp_link, ring_bytes
 from thinwire.compress import QSGD, Compressor, Identity, TopK, TwoLevel
 from thinwire.errors import ConfigError
-from thinwire.exchange import AllReduce, Feedback, Gather, RoundContext
+from thinwire.exchange import AllReduce, Exchange, Feedback, Gather, RoundContext, Server
 from thinwire.exchange.traffic import Sizes
 from thinwire.flat import Spans
 from thinwire.keys import Key
@@ -62,6 +63,8 @@ LEAN = 0.1
 
 MLP = "bench/RESULTS-mnist_mlp.md"
 SHORT = "bench/RESULTS-short_runs.md"
+DEFAULT = "Qsparse 5 %, default"
+"""The row of `qsparse_local_sgd` with no argument but H."""
 NOTHING = "not measured here"
 
 
@@ -153,6 +156,11 @@ class Job:
     def most_H(self) -> int:
         """The most local steps a round that may be recommended."""
         return max(1, min(MOST_H, self.steps // LEAST_ROUNDS))
+
+    @property
+    def ddp_link(self) -> int:
+        """Bytes on each of DDP's links in the whole run."""
+        return ddp_link(self.params, self.workers, self.steps)
 
     @property
     def part(self) -> int:
@@ -248,7 +256,7 @@ def cost(option: Option, job: Job) -> Cost:
     seconds, sent, received = _settled(method, links, silent)
     talk, code = seconds - H * job.step, 0.0
     if isinstance(preset["exchange"], AllReduce):
-        sent = received = [2 * (N - 1) * 4 * job.params // N] * N
+        sent = received = [ring_bytes(4 * job.params, N)] * N
     if option.name in job.coding:
         coded = job.coding[option.name].on(silent, sizes, job.shards)
         # Workers that share cores drift, and a few rounds may happen to end a little sooner.
@@ -260,7 +268,7 @@ def cost(option: Option, job: Job) -> Cost:
 
 
 @lru_cache
-def early_rounds(compressor: Compressor, rounds: int) -> int:
+def early_rounds(compressor: Compressor, exchange: Exchange, N: int, rounds: int) -> int:
     """Returns what the first rounds of a run cost in addition, as a number of later rounds.
 
     If later rounds keep fewer entries, a plan shows the cost of one of those. The first rounds of a
@@ -268,33 +276,43 @@ def early_rounds(compressor: Compressor, rounds: int) -> int:
 
     Args:
         compressor: the method's.
+        exchange: the method's; replies need not shrink as fast as updates.
+        N: workers.
         rounds: how long the run is.
 
     Example:
-        >>> early_rounds(TopK(density=0.01), 1000)
+        >>> early_rounds(TopK(density=0.01), Gather(), 4, 1000)
         0
-        >>> early_rounds(TopK(density=0.01, thinning=0.75), 10) < 400
+        >>> early_rounds(TopK(density=0.01, thinning=0.75), Gather(), 4, 10) < 400
         True
     """
     if not compressor.thins:
         return 0
-    sizes, changes = Sizes(compressor, 1 << 16), compressor.changes
-    last = sizes.in_round(changes[-1]).whole
+    # Only the proportion counts, so a small model and a few workers stand for all.
+    sizes, few, changes = Sizes(compressor, 1 << 17), min(N, 8), compressor.changes
+
+    def link(round: int) -> int:
+        method = Method(exchange, sizes.in_round(round), 1)
+        ended = run_sizes(method, [Link(1e9, 0.0)] * few, 1, Compute(1.0))
+        return max(*ended.sent, *ended.received)
+
     short = [*(change for change in changes if change < rounds), min(rounds, changes[-1])]
-    sent = sum((b - a) * sizes.in_round(a).whole for a, b in pairwise(short))
-    return round(sent / last) - short[-1]
+    sent = sum((b - a) * link(a) for a, b in pairwise(short))
+    return round(sent / link(changes[-1])) - short[-1]
 
 
 def totals(cost: Cost, H: int, job: Job) -> tuple[float, float]:
-    """Returns the seconds of a whole run, and the bytes that its busiest worker sends or receives.
+    """Returns the seconds of a whole run, and the bytes on its busiest link.
+
+    The workers are taken to start from equal models, so that no first model is sent.
 
     Args:
         cost: the method's.
         H: its local steps a round.
         job: what is trained, for `job.steps`.
     """
-    rounds = max(1, job.steps // H)
-    early = early_rounds(cost.option.preset["compressor"], rounds)
+    rounds, preset = max(1, job.steps // H), cost.option.preset
+    early = early_rounds(preset["compressor"], preset["exchange"], job.workers, rounds)
     more = early * (cost.talk + cost.code)
     seconds = rounds * cost.seconds(H, job.step) + more
     return seconds, (rounds + early) * max(cost.sent, cost.received)
@@ -445,15 +463,21 @@ def options() -> tuple[Option, ...]:
         Option("TopK-SGD 1 %", "tw.topk_sgd()", topk_sgd(), "digits MLP: as good as DDP (README)"),
         Option("EF-SignSGD", "tw.ef_sign_sgd()", ef_sign_sgd(), NOTHING),
         Option(
+            DEFAULT,
+            "tw.qsparse_local_sgd(H={H})",
+            qsparse_local_sgd(),
+            f"4 workers, MLPs and a small GPT, H = 8: as local SGD with the exact mean ({SHORT})",
+        ),
+        Option(
             "Qsparse 5 %, gather",
             "tw.qsparse_local_sgd(H={H}, exchange=tw.Gather())",
             qsparse_local_sgd(exchange=Gather(Feedback())),
-            f"MLPs and a small GPT, H = 8: as local SGD with the exact mean ({SHORT})",
+            "as the default with up to 4 workers, to the last bit",
         ),
         Option(
             "Qsparse 1 %, server",
-            f"tw.qsparse_local_sgd(H={{H}}, {two_code})",
-            qsparse_local_sgd(compressor=two),
+            f"tw.qsparse_local_sgd(H={{H}}, {two_code}, exchange=tw.Server())",
+            qsparse_local_sgd(compressor=two, exchange=Server(Feedback())),
             f"H = 8: MLPs as local SGD with the exact mean, a small GPT 2.5 % behind ({SHORT})",
         ),
         Option(
@@ -593,7 +617,7 @@ def with_density(option: Option, density: float) -> Option | None:
 
     Example:
         >>> from thinwire.simulate.plan import options
-        >>> with_density(options()[5], 0.05).name
+        >>> with_density(options()[6], 0.05).name
         'Qsparse 5 %, server'
     """
     C, exchange = option.preset["compressor"], option.preset["exchange"]
@@ -609,4 +633,5 @@ def with_density(option: Option, density: float) -> Option | None:
         made = " >> ".join(f"tw.{half!r}" for half in (denser.sparsifier, denser.quantizer))
         code = option.code.replace("H={H}", f"H={{H}}, compressor={made}")
     name = option.name.replace(f"{100 * sparsifier.density:g} %", f"{100 * density:g} %")
+    name = name.removesuffix(", default")
     return replace(option, name=name, code=code, preset={**option.preset, "compressor": denser})

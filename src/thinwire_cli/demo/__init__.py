@@ -16,6 +16,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from thinwire.busiest import fewer_or_more, format_times, times_fewer
 from thinwire.errors import ConfigError
 from thinwire.files import check_writable, write_atomically
 from thinwire.link import Link
@@ -55,7 +56,8 @@ def demo(
     picture: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Also draw accuracy against bytes sent, as a PNG picture."
+            metavar="FILE",
+            help="Also draw accuracy against bytes on the busiest link, as a PNG picture.",
         ),
     ] = None,
     log: Annotated[
@@ -89,6 +91,7 @@ def demo(
         for result in results:
             for p in result["curve"]:
                 point = {"epoch": p["epoch"], "sent": p["bytes"], "accuracy": p["accuracy"]}
+                point["busiest_link"] = p["busiest_link"]
                 run.write("evaluation", method=result["method"], **point)
             run.write("result", **result)
     if json is not None:
@@ -141,6 +144,8 @@ def compare(
     results = [{**method, "workers": N, **summary(shown[method["method"]])} for method in plan]
     for result in results:
         result["link"] = link
+        result["fewer_than_ddp"] = times_fewer(result["busiest_link"], results[0]["busiest_link"])
+        # Of all links together, without start-up. Only the JSON and the log have it.
         result["ratio"] = results[0]["bytes"] / result["bytes"]
     return results
 
@@ -158,6 +163,7 @@ def summary(messages: list[Message]) -> dict[str, Any]:
         {
             "epoch": epoch,
             "bytes": sum(m["up"] + m["down"] for m in epochs[epoch]),
+            "busiest_link": max(m["own_link"] for m in epochs[epoch]),
             "accuracy": next(m["accuracy"] for m in epochs[epoch] if m["rank"] == 0),
         }
         for epoch in sorted(epochs)
@@ -167,10 +173,12 @@ def summary(messages: list[Message]) -> dict[str, Any]:
     return {
         "accuracy": root["accuracy"],
         "rounds": root["rounds"],
+        "busiest_link": curve[-1]["busiest_link"],
         "bytes_up": sum(m["up"] for m in last),
         "bytes_down": sum(m["down"] for m in last),
         "bytes": curve[-1]["bytes"],
         "bytes_setup": sum(m["setup"] for m in last),
+        # What `seconds_at_100_mbit` is the time of: a master's two directions follow each other.
         "bytes_busiest_link": max(m["link"] for m in last),
         "seconds_here": root["seconds"],
         "seconds_at_100_mbit": max(m["link"] for m in last) * 8 / LINK,
@@ -194,11 +202,10 @@ def _announce(drawn: Bars, names: list[str], epochs: int) -> None:
 Result = dict[str, Any]
 
 CAPTION = """\
-up, down: bytes sent between processes, all workers together, measured with
-frame headers; the set-up ({setup} for all methods) is not included. DDP
-sends no frames: its bytes are the measured gradient bytes times 2(N-1)/N,
-which a ring all-reduce sends, half of them under up and half under down.
-ratio: DDP's bytes / the method's bytes.
+busiest link: the most bytes that one worker sent or received, measured with
+frame headers and start-up. DDP sends no frames: its bytes are the measured
+gradient bytes times 2(N-1)/N, as a ring all-reduce sends them, and the model
+once at its start. fewer bytes: DDP's link / the method's busiest link.
 {how}"""
 HERE = """\
 train: seconds of training measured on this machine, without start and tests.
@@ -218,10 +225,9 @@ def show(results: list[Result]) -> None:
     """Prints the table, its caption and the sentence."""
     console = Console(highlight=False)
     console.print(table(results))
-    setup = size(sum(r["bytes_setup"] for r in results))
     link = results[0]["link"]
     how = HERE if link is None else PACED.format(link=Link.parse(link).say())
-    console.print(CAPTION.format(setup=setup, how=how), style="dim")
+    console.print(CAPTION.format(how=how), style="dim")
     for result in results:
         for note in result["notes"]:
             console.print(for_rich(f"{result['method']}: {note}."), style="dim")
@@ -241,16 +247,15 @@ def table(results: list[Result]) -> Table:
     drawn.add_column("method", no_wrap=True)
     unshaped = first["link"] is None
     seconds = ("train\ns", "send\ns") if unshaped else ("s on\nthe link",)
-    for name in ("test\nacc.", "\nrounds", "\nup", "\ndown", "\nratio", *seconds):
+    for name in ("test\nacc.", "\nrounds", "busiest\nlink", "fewer\nbytes", *seconds):
         drawn.add_column(name, justify="right", no_wrap=True)
     for r in results:
         drawn.add_row(
             for_rich(r["method"]),
             f"{r['accuracy']:.1%}",
             f"{r['rounds']}",
-            size(r["bytes_up"]),
-            size(r["bytes_down"]),
-            times(r["ratio"]) + "x",
+            size(r["busiest_link"]),
+            format_times(r["fewer_than_ddp"]) + "x",
             f"{r['seconds_here']:.1f}",
             *([f"{r['seconds_at_100_mbit']:.2f}"] if unshaped else []),
         )
@@ -260,26 +265,16 @@ def table(results: list[Result]) -> Table:
 def sentence(results: list[Result]) -> str:
     """Returns one sentence that sums up the table from its numbers, losses included."""
     dense, *others = results
-    least = min(others, key=lambda r: r["bytes"])
+    least = min(others, key=lambda r: r["busiest_link"])
     slowest = max(results, key=lambda r: r["seconds_here"])
     where = "here" if dense["link"] is None else "on the link"
     beside = "" if slowest is dense else f"; DDP {dense['seconds_here']:.1f} s"
     return (
-        f"{least['method']} sent {times(least['ratio'])} times fewer bytes than DDP and "
+        f"{least['method']} put {fewer_or_more(least['fewer_than_ddp'])} on the busiest link and "
         f"{_difference(least, dense)}; {_spread(results)}, and one test image is "
         f"{1 / dense['test_images']:.1%}; the slowest {where} was {slowest['method']} "
         f"({slowest['seconds_here']:.1f} s{beside})."
     )
-
-
-def times(ratio: float) -> str:
-    """Returns a ratio to three figures, never as a power of ten.
-
-    Example:
-        >>> times(8.479), times(34.14), times(1234.5)
-        ('8.48', '34.1', '1234')
-    """
-    return f"{ratio:.0f}" if ratio >= 100 else f"{ratio:.3g}"
 
 
 def _difference(result: Result, dense: Result) -> str:
@@ -328,9 +323,9 @@ def draw(results: list[dict[str, Any]], file: Path) -> None:
     low = min(p["accuracy"] for r in results for p in r["curve"])
     top = max(p["accuracy"] for r in results for p in r["curve"])
     height = max(top - low, 0.05)
-    tiers = _tiers([r["bytes"] for r in results])
+    tiers = _tiers([r["busiest_link"] for r in results])
     for result, (colour, marker, line), tier in zip(results, cycle(STYLES), tiers, strict=False):
-        x = [point["bytes"] for point in result["curve"]]
+        x = [point["busiest_link"] for point in result["curve"]]
         y = [point["accuracy"] for point in result["curve"]]
         axes.plot(
             x, y, color=colour, linestyle=line, linewidth=1.6, marker=marker, markersize=6,
@@ -351,12 +346,12 @@ def draw(results: list[dict[str, Any]], file: Path) -> None:
     axes.xaxis.set_major_formatter(FuncFormatter(lambda n, _: _round_size(n)))
     axes.xaxis.set_minor_formatter(NullFormatter())
     axes.yaxis.set_major_formatter(PercentFormatter(1.0, decimals=0))
-    axes.set_xlabel("bytes sent by all workers, both directions (log scale)")
+    axes.set_xlabel("bytes on the busiest link, start-up included (log scale)")
     axes.set_ylabel("test accuracy (% of images)")
     first = results[0]
     axes.set_title(
         f"Handwritten digits, {first['workers']} workers, {first['epochs']} epochs: bytes that "
-        "each method sent",
+        "each method needs",
         loc="left",
     )
     axes.grid(True, alpha=0.25)

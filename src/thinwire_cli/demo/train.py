@@ -18,6 +18,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire import flat
+from thinwire.busiest import ddp_link
 from thinwire.compress import QSGD, TopK
 from thinwire.errors import ConfigError
 from thinwire.exchange import Server
@@ -220,6 +221,7 @@ def _with_local_sgd(
             if isinstance(optimizer.exchange, Server)
             else max(incoming, outgoing),
             "setup": setup,
+            "own_link": optimizer.stats.link,
         }
 
     _epochs(
@@ -231,7 +233,7 @@ def _with_ddp(method: Method, digits: Digits, epochs: int, emit: Emit, line: Pac
     model = network(digits.seed)
     ddp = DistributedDataParallel(model)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=method.lr)
-    handed, steps = [0], [0]
+    handed, steps, d = [0], [0], sum(p.numel() for p in model.parameters())
     paced = None if line is None else line.over(HEADER, length)
 
     def counted(bucket: Any) -> torch.futures.Future[Tensor]:
@@ -250,7 +252,8 @@ def _with_ddp(method: Method, digits: Digits, epochs: int, emit: Emit, line: Pac
         # A ring all-reduce sends (N - 1)/N of the vector to add it up, and as much again to
         # spread the sum. Both directions of a link are in use at once.
         half = handed[0] * (digits.N - 1) // digits.N
-        return {"rounds": steps[0], "up": half, "down": half, "link": 2 * half, "setup": 0}
+        counts = {"rounds": steps[0], "up": half, "down": half, "link": 2 * half, "setup": 0}
+        return {**counts, "own_link": ddp_link(d, digits.N, handed[0] / (4 * d))}
 
     def anchor() -> Tensor:
         return flat.read(list(model.parameters()))

@@ -179,7 +179,7 @@ def show(result: dict[str, Any]) -> None:
         + ", ".join(f"{name} {n}" for name, n in result["updates"].items())
     )
     typer.echo(
-        f"workers sent {size(result['bytes_up'])} ({ratio:.0f} times fewer than uncompressed), "
+        f"workers sent {size(result['bytes_up'])} (updates compressed to 1/{ratio:.0f}), "
         f"the hub sent {size(result['bytes_down'])}"
     )
     verdict = "equal" if result["equal"] else "NOT EQUAL"

@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from thinwire import units
+from thinwire.busiest import fewer_or_more, times_fewer
 from thinwire.errors import ConfigError
 from thinwire.files import check_writable
 from thinwire.link import Link
@@ -158,7 +159,7 @@ def plan(
     by_clock = timed_plan(best, H, job, each)
     if json is not None:
         results = [{**record(c, job), "code": code(c, c.H, job)} for c in costs]
-        chosen = {"method": best.option.name, "H": H, "reason": reason, "code": code(best, H, job)}
+        chosen = advice_record(best, H, reason, job)
         plan = {**document("plan", None, results), "job": facts(job), "take": chosen}
         if beside is not None:
             plan["overlapped"] = {
@@ -287,12 +288,27 @@ def record(cost: Cost, job: Job) -> dict[str, Any]:
     }
 
 
+def advice_record(best: Cost, H: int, reason: str, job: Job) -> dict[str, Any]:
+    """Returns the recommendation as plain data."""
+    from thinwire.simulate.plan import totals
+
+    _, link = totals(best, H, job)
+    return {
+        "method": best.option.name,
+        "H": H,
+        "reason": reason,
+        "code": code(best, H, job),
+        "busiest_link": link,
+        "fewer_than_ddp": times_fewer(link, job.ddp_link),
+    }
+
+
 USUAL_LATENCY = "20ms"
 """Between machines of one country."""
 WELL_TRIED = 16
 """Local steps a round up to which the project's own runs lose little accuracy."""
 CAPTION = """\
-sends: what the busiest worker sends or receives in a round, whichever is more.
+link: bytes on the busiest link in a round: sent or received, whichever is more.
 wire: time on the wire in a round, with the headers of Ethernet, IP and TCP.
 codec: time to compress and decompress, {coding}.
 round: time of a whole round with the method's usual H: local steps, wire and
@@ -370,7 +386,7 @@ def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: s
     )
     drawn.add_column("\nmethod", no_wrap=True)
     seconds, needed = ("wire\ns", "codec\ns", "\nH", "round\ns"), f"H for\n{asked}"
-    for name in ("\nsends", *seconds, "\nbusy", needed, "\nmemory"):
+    for name in ("\nlink", *seconds, "\nbusy", needed, "\nmemory"):
         drawn.add_column(name, justify="right", no_wrap=True)
     for c in costs:
         drawn.add_row(
@@ -420,10 +436,13 @@ def prospect(job: Job, plain: Cost, best: Cost, H: int) -> str:
     """
     from thinwire.simulate.plan import totals
 
-    (seconds, sent), (slow, much) = totals(best, H, job), totals(plain, 1, job)
+    (seconds, link), (slow, _) = totals(best, H, job), totals(plain, 1, job)
+    times = times_fewer(link, job.ddp_link)
+    assert times is not None
     text = (
-        f"The run then takes about {span(seconds)}, and its busiest worker sends or receives "
-        f"{size(sent)}. With gradients at every step: {span(slow)} and {size(much)}."
+        f"The run then takes about {span(seconds)}. If all workers start from the same model, its "
+        f"busiest link carries {size(link)}: {fewer_or_more(times)}. "
+        f"DDP takes {span(slow)}, with {size(job.ddp_link)} on each link."
     )
     asked = job.utilisation / (1 - job.utilisation)
     fewest = max(1, math.ceil(asked * best.talk / job.step))

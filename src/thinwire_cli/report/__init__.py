@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from thinwire.busiest import format_times
 from thinwire.errors import ConfigError
 from thinwire.runs.run import finite
 from thinwire.text import for_html
@@ -90,6 +91,20 @@ def _check_matplotlib() -> None:
 
 DARK = ("#e8e8e8", "#6cb6ee", "#ff9d5c", "#3fd0a0", "#efa6cf", "#e0c04a", "#9fd0f5", "#c79be6")
 NOTHING = "-"
+COLUMNS = {
+    "busiest link": "the most bytes that one worker sent or received, start-up included",
+    "fewer bytes": "how many times fewer bytes that is than on each link of DDP, which all-reduces "
+    "float32 gradients over a ring at every step",
+    "all traffic": "every byte that a worker or master sent, with copies and replies",
+    "uplink": "the updates of all workers, each counted once",
+    "papers' uplink figure": "how many times smaller the uplink is than a float32 gradient of each "
+    "worker at every step; it leaves out copies, replies and start-up",
+    "computes": "the part of the time from the first round to the last in which a worker took "
+    "local steps",
+    "on the wire": "the part in which a round was on its way",
+    "waits": "the part in which the worker waited for a round",
+}
+"""What the table's columns mean."""
 MARKS = "●■▲◆▼✚✖⬟"
 
 _CSS = """
@@ -177,15 +192,16 @@ def _legend(s: Series) -> str:
 
 def _table(series: Sequence[Series]) -> Iterator[str]:
     metrics = metrics_of(series)
-    heads = ["method", *map(label_of, metrics), "steps", "rounds", "bytes sent", "all traffic"]
-    heads += ["fewer bytes", "seconds", "computes", "on the wire", "waits"]
+    heads = ["method", *map(label_of, metrics), "steps", "rounds", "busiest link", "fewer bytes"]
+    heads += ["all traffic", "uplink", "papers' uplink figure"]
+    heads += ["seconds", "computes", "on the wire", "waits"]
     rows = []
     for s in series:
         cells = [f"<b>{s.letter}</b> {for_html(s.label)}"]
         cells += [_spread(metric, s) for metric in metrics]
         cells += [_mean(s.last(key), "{:.0f}".format) for key in ("step", "round")]
-        cells += [_mean(s.last(key), size) for key in ("uplink", "sent")]
-        cells.append(NOTHING if s.ratio is None else f"{s.ratio:.4g}x")
+        cells += [_mean(s.last("busiest_link"), size), _times(s.fewer_than_ddp)]
+        cells += [*(_mean(s.last(key), size) for key in ("sent", "uplink")), _times(s.ratio)]
         cells.append(_mean(s.last("seconds"), "{:.1f}".format))
         cells.append(_mean([1 - part for part in s.times("waited")], "{:.1%}".format))
         cells += [_mean(s.times(key), "{:.1%}".format) for key in ("took", "waited")]
@@ -197,16 +213,16 @@ def _table(series: Sequence[Series]) -> Iterator[str]:
     for cells in rows:
         yield f"<tr>{''.join(f'<td>{cells[n]}</td>' for n in known)}</tr>"
     yield "</tbody></table></div>"
+    explained = [f"{heads[n]}: {COLUMNS[heads[n]]}." for n in known if heads[n] in COLUMNS]
     yield (
         "<p><small>Each row describes the last step that all runs of the method have evaluated: "
-        "their mean, +- half the distance from the smallest to the largest value. bytes sent: "
-        "the updates of all workers, each counted once. all traffic: every byte that a worker or "
-        "master sent, with copies and replies. fewer bytes: how many times fewer bytes were sent "
-        "than if every worker sent its float32 gradients at every step. computes, on the wire, "
-        "waits: parts of the time from the first round to the last in which a worker took local "
-        "steps, in which a round was on its way, and in which the worker waited for "
-        "it.</small></p>"
+        "their mean, +- half the distance from the smallest to the largest value. "
+        f"{for_html(' '.join(explained))}</small></p>"
     )
+
+
+def _times(times: float | None) -> str:
+    return NOTHING if times is None else f"{format_times(times)}x"
 
 
 def _spread(metric: str, s: Series) -> str:

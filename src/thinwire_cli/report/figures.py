@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from thinwire.errors import ConfigError
+from thinwire.runs.join import BYTES
 from thinwire.text import for_figure, for_html
 from thinwire_cli.output import size
 from thinwire_cli.report.series import (
@@ -74,11 +75,13 @@ def style(number: int) -> tuple[str, str, Any]:
 def panels(series: Sequence[Series]) -> list[Panel]:
     """Returns every figure that these series have data for."""
     found = []
-    bytes_ = "uplink" if has(series, "evaluations", "uplink") else "sent"
+    bytes_ = ["busiest_link"]
+    if not all(has([s], "evaluations", "busiest_link") for s in series):
+        bytes_.append("uplink" if has(series, "evaluations", "uplink") else "sent")
     time = "epoch" if has(series, "evaluations", "epoch") else "step"
     drawable = [metric for metric in metrics_of(series) if has(series, "evaluations", metric)]
     for metric in drawable[:METRICS]:
-        for x in (time, bytes_, "bits", "seconds", "link_seconds"):
+        for x in (time, *bytes_, "bits", "seconds", "link_seconds"):
             if has(series, "evaluations", x, metric):
                 found += _curves(series, "evaluations", x, metric, label_of(metric))
     if any(s.shares for s in series):
@@ -230,7 +233,7 @@ def _curves(series: Sequence[Series], kind: str, x: str, y: str, what: str) -> l
                 low, high = [p.low for p in curve], [p.high for p in curve]
                 axes.fill_between(xs, low, high, color=colour, alpha=0.16, linewidth=0)
             tips.append((f"{s.letter} {lost}".strip(), xs[-1], ys[-1], colour))
-        if x in ("uplink", "sent", "link_seconds"):
+        if x in (*BYTES, "link_seconds"):
             # A test before the first round is at 0, which a logarithmic axis does not have.
             places = [p.x for _, curve, _ in curves for p in curve if p.x > 0]
             if places and max(places) >= 10 * min(places):  # Else the axis might have no number.

@@ -9,6 +9,7 @@ from functools import cached_property
 from math import isinf, isnan, nan
 from string import ascii_uppercase
 
+from thinwire.busiest import ddp_link, times_fewer
 from thinwire.runs import Run
 from thinwire.runs.join import RANKS, settings_of
 from thinwire.runs.run import Line, finite, names_of
@@ -18,6 +19,7 @@ from thinwire_cli.report.mean import Point, arrived, compared, mean, mean_curve,
 AXES = {
     "epoch": "epochs",
     "step": "local steps",
+    "busiest_link": "bytes on the busiest link",
     "uplink": "bytes sent as updates, all workers",
     "sent": "bytes sent with copies and replies, all workers",
     "bits": "bits sent, if codes had a fixed width, all workers",
@@ -151,13 +153,31 @@ class Series:
         return parts
 
     @property
-    def ratio(self) -> float | None:
-        """Float32 gradients of every step over what was sent; None where d is not known."""
-        d, N = self.runs[0].head.get("parameters"), self.runs[0].settings.get("workers")
-        steps, uplink = (list(filter(finite, self.last(key))) for key in ("step", "uplink"))
-        if not (d and finite(N) and N and steps and uplink and mean(uplink)):
+    def fewer_than_ddp(self) -> float | None:
+        """DDP's link over the busiest link; None if the log lacks that, d or N."""
+        if (found := self._at_end("busiest_link")) is None:
             return None
-        return 4 * float(d) * float(N) * mean(steps) / mean(uplink)
+        d, N, steps, link = found
+        return times_fewer(link, ddp_link(d, N, steps))
+
+    @property
+    def ratio(self) -> float | None:
+        """The papers' uplink figure: float32 gradients of every step over the workers' updates."""
+        if (found := self._at_end("uplink")) is None:
+            return None
+        d, N, steps, uplink = found
+        return 4 * float(d) * N * steps / uplink
+
+    def _at_end(self, key: str) -> tuple[int, int, float, float] | None:
+        """Returns d, N, and the mean steps and bytes of that key; None if one is unknown or 0."""
+        d, N = self.runs[0].head.get("parameters"), self.runs[0].settings.get("workers")
+        steps, counts = (list(filter(finite, self.last(each))) for each in ("step", key))
+        if not (finite(d) and finite(N) and steps and counts):
+            return None
+        # An edited log may hold anything, and the product must stay a finite number.
+        if not all(0 < n < 2**63 for n in (d, N, mean(steps), mean(counts))):
+            return None
+        return int(d), int(N), mean(steps), mean(counts)
 
 
 Tasks = dict[str, list[Series]]

@@ -9,12 +9,14 @@ import resource
 import sys
 import textwrap
 import time
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from thinwire import units
+from thinwire.busiest import ddp_link, fewer_or_more, times_fewer
 from thinwire.errors import ConfigError
 from thinwire.files import check_writable, write_atomically
 from thinwire.link import Link
@@ -226,6 +228,7 @@ def simulate(
                 method, what, N, line, turns, compute, drawn, timeline, learning, run
             )
         result = {**settings, **outcome(ended, N, rounds), **learned}
+        result["fewer_than_ddp"] = times_fewer(result["busiest_link"], result["ddp_link"])
         if rounds <= (settled := method["compressor"].changes[-1]):
             result["settled"] = {"round": settled, "frame_bytes": sizes.in_round(settled).whole}
         result["seconds_here"] = round(time.monotonic() - began, 2)
@@ -346,6 +349,12 @@ def show(result: dict[str, Any], line: Link) -> None:
         f"compute {computes}; a worker sends {size(result['sent_per_worker_and_round'])}, "
         f"and the busiest one sends or receives {size(busiest)}"
     )
+    if (times := result["fewer_than_ddp"]) is not None:
+        start = "start-up included" if result["frames_are"] == "real" else "from equal models"
+        typer.echo(
+            f"in all, {start}, the busiest link carries {size(result['busiest_link'])}: "
+            f"{fewer_or_more(times)}"
+        )
     if "settled" in result:
         later = result["settled"]
         typer.echo(
@@ -390,7 +399,22 @@ def _sizes(
         done[0] = max(done[0], so_far)
 
     ended = run_sizes(what, [line] * N, rounds, compute, all_did, timeline)
-    return ended, {"frames_are": "exact" if what.sizes.exact else "expected"}
+    steps = mean_steps(what.H, N, rounds // what.fragments, compute)
+    return ended, {
+        "frames_are": "exact" if what.sizes.exact else "expected",
+        "busiest_link": max(*ended.sent, *ended.received),
+        "ddp_link": ddp_link(what.sizes.d * what.shards, N, steps),
+    }
+
+
+def mean_steps(H: HSchedule, N: int, rounds: int, compute: Compute) -> float:
+    """Returns the local steps that a worker takes in so many rounds, on average."""
+    if isinstance(H, int):
+        return rounds * H
+    steps = [0] * N
+    for round, rank in product(range(rounds), range(N)):
+        steps[rank] += compute.steps_of_round(H, round, rank, steps[rank])
+    return sum(steps) / N
 
 
 def _training(

@@ -134,6 +134,8 @@ def train(
     learned = {
         "accuracy": clouds.accuracy(mean),
         "apart": apart / max(1e-30, float(mean.norm())),
+        "busiest_link": max(sum(w.stats.link for w in site) for site in sites),
+        "ddp_link": sum(worker.stats.ddp_link for worker in workers) // N,
         "uplink_framed": sum(worker.stats.uplink for worker in workers),
         "curve": curve,
     }

@@ -139,7 +139,8 @@ def train_mnist(
     typer.echo(
         f"{name}: test error {result['test_error']:.4f} ({outcome} {setting.target_error:g}) after "
         f"{result['steps']} steps, {result['rounds']} rounds; uplink of {setting.workers} workers "
-        f"{size(result['framed_bytes'])} framed{fixed}; {result['seconds']:.1f} s"
+        f"{size(result['framed_bytes'])} framed{fixed} (the papers' count: each update once, no "
+        f"replies); {result['seconds']:.1f} s"
     )
     if result["stopped"]:
         typer.echo(f"Stopped on request: the same command continues from {snapshots}.")

@@ -1,0 +1,80 @@
+"""What "fewer bytes than DDP" means, in every log, report, plan and benchmark.
+
+    a worker's link   the bytes that it sent or those that it received, whichever are more
+    the busiest link  the largest of these among all workers; a master or hub counts as one
+    DDP's link        4 d + steps x 2 (N - 1) / N x 4 d
+    times fewer       DDP's link / the busiest link
+
+A link carries both directions at once, and a round ends when the busiest link is done. So this
+figure, unlike a sum or a mean over workers, says how much sooner the bytes are through.
+
+DDP sums float32 gradients by a ring all-reduce at every step, and broadcasts the model once when it
+starts. Start-up counts on both sides, as a network interface would count it. thinwire sends a first
+model only if the workers' models differ, whereas DDP by default sends it even if they are equal.
+That raises the figure by at most one part in `steps`: 4 % in three rounds of 8 steps. DDP's
+broadcast counts as one copy, the least that any way of broadcasting puts on a link.
+
+The papers count something else: each worker's own updates, once, against a float32 gradient at
+every step. That "uplink figure" (`Stats.fewer`) leaves out copies, replies and start-up. It is
+shown only under that name.
+"""
+
+from __future__ import annotations
+
+
+def ring_bytes(n: int, N: int) -> int:
+    """Returns the bytes that each of N workers sends, and receives, to all-reduce n bytes.
+
+    Example:
+        >>> ring_bytes(4000, 2), ring_bytes(4000, 4)
+        (4000, 6000)
+    """
+    return 2 * (N - 1) * n // N if N > 1 else 0
+
+
+def ddp_link(d: int, N: int, steps: float) -> int:
+    """Returns the bytes on each of DDP's links, start-up included; 0 for one worker.
+
+    Args:
+        d: parameters.
+        N: workers.
+        steps: steps that each worker takes.
+
+    Example:
+        >>> ddp_link(1000, 4, steps=10)
+        64000
+    """
+    return 4 * d + ring_bytes(round(4 * d * steps), N) if N > 1 else 0
+
+
+def times_fewer(link: float, ddp: float) -> float | None:
+    """Returns how many times fewer bytes a link carried than DDP's; None if either carried none.
+
+    Example:
+        >>> times_fewer(640, ddp_link(1000, 4, steps=10)), times_fewer(0, 64000)
+        (100.0, None)
+    """
+    return ddp / link if link and ddp else None
+
+
+def format_times(times: float) -> str:
+    """Returns a factor to three figures, never as a power of ten.
+
+    Example:
+        >>> format_times(8.479), format_times(34.14), format_times(1234.5)
+        ('8.48', '34.1', '1234')
+    """
+    return f"{times:.0f}" if times >= 100 else f"{times:.3g}"
+
+
+def fewer_or_more(times: float) -> str:
+    """Returns what `times_fewer` found, in words.
+
+    Example:
+        >>> fewer_or_more(258.2), fewer_or_more(0.5), fewer_or_more(1.0)
+        ('258 times fewer bytes than DDP', '2 times more bytes than DDP', 'as many bytes as DDP')
+    """
+    factor = format_times(max(times, 1 / times))
+    if factor == "1":
+        return "as many bytes as DDP"
+    return f"{factor} times {'fewer' if times > 1 else 'more'} bytes than DDP"
