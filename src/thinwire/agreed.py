@@ -26,10 +26,12 @@ import torch
 from isal.isal_zlib import crc32
 from torch import Tensor, nn
 
-from thinwire import flat, host
+from thinwire import flat, host, piecewise
 from thinwire.between_rounds import agreed_by_all, decide_together, mean_of
-from thinwire.errors import ConfigError
-from thinwire.exchange.agree import Info, broadcast, digests
+from thinwire.errors import ConfigError, NonFiniteError
+from thinwire.exchange.agree import Info, digests
+from thinwire.exchange.chain import broadcast
+from thinwire.flat import Spans
 from thinwire.model import Given, unwrapped_name
 from thinwire.runner import RoundRunner
 from thinwire.site import Named, held_as, local
@@ -166,8 +168,7 @@ class AgreedModel:
         pieces = self._worker.site.pieces(self._worker.named)
         parts = torch.split(aside.shown, [p.numel() for p in pieces])
         return all(
-            torch.equal(part.view(p.shape).to(p.device, p.dtype), p.detach())
-            for part, p in zip(parts, pieces, strict=True)
+            piecewise.equal(part.view(p.shape), p) for part, p in zip(parts, pieces, strict=True)
         )
 
     def _tensors(self) -> list[Tensor]:
@@ -526,8 +527,7 @@ def end_training(runner: RoundRunner, written: bool) -> None:
 
 def _take_written(worker: Worker, written: bool) -> CommCoroutine[bool]:
     """Gives all ranks the weights that programs put into the model; returns whether any did."""
-    own = flat.read(worker.site.pieces(worker.named), device=worker.anchor.device)
-    info = {"written": written, "sum": crc32(digests(own, worker.spans).encode())}
+    info = {"written": written, "sum": _checksum(worker)}
     way = (yield from decide_together(worker, info, judge, worker.round))["way"]
     if way == "round":
         return False
@@ -536,16 +536,42 @@ def _take_written(worker: Worker, written: bool) -> CommCoroutine[bool]:
             "some ranks have put other weights into the model since the last step, but rank 0 has "
             "not: load the same checkpoint on all ranks, or on none"
         )
-    anchor: Tensor = own
-    if way == "mean":
-        anchor = yield from mean_of(worker, own)
-    elif way == "first":
-        theirs = broadcast(own, worker.members.run, BUFFER_PART, *worker.place)
-        anchor = host.to_device((yield from worker.as_one(theirs)), own.device)
+    if way != "same":
+        yield from _check_finite(worker, sent=way == "mean" or worker.members.rank == 0)
     shared = yield from worker.as_one(worker.shared.round(worker.ctx(), mend=True))
+    # The old anchor is not needed any more. If the exchange fails, the model still holds the
+    # program's weights, and `finish()` can be called again.
+    anchor = flat.read(worker.params, out=worker.anchor)
+    if way == "mean":
+        yield from mean_of(worker, anchor)
+    elif way == "first":
+        yield from worker.as_one(broadcast(anchor, worker.members.run, BUFFER_PART, *worker.place))
     worker.restore(replace(worker.state, anchor=anchor), shared)
     yield from worker.hand_on()
     return True
+
+
+def _checksum(worker: Worker) -> int:
+    """Returns a checksum of this rank's parameters, computed on the device of its rounds."""
+    total = 0
+    for tensor in worker.params:
+        for piece in piecewise.pieces(tensor) if tensor.numel() else ():
+            values = flat.read([piece], device=worker.device)
+            total = crc32(digests(values, Spans.of(len(values))).encode(), total)
+    return total
+
+
+def _check_finite(worker: Worker, sent: bool) -> CommCoroutine[None]:
+    """Raises a NonFiniteError on all ranks if parameters that are to be `sent` are not finite."""
+    named = zip(worker.spans.names, worker.params, strict=True) if sent else ()
+    broken = next((name[:500] for name, p in named if not piecewise.is_finite(p)), None)
+    own = {} if broken is None else {"found": [worker.members.rank, broken]}
+    first = yield from decide_together(
+        worker, own, lambda infos: next((i for i in infos if "found" in i), {}), worker.round
+    )
+    if first:
+        rank, name = first["found"]
+        raise NonFiniteError([(rank, name)], worker.round)
 
 
 def judge(infos: list[Info]) -> Info:

@@ -9,30 +9,27 @@ import json
 from collections.abc import Callable
 from dataclasses import replace
 
-import torch
 from isal.isal_zlib import crc32
 from torch import Tensor
 
-from thinwire.compress import Identity
 from thinwire.errors import ConfigError
-from thinwire.exchange import NoFeedback, Server
 from thinwire.exchange.agree import (
     HELLO_BOUND,
     SHORT,
     Held,
     Info,
-    adopt,
     compare,
     decide,
     digest,
     digests,
 )
+from thinwire.exchange.chain import adopt, average
 from thinwire.flat import Spans
 from thinwire.model import Change, carried, compare_changes
 from thinwire.round import RoundState
 from thinwire.site import Named, all_in_site
 from thinwire.transport import CommCoroutine
-from thinwire.wire.frame import BUFFER_PART, WATCH_PART, Address
+from thinwire.wire.frame import WATCH_PART, Address
 from thinwire.worker import Worker
 
 
@@ -62,12 +59,8 @@ def decide_together(
 
 
 def mean_of(worker: Worker, own: Tensor) -> CommCoroutine[Tensor]:
-    """Returns the exact mean of what all workers hold, (d,) float32; every rank must run it."""
-    # Asynchronous workers are in different rounds, so this message has a fixed number.
-    ctx = replace(worker.ctx(), compressor=Identity(), part=BUFFER_PART, round=0)
-    averaging = Server(NoFeedback()).round(torch.zeros_like(own), own, {}, ctx)
-    mean, _ = yield from worker.as_one(averaging)
-    return mean
+    """Overwrites `own`, (d,) float32, with the exact mean over all workers; all ranks run it."""
+    return (yield from worker.as_one(average(own, worker.ctx())))
 
 
 def agreed_by_all(worker: Worker) -> CommCoroutine[Tensor]:
@@ -77,7 +70,7 @@ def agreed_by_all(worker: Worker) -> CommCoroutine[Tensor]:
     """
     if worker.settings.exchange.replicates or worker.members.N == 1:
         return worker.agreed
-    return (yield from mean_of(worker, worker.agreed))
+    return (yield from mean_of(worker, worker.agreed.clone()))
 
 
 # Whether replicas are equal.

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire import host, model
+from thinwire import host, model, piecewise
 from thinwire.between_rounds import take_change
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
@@ -27,24 +27,26 @@ OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "stats"}
 learned since the last round, which the model's own state holds."""
 
 
-def save(worker: Worker, local: int) -> dict[str, Any]:
+def save(worker: Worker, local: int, copies: bool = True) -> dict[str, Any]:
     """Returns a worker's state as plain data and copies of tensors, to go on with the same numbers.
 
     Args:
         worker: between two rounds.
         local: local steps since the last round began.
+        copies: False returns the worker's own tensors, which its next step or round overwrites.
     """
+    kept = Tensor.clone if copies else Tensor.detach
     worker.unsent.state_saved()
     inner, state, elastic = worker.inner, worker.state, worker.members.elastic
     names = list(worker.spans.names)
     saved: dict[str, Any] = {
         "format": FORMAT,
         "inner_class": type(inner).__name__,
-        "inner": copy.deepcopy(inner.state_dict()),
-        "anchor": state.anchor.clone(),
+        "inner": copy.deepcopy(inner.state_dict()) if copies else inner.state_dict(),
+        "anchor": kept(state.anchor),
         # The exchange's state: the residual, and what else it keeps.
-        "mem": {name: tensor.clone() for name, tensor in state.exchange_state.items()},
-        "outer": {name: tensor.clone() for name, tensor in state.outer.items()},
+        "mem": {name: kept(tensor) for name, tensor in state.exchange_state.items()},
+        "outer": {name: kept(tensor) for name, tensor in state.outer.items()},
         "round": state.round,
         "settings": worker.agreed_settings,
         "tensors": worker.tensors,
@@ -54,7 +56,7 @@ def save(worker: Worker, local: int) -> dict[str, Any]:
         "stats": worker.stats.state_dict(),
         **({} if names == _first_names(worker) else {"layout": names}),
         **({} if elastic is None else {"elastic": elastic.save()}),
-        **({"buffers": worker.shared.agreed.clone()} if worker.shared else {}),
+        **({"buffers": kept(worker.shared.agreed)} if worker.shared else {}),
     }
     # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
     return {**saved["inner"], **saved}
@@ -85,9 +87,13 @@ def load(worker: Worker, saved: dict[str, Any]) -> int | None:
         )  # fmt: skip
         return None
     with _laid_out_as(worker, saved):
-        state = checked(saved, save(worker, 0), exchange)
+        check(saved, save(worker, 0, copies=False), exchange)
         load_inner(worker.inner, copy.deepcopy(saved["inner"]))
     local: int = saved["local"]
+    if elastic is None:
+        # This frees the old vectors, so that the new ones can take their memory.
+        worker.state = RoundState(host.empty(0), {}, {}, worker.round)
+    state = _round_state(saved, worker.device)
     if elastic is not None:
         state, local = elastic.resume(worker, state, saved["elastic"]), 0
     worker.state, worker.lr, worker.ahead = state, saved["lr"], saved.get("ahead", local > 0)
@@ -136,8 +142,8 @@ def _laid_out_as(worker: Worker, saved: dict[str, Any]) -> Iterator[None]:
         raise
 
 
-def checked(saved: dict[str, Any], own: dict[str, Any], exchange: Exchange) -> RoundState:
-    """Returns the saved round state, after checking that everything fits.
+def check(saved: dict[str, Any], own: dict[str, Any], exchange: Exchange) -> None:
+    """Checks that a saved state fits this worker.
 
     Args:
         saved: what `save` returned then.
@@ -162,9 +168,12 @@ def checked(saved: dict[str, Any], own: dict[str, Any], exchange: Exchange) -> R
     _check_tensors("outer", saved["outer"], own["outer"])
     for name in ("anchor", *(saved.keys() & own.keys() & {"buffers"})):
         _check_tensors(name, {name: saved[name]}, {name: own[name]})
-    device = own["anchor"].device
+
+
+def _round_state(saved: dict[str, Any], device: torch.device) -> RoundState:
+    """Returns a copy of the saved round state: rounds overwrite it."""
     return RoundState(
-        anchor=saved["anchor"].to(device, copy=True),
+        anchor=_at_home(saved["anchor"], device),
         exchange_state={name: _at_home(tensor, device) for name, tensor in saved["mem"].items()},
         outer={name: _at_home(tensor, device) for name, tensor in saved["outer"].items()},
         round=saved["round"],
@@ -185,10 +194,11 @@ def residual_of(
     Raises:
         ConfigError: the state is another worker's, or of other settings.
     """
-    state = checked(saved, own, exchange)
-    residual = state.exchange_state.get("residual")
-    inner = copy.deepcopy(saved["inner"])
-    return inner, {} if residual is None or state.round != round else {"residual": residual}
+    check(saved, own, exchange)
+    inner, residual = copy.deepcopy(saved["inner"]), saved["mem"].get("residual")
+    if residual is None or saved["round"] != round:
+        return inner, {}
+    return inner, {"residual": _at_home(residual, own["anchor"].device)}
 
 
 def _difference(name: str, saved: Any, own: Any) -> str | None:
@@ -220,7 +230,7 @@ def _check_tensors(
         fits = isinstance(tensor, Tensor) and (
             like is None or (tensor.shape, tensor.dtype) == (like.shape, like.dtype)
         )
-        if not fits or not bool(tensor.isfinite().all()):
+        if not fits or not piecewise.is_finite(tensor):
             raise ConfigError(
                 f"this state's {part} {name!r} has another shape or dtype, or is not finite"
             )
@@ -229,4 +239,6 @@ def _check_tensors(
 def _at_home(tensor: Tensor, device: torch.device) -> Tensor:
     # Vectors of floats are kept with the parameters; numbers and flags on the host.
     vector = tensor.dim() == 1 and tensor.is_floating_point()
+    if vector and tensor.dtype == torch.float32:
+        return host.empty(len(tensor), device=device).copy_(tensor.detach())
     return tensor.to(device if vector else host.CPU, copy=True)

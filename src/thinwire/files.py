@@ -5,10 +5,11 @@ from __future__ import annotations
 import codecs
 import errno
 import hashlib
+import io
 import json
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
@@ -19,6 +20,8 @@ from thinwire.errors import ConfigError
 
 CHECK = 4
 """Bytes of the CRC-32 at the end of each whole file."""
+PIECE = 1 << 23
+"""The most bytes of a large file that are read or written at a time."""
 DEEPEST = 100
 """The deepest nesting of lists and objects in JSON; thinwire itself writes less than ten levels."""
 MARKS = {
@@ -46,7 +49,10 @@ class Sealed:
 
     def write(self, data: bytes | memoryview) -> int:
         """Writes these bytes and returns their number."""
-        self._file.write(data)
+        # A file of fsspec copies all that one call gives it into its buffer.
+        view = memoryview(data)
+        for low in range(0, len(view), PIECE):
+            self._file.write(view[low : low + PIECE])
         self._check = crc32(data, self._check)
         return len(data)
 
@@ -110,6 +116,70 @@ def whole(data: bytes, magic: bytes) -> memoryview | None:
     if data[: len(magic)] != magic or len(data) < len(magic) + CHECK:
         return None
     return content if crc32(content) == int.from_bytes(view[-CHECK:], "little") else None
+
+
+ReadAt = Callable[[int, int], bytes]
+"""Returns the bytes low:high of a file; fewer if it ends before."""
+
+
+class Content(io.RawIOBase):
+    """A range of a file's bytes as a file of its own, read in pieces.
+
+    Args:
+        read_at: reads the file.
+        low: the range's first byte.
+        high: its end.
+    """
+
+    def __init__(self, read_at: ReadAt, low: int, high: int) -> None:
+        self._read_at, self._low, self._high, self._at = read_at, low, max(low, high), 0
+
+    def __len__(self) -> int:
+        return self._high - self._low
+
+    def between(self, low: int, high: int) -> bytes:
+        """Returns the bytes low:high of this range; fewer if it ends before."""
+        low, high = (self._low + min(n, len(self)) for n in (low, high))
+        return self._read_at(low, high) if low < high else b""
+
+    def after(self, n: int) -> Content:
+        """Returns this range without its first n bytes."""
+        return Content(self._read_at, self._low + n, self._high)
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        self._at = max(0, offset + {os.SEEK_CUR: self._at, os.SEEK_END: len(self)}.get(whence, 0))
+        return self._at
+
+    def readinto(self, buffer: Any) -> int:
+        piece = self.between(self._at, self._at + min(len(buffer), PIECE))
+        buffer[: len(piece)] = piece
+        self._at += len(piece)
+        return len(piece)
+
+
+def content_of(read_at: ReadAt, size: int, magic: bytes, check: bool = True) -> Content | None:
+    """Does what `whole` does, for a file that is too large to hold in memory.
+
+    Args:
+        read_at: reads the file.
+        size: its bytes.
+        magic: its first bytes.
+        check: False does not read all of it to compare the checksum.
+    """
+    if size < len(magic) + CHECK or read_at(0, len(magic)) != magic:
+        return None
+    content, found = Content(read_at, len(magic), size - CHECK), 0
+    if not check:
+        return content
+    for low in range(0, len(content), PIECE):
+        found = crc32(content.between(low, low + PIECE), found)
+    return content if read_at(size - CHECK, size) == found.to_bytes(CHECK, "little") else None
 
 
 UNKNOWN = {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}

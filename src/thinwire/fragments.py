@@ -12,7 +12,7 @@ Source: Streaming DiLoCo (arXiv 2501.18512).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -192,28 +192,37 @@ def fragments_of(spans: Spans, sizes: Sequence[int], F: int) -> tuple[Fragment, 
     )
 
 
-def joined(fragments: Sequence[Fragment], states: Sequence[RoundState]) -> RoundState:
-    """Returns the fragments' first states as one."""
+def joined(
+    fragments: Sequence[Fragment],
+    first: Callable[[Fragment], Mapping[str, Tensor]],
+    dtypes: Mapping[str, torch.dtype],
+) -> dict[str, Tensor]:
+    """Returns the fragments' first states as one, made one fragment at a time.
 
-    def whole(held: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:
-        # Vectors over the parameters are joined; other values are kept for each fragment.
-        names = [
-            name
-            for name, value in held[0].items()
-            if value.is_floating_point() and value.shape == (fragments[0].spans.d,)
-        ]
-        together = {name: torch.cat([each[name] for each in held]) for name in names}
-        for fragment, each in zip(fragments, held, strict=True):
-            end = f"{OF}{fragment.number}"
-            together |= {name + end: value for name, value in each.items() if name not in names}
-        return together
+    Vectors over the parameters are joined; other values are kept for each fragment.
 
-    return RoundState(
-        torch.cat([state.anchor for state in states]),
-        whole([state.exchange_state for state in states]),
-        whole([state.outer for state in states]),
-        states[0].round,
-    )
+    Args:
+        fragments: all of a model.
+        first: returns a fragment's first values by name.
+        dtypes: by name, for vectors that are kept in another dtype.
+    """
+    d = fragments[-1].entries.stop
+    vectors: dict[str, Tensor] = {}
+    others: dict[str, Tensor] = {}
+
+    def take(fragment: Fragment) -> None:
+        for name, value in first(fragment).items():
+            over_parameters = value.is_floating_point() and value.shape == (fragment.spans.d,)
+            if over_parameters and fragment is fragments[0]:
+                vectors[name] = value.new_empty(d, dtype=dtypes.get(name, value.dtype))
+            if name in vectors:
+                vectors[name][fragment.entries] = value
+            else:
+                others[f"{name}{OF}{fragment.number}"] = value
+
+    for fragment in fragments:
+        take(fragment)
+    return vectors | others
 
 
 def steps_to(round: int, H: int, F: int) -> int:

@@ -12,10 +12,11 @@ import torch.distributed as dist
 from isal.isal_zlib import crc32
 from torch import nn
 
-from thinwire import advice, flat, host, model
+from thinwire import advice, flat, model
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
-from thinwire.exchange.agree import adopt, agree, broadcast, digest, hello
+from thinwire.exchange.agree import agree, digest, hello
+from thinwire.exchange.chain import adopt, broadcast
 from thinwire.membership import (
     ON_SEAT,
     ElasticGroup,
@@ -192,8 +193,7 @@ def join(worker: Worker) -> CommCoroutine[None]:
     if apart:
         worker.shared.begin()
     if not equal:
-        start = yield from broadcast(worker.state.anchor, members.run, 0, *worker.place)
-        worker.restart(host.to_device(start, worker.device))
+        worker.restart((yield from broadcast(worker.state.anchor, members.run, 0, *worker.place)))
     yield from worker.hand_on()
     if members.is_first:
         for note in worker.settings.exchange.notes(worker.settings.compressor):
@@ -237,7 +237,7 @@ def _join_site(worker: Worker) -> CommCoroutine[None]:
     if apart:
         worker.sums = model.summed(worker.still)
         worker.shared.begin()
-        worker.restart(flat.read(worker.params, device=worker.device))
+        worker.restart(flat.read(worker.params, out=worker.state.anchor))
 
 
 def handshake(worker: Worker) -> dict[str, Any]:

@@ -15,10 +15,9 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from isal.isal_zlib import crc32
 from torch import Tensor, nn
 
-from thinwire import flat, host, kernels
+from thinwire import flat, host, kernels, piecewise
 from thinwire.advice import objects_of
 from thinwire.compress import Identity
 from thinwire.errors import ConfigError, NonFiniteError
@@ -150,7 +149,7 @@ def check_finite(named: Named) -> None:
                 f"{name!r} of the model is on the meta device and holds no values yet: call "
                 "model.to_empty(device=...) and load or initialise its weights first"
             )
-        if not local(t).isfinite().all():
+        if not piecewise.is_finite(held):
             raise ConfigError(f"{name!r} of the model holds a NaN or an infinity")
 
 
@@ -200,7 +199,7 @@ def summed(still: Named) -> list[list[str]]:
     """Returns `described` for each tensor that no round moves, with its checksum."""
     parts = ["frozen" if isinstance(t, nn.Parameter) else "buffer" for _, t in still]
     return [
-        [*described([named], part)[0], f"{crc32(host.bytes_of(local(named[1]).detach())):08x}"]
+        [*described([named], part)[0], f"{piecewise.checksum(local(named[1])):08x}"]
         for named, part in zip(still, parts, strict=True)
     ]
 
@@ -353,7 +352,7 @@ class TrackedModel:
         for t in touched:
             name, p = self.named[t][0], self._site.piece(self.named[t][1])
             held = anchor[starts[t] : starts[t + 1]].view(p.shape)
-            if not torch.equal(held.to(p.device, p.dtype), p.detach()):
+            if not piecewise.equal(held, p):
                 loaded.append(name)
         return tuple(loaded)
 
@@ -471,7 +470,7 @@ def named_buffers(given: Given, buffers: Buffers) -> Named:
         raise ConfigError(f"buffers={buffers!r} needs the model itself, not its parameters")
     # A buffer that holds an infinity from the start is a mask, not a statistic.
     shared = [(name, b) for name, b in given.named_buffers() if b.is_floating_point()]
-    return [(name, b) for name, b in shared if b.isfinite().all()]
+    return [(name, b) for name, b in shared if piecewise.is_finite(b)]
 
 
 class SharedBuffers:

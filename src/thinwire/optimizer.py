@@ -277,21 +277,23 @@ class LocalSGD(torch.optim.Optimizer):
 
     @property
     def anchor(self) -> Tensor:
-        """The parameters all workers hold since the last round, (d,) float32; do not write to it.
+        """A copy of the parameters that all workers hold since the last round, (d,) float32.
 
-        It is on the parameters' CUDA device if they share one, else on the CPU.
+        It is on the parameters' CUDA device if they share one, else on the CPU. Rounds overwrite
+        the worker's own vector, `worker.anchor`.
         """
-        return self.worker.anchor
+        return self.worker.anchor.clone()
 
     @property
     def agreed(self) -> Tensor:
-        """This rank's part of the agreed model, (d,) float32: a master's own, else the anchor."""
-        return self.worker.agreed
+        """A copy of this rank's part of the agreed model: a master's own, else the anchor."""
+        return self.worker.agreed.clone()
 
     @property
     def residual(self) -> Tensor | None:
-        """What this worker has not sent yet, (d,) float32, or None where feedback is off."""
-        return self.worker.residual
+        """A copy of what this worker has not sent yet, (d,) float32; None without feedback."""
+        held = self.worker.state.exchange_state.get("residual")
+        return None if held is None else held.to(torch.float32, copy=True)
 
     @property
     def notes(self) -> list[str]:

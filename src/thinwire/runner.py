@@ -276,10 +276,14 @@ class RoundRunner:
 
     # Its state, for programs that continue later.
 
-    def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's state, with the rounds on their way, for which it first waits."""
+    def state_dict(self, copies: bool = True) -> dict[str, Any]:
+        """Returns this rank's state, with the rounds on their way, for which it first waits.
+
+        Args:
+            copies: False returns the worker's own tensors, which its next step or round overwrites.
+        """
         self._thread.finish()
-        saved = checkpoint.save(self.worker, self.local)
+        saved = checkpoint.save(self.worker, self.local, copies)
         if not self.worker.settings.in_turns:
             return saved
         on_way = [
@@ -287,8 +291,8 @@ class RoundRunner:
                 **{name: getattr(round, name) for name in SAVED},
                 "round": round.number,
                 "report": (report := round.work.wait()) and asdict(report),
-                "begun": [t.clone() for t in round.begun],
-                "whole": [t.clone() for t in round.whole],
+                "begun": [t.clone() if copies else t for t in round.begun],
+                "whole": [t.clone() if copies else t for t in round.whole],
             }
             for round in self._on_way
         ]
@@ -309,7 +313,7 @@ class RoundRunner:
         self._on_way.clear()
         for saved in state_dict.get("on_way", ()):
             numbers = {name: saved[name] for name in SAVED}
-            begun, whole = list(saved["begun"]), list(saved["whole"])
+            begun, whole = ([t.clone() for t in saved[name]] for name in ("begun", "whole"))
             round = Round(self.worker, saved["round"], begun=begun, whole=whole, **numbers)
             round.work = Work.ended(saved["report"] and RoundReport(**saved["report"]))
             self._on_way.append(round)

@@ -152,20 +152,16 @@ class Worker:
     def restart(self, anchor: Tensor) -> None:
         """Starts at round 0 from these parameters."""
         self.write(anchor)
+        # This frees the old state before the new one is made.
         self.state = RoundState(anchor, {}, {}, 0)
         exchange, outer, ctx = self.settings.exchange, self.settings.outer, self.ctx()
-        states = []
-        for part in self.parts:
-            own = anchor[part.entries]
-            held = exchange.init(replace(ctx, spans=part.spans))
-            states.append(RoundState(own, held, outer.init(own), 0))
         if not self.settings.in_turns:
-            (self.state,) = states
+            self.state = RoundState(anchor, exchange.init(ctx), outer.init(anchor), 0)
             return
-        self.state = joined(self.parts, states)
-        if "residual" in self.state.exchange_state:
-            dtype = getattr(torch, self.settings.residual)
-            self.state.exchange_state["residual"] = self.state.exchange_state["residual"].to(dtype)
+        dtypes = {"residual": getattr(torch, self.settings.residual)}
+        held = joined(self.parts, lambda p: exchange.init(replace(ctx, spans=p.spans)), dtypes)
+        outer_state = joined(self.parts, lambda p: outer.init(anchor[p.entries]), {})
+        self.state = RoundState(anchor, held, outer_state, 0)
 
     def write(self, anchor: Tensor) -> None:
         """Writes a vector into the parameters."""

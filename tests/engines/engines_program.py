@@ -14,12 +14,14 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
+from thinwire.exchange import chain
 from thinwire.transport import CommStep, Send, process_group
 
 PATIENCE = 8.0
@@ -141,6 +143,25 @@ def other_start(group: Any, rank: int) -> Result:
     start = vector(model)
     train(model, optimizer, rank, STEPS)
     return {"before": before, "start": start, "anchor": optimizer.anchor, "params": vector(model)}
+
+
+def long_start(group: Any, rank: int) -> Result:
+    """A start and an exact mean in 9 pieces each; notes the most bytes that wait to be sent."""
+    waiting, send = [0], process_group.DistributedTransport._send
+
+    def noting(self: Any, message: torch.Tensor, to: int) -> None:
+        send(self, message, to)
+        waiting.append(sum(len(sent) for _, sent, *_ in self._leaving))
+
+    held = nn.Parameter(torch.arange(2 * chain.PIECE + 5.0) % 1000 + rank)
+    with mock.patch.object(process_group.DistributedTransport, "_send", noting):
+        optimizer = tw.LocalSGD([held], torch.optim.SGD([held], lr=0.1), group=group)
+        start = held.detach().clone()
+        held.data += rank
+        optimizer.finish(written=True)
+    wanted = torch.arange(len(start)) % 1000.0
+    right = torch.equal(start, wanted), torch.equal(held.detach(), wanted + 1)
+    return {"right": right, "waiting": max(waiting)}
 
 
 # A NaN, a skipped step, a stop.
@@ -400,6 +421,7 @@ CASES: dict[str, Callable[[Any, int], Result]] = {
     "no setting on rank 1": broken_on(1, compressor=0.01),
     "other inner on rank 1": other_inner,
     "other start": other_start,
+    "long start": long_start,
     "nan, server": nan_under(tw.Server(), SIGNTOPK),
     "nan, server, root 2": nan_under(tw.Server(root=2), SIGNTOPK),
     "nan, gather": nan_under(tw.Gather(), SIGNTOPK),

@@ -14,6 +14,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.exchange import chain
 
 # A gang is started once for all of its tests, which one of pytest's processes runs for that.
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("gang")]
@@ -181,6 +182,12 @@ def test_ranks_that_start_apart_end_with_rank_0s_parameters(gang) -> None:
     same_on_all(ranks, "params")
     expected = in_one_process(program.net, N, compressor=program.SIGNTOPK, exchange=tw.Server())
     assert torch.equal(same_on_all(ranks, "anchor"), expected)
+
+
+def test_a_transport_holds_two_pieces_of_a_long_vector_at_most(gang) -> None:
+    ranks = fine(case(gang, "long start"))
+    assert [r["right"] for r in ranks] == [(True, True)] * N
+    assert all(chain.PIECE < r["waiting"] < 2.1 * chain.PIECE for r in ranks), ranks
 
 
 def test_same_on_all_fails_on_one_other_bit(gang) -> None:

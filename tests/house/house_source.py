@@ -25,7 +25,7 @@ ROOMS = (
         "encryption",
         "store",
     ),
-    ("link",),
+    ("link", "piecewise"),
     ("flat", "kernels", "topology", "transport", "outer"),
     ("compress",),
     ("wire",),

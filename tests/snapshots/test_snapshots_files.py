@@ -17,7 +17,7 @@ from snapshot_cases import Kept, files_of, in_memory
 
 import thinwire as tw
 from thinwire.snapshots import folder as folders
-from thinwire.snapshots.content import filler
+from thinwire.snapshots.content import filler, to_plain
 from thinwire.snapshots.folder import File, Local, Remote, complete, folder_of
 
 SETTINGS = {"H": 1, "compressor": tw.TopK(k=2), "exchange": tw.Server()}
@@ -194,7 +194,30 @@ def test_a_url_is_never_read_as_a_pattern(name: str) -> None:
     other._fs.pipe_file(other._at("x.part"), b"another run is writing this")
     own.write("x.tws", lambda file: file.write(b"own"))
     assert (own.names(), other.names()) == (["x.tws"], ["x.part"])
-    assert own.read("x.tws") == b"own"
+    with own.open("x.tws") as content:
+        assert content.read() == b"own"
+
+
+@pytest.mark.parametrize("remote", [False, True])
+def test_a_file_is_written_and_read_in_pieces(remote: bool, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("thinwire.files.PIECE", 100)
+    monkeypatch.setattr("thinwire.snapshots.content.BUFFER", 64)
+    where = in_memory() if remote else tmp_path
+    first = kept(where).steps(2)
+    first.close()
+    again = kept(where, start=1)
+    again.close()
+    assert again.done == 2
+    same_bits([s.anchor for s in again.shells], [s.anchor for s in first.shells])
+
+
+def test_tied_weights_are_copied_once() -> None:
+    weight = torch.arange(4.0)
+    given = {"a": weight, "b": weight.detach(), "part": weight[:2], "equal": weight.clone()}
+    plain = to_plain(given, "model", tied={})
+    same_bits(plain, given)
+    assert plain["a"] is plain["b"]
+    assert len({t.data_ptr() for t in (weight, *plain.values())}) == 4
 
 
 def test_who_lost_the_lock_writes_no_more() -> None:
@@ -322,7 +345,8 @@ def test_no_code_of_a_file_is_run(tmp_path: Path) -> None:
 
     kept(tmp_path).steps(1).close()
     local = Local(tmp_path)
-    content = bytes(local.read(File(1, 2, 0).name))
+    with local.open(File(1, 2, 0).name) as opened:
+        content = opened.read()
     head = content[: 8 + int.from_bytes(content[:8], "little")]
 
     def fill(file):

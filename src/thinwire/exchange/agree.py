@@ -7,7 +7,6 @@ last bit (`compare`).
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 import struct
@@ -22,7 +21,7 @@ import torch
 from isal.isal_zlib import crc32
 from torch import Tensor
 
-from thinwire import flat, host, kernels
+from thinwire import host, kernels, piecewise
 from thinwire.compress import goes_on
 from thinwire.errors import ConfigError, DivergedError, FrameError, NonFiniteError
 from thinwire.exchange.base import RoundContext
@@ -38,9 +37,7 @@ from thinwire.transport.base import (
     Send,
     sendrecv,
 )
-from thinwire.wire.body import Reader, as_tensor
 from thinwire.wire.frame import (
-    BUFFER_PART,
     HEADER,
     VERSION,
     WATCH_PART,
@@ -87,7 +84,7 @@ def hello(
         "thinwire": f"{version} (frames {VERSION})",
         "settings": settings,
         "tensors": tensors,
-        "start": hashlib.sha256(host.to_cpu(start).numpy().data).hexdigest(),
+        "start": _hashed(start),
     }
 
 
@@ -279,47 +276,6 @@ def show_tensor(tensor: list[Any] | None) -> str:
     return "none" if tensor is None else " ".join(str(part) for part in tensor)
 
 
-def broadcast(vector: Tensor, run: int, part: int, rank: int, N: int) -> CommCoroutine[Tensor]:
-    """Returns rank 0's vector on every rank, before the first round.
-
-    Args:
-        vector: (d,) float32 and finite, or uint8; only rank 0's content matters, all lengths agree.
-        run: the run's fingerprint.
-        part: which conversation.
-        rank: this worker.
-        N: workers in all.
-
-    Price: 1 step; rank 0 sends N - 1 times its bytes.
-    """
-    address, max_bytes = Address(run, 0, ROOT, part), HEADER + vector.nbytes
-    if rank == ROOT:
-        frame = seal(Kind.VECTOR, address, host.bytes_of(vector))
-        yield from sendrecv(tuple(Send(other, frame, max_bytes) for other in range(1, N)))
-        return vector
-    frames = yield from sendrecv(recvs=(Recv(ROOT, max_bytes),))
-    _, body = unseal(frames[0], address, Kind.VECTOR)
-    reader = Reader(body, f"frame from rank {ROOT}, before round 0")
-    if vector.dtype == torch.uint8:
-        values = as_tensor(reader.take(len(vector), "vector"))
-    else:
-        values = reader.floats(len(vector), "vector")
-    reader.end()
-    return values
-
-
-def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
-    """Overwrites a tensor, of any dtype and device, with rank 0's, before the first round.
-
-    Price: 1 step; rank 0 sends N - 1 times its bytes.
-    """
-    own = as_tensor(host.bytes_of(tensor.detach()))
-    theirs = yield from broadcast(own, run, BUFFER_PART, rank, N)
-    if rank != ROOT:
-        with torch.no_grad():
-            values = theirs.view(tensor.dtype).view(tensor.shape)
-            flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
-
-
 def _sealed(kind: Kind, info: Info, at: Address) -> Bytes:
     return seal(kind, at, json.dumps(info).encode())
 
@@ -462,7 +418,14 @@ def first_problem(infos: list[Info]) -> Info:
 
 def digest(tensor: Tensor) -> str:
     """Returns the hash of a tensor's bytes, of any dtype."""
-    return sha256(host.bytes_of(tensor.detach())).hexdigest()[:DIGEST]
+    return _hashed(tensor)[:DIGEST]
+
+
+def _hashed(tensor: Tensor) -> str:
+    hashed = sha256()
+    for piece in piecewise.bytes_of(tensor):
+        hashed.update(piece)
+    return hashed.hexdigest()
 
 
 def digests(tensor: Tensor, spans: Spans) -> str:
@@ -482,8 +445,7 @@ def digests(tensor: Tensor, spans: Spans) -> str:
             parts = (tensor[a:b] for a, b in pairwise(starts.tolist()))
             sums = [int(checksums(part, host.ints([0, len(part)]))) for part in parts]
         return "".join(f"{value % (1 << 64):0{DIGEST}x}" for value in sums)
-    pieces = torch.split(host.to_cpu(tensor).contiguous(), starts.diff().tolist())
-    return "".join(sha256(piece.numpy().data).hexdigest()[:DIGEST] for piece in pieces)
+    return "".join(map(digest, torch.split(tensor, starts.diff().tolist())))
 
 
 def first_difference(infos: list[Info]) -> Info:

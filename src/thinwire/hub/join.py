@@ -19,7 +19,7 @@ from thinwire.checkpoint import load_inner, residual_of
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange, Hub
-from thinwire.exchange.agree import broadcast
+from thinwire.exchange.chain import broadcast
 from thinwire.exchange.hub import check_weight
 from thinwire.hub import needs_grpc
 from thinwire.joining import join_site
@@ -158,7 +158,7 @@ def join(
         )
         exchange_state = {"version": host.ints([transport.version])}
         if resume is not None:
-            now = joined.state_dict()
+            now = joined.runner.state_dict(copies=False)
             saved = resume.get("settings") if isinstance(resume, dict) else None
             if without_memory(saved) == without_memory(now["settings"]):
                 resume = {**resume, "settings": now["settings"]}

@@ -25,7 +25,7 @@ def agreed_tensors(all_rounds: Iterable[LocalSGD]) -> dict[int, Tensor]:
     found = {}
     for rounds in all_rounds:
         pieces = rounds.worker.site.pieces(rounds.worker.named)
-        parts = torch.split(rounds.agreed, [p.numel() for p in pieces])
+        parts = torch.split(rounds.worker.agreed, [p.numel() for p in pieces])
         for p, part in zip(pieces, parts, strict=True):
             found[id(p)] = part.view(p.shape).to(p.device, p.dtype)
     return found

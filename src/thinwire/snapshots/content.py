@@ -19,6 +19,7 @@ from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
 from thinwire.exchange.agree import mismatch, mismatch_with_saved
 from thinwire.exchange.base import ExchangeState
+from thinwire.files import Content
 from thinwire.model import unwrapped, unwrapped_name
 from thinwire.optimizer import LocalSGD
 from thinwire.site import is_sharded
@@ -33,6 +34,7 @@ State = dict[str, Any]
 
 FORMAT = 1
 LENGTH = 8
+BUFFER = 1 << 20
 
 Head = dict[str, Any]
 
@@ -99,18 +101,18 @@ class RunState:
     def is_amid_round(self, files: RankFiles, file: File) -> bool:
         """Returns whether a snapshot was taken in the middle of a round."""
         # Earlier versions did not record this; by themselves they took no snapshots there.
-        return bool(head_of(files.read(file), file, str(files)).get("local"))
+        return bool(_head_in(files, file).get("local"))
 
     def state(self) -> State:
         """Returns copies of everything, on the host."""
-        optimizer = self.optimizer.runner.state_dict()
-        # These entries are in "inner", too; do not copy them to the host twice.
+        optimizer = self.optimizer.runner.state_dict(copies=False)
+        # These entries are in "inner", too; do not copy them twice.
         for name in optimizer["inner"]:
             del optimizer[name]
         return {
             "optimizer": to_plain(optimizer, "optimizer"),
             # With this worker's local steps: each worker writes its own.
-            "model": to_plain(self.optimizer.worker.state_of(self.model), "model"),
+            "model": to_plain(self.optimizer.worker.state_of(self.model), "model", tied={}),
             "parts": states_of(self.parts),
         }
 
@@ -135,17 +137,16 @@ class RunState:
         def state_of_worker(number: int) -> State:
             """Returns the state that this rank's part of a replica had on that worker."""
             if parts == site.size:
-                file = File(step, old, number, parts, site.rank)
-                return state_of(files.read(file))
+                return _state_in(files, File(step, old, number, parts, site.rank))
             each = (File(step, old, number, parts, part) for part in range(parts))
-            states = [state_of(files.read(file)) for file in each]
+            states = [_state_in(files, file) for file in each]
             counts = summed_stats((s["optimizer"] for s in states), site.rank, site.size)
             state = joined(states, own, params, now)
             state["optimizer"] |= counts
             return state
 
         file = File(step, old, rank % old, parts, site.rank % parts)
-        saved = head_of(files.read(file), file, str(files))
+        saved = _head_in(files, file)
         check_head(saved, own, str(files))
         if first and (saved["thinwire"], saved["torch"]) != (own["thinwire"], own["torch"]):
             LOG.warning(
@@ -166,7 +167,9 @@ class RunState:
         if old == N:
             return state
         check_reshard(self.optimizer.exchange, old, N)
-        others = (state_of_worker(r)["optimizer"] for r in range(old))
+        others = (
+            (state if r == rank % old else state_of_worker(r))["optimizer"] for r in range(old)
+        )
         state["optimizer"] = reshard(others, old, self.optimizer)
         if rank >= old:
             # Two workers must not draw the same numbers: a new one keeps its program's generators.
@@ -203,7 +206,7 @@ def what_is_kept(optimizer: LocalSGD, old: int, new: int) -> str:
     """Returns in words what `reshard` keeps."""
     if not optimizer.exchange.replicates:
         return "All workers start from the mean of the anchors, with empty residuals"
-    if optimizer.residual is None:
+    if "residual" not in optimizer.worker.state.exchange_state:
         return "No worker has a residual"
     return (
         f"Residuals are scaled by {new}/{old} and distributed, so that sum(residual)/N stays the "
@@ -235,7 +238,18 @@ def filler(head: Head, state: dict[str, Any]) -> Callable[[Writer], None]:
     return fill
 
 
-def head_of(content: memoryview, file: File, where: str) -> Head:
+def _head_in(files: RankFiles, file: File) -> Head:
+    # The checksum was compared when the file was found, and is again before its state is read.
+    with files.open(file, check=False) as content:
+        return head_of(content, file, str(files))
+
+
+def _state_in(files: RankFiles, file: File) -> State:
+    with files.open(file) as content:
+        return state_of(content)
+
+
+def head_of(content: Content, file: File, where: str) -> Head:
     """Returns the head of a whole file's content.
 
     Args:
@@ -247,7 +261,7 @@ def head_of(content: memoryview, file: File, where: str) -> Head:
         SnapshotError: it is the content of another file, or of no snapshot.
     """
     try:
-        head = json.loads(bytes(content[LENGTH : LENGTH + _length(content)]))
+        head = json.loads(content.between(LENGTH, LENGTH + _length(content)))
         parted = head.get("shards", 1), head.get("shard", 0)
         info = File(head["step"], head["N"], head["rank"], *parted)
         contains = info.name
@@ -261,9 +275,10 @@ def head_of(content: memoryview, file: File, where: str) -> Head:
     return dict(head)
 
 
-def state_of(content: memoryview) -> dict[str, Any]:
+def state_of(content: Content) -> dict[str, Any]:
     """Returns the state in a whole file's content; no code of the file is run."""
-    file = io.BytesIO(content[LENGTH + _length(content) :])
+    # Torch reads some bytes before each tensor; in a bucket each read would be a request.
+    file = io.BufferedReader(content.after(LENGTH + _length(content)), BUFFER)
     state: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True)
     return state
 
@@ -343,8 +358,8 @@ def _shape(state: dict[str, Any], name: str) -> str:
     return str(tuple(shape)) if name in state else "not there"
 
 
-def _length(content: memoryview) -> int:
-    return int.from_bytes(content[:LENGTH], "little")
+def _length(content: Content) -> int:
+    return int.from_bytes(content.between(0, LENGTH), "little")
 
 
 def check_reshard(exchange: Exchange, old: int, new: int) -> None:
@@ -374,8 +389,8 @@ def reshard(states: Iterable[State], old: int, optimizer: LocalSGD) -> State:
         ConfigError: the snapshot was taken in the middle of a round.
     """
     rank, new = optimizer.worker.place
-    exchange, own = optimizer.exchange, optimizer.state_dict()
-    total, taken = torch.zeros_like(own["anchor"], device="cpu"), own
+    exchange, own = optimizer.exchange, optimizer.runner.state_dict(copies=False)
+    total, taken = host.zeros(0 if exchange.replicates else len(own["anchor"])), own
     counts: list[State] = []
     shared = {
         name: torch.zeros_like(tensor, device="cpu")
@@ -383,25 +398,29 @@ def reshard(states: Iterable[State], old: int, optimizer: LocalSGD) -> State:
         if exchange.state_field(name).on_resize == "share_out"
     }
     kept: ExchangeState = {}
-    for number, state in enumerate(states):
+    for state in states:
+        number = len(counts)
         if state["local"]:
             raise ConfigError(
                 f"this snapshot of {old} workers was taken in the middle of a round, so only "
                 f"{old} workers can continue it. Resume with {old} until a round has ended, or "
                 "start a new run in another folder"
             )
-        total += state["anchor"]
+        if not exchange.replicates:
+            total += state["anchor"]
         counts.append({"stats": state["stats"]} if "stats" in state else {})
         if number == rank % old:
             taken = state
-        for name, tensor in state["mem"].items():
+        for name in state["mem"]:
             field = exchange.state_field(name)
             if name in shared and number % new == rank:
-                shared[name] += tensor
+                shared[name] += state["mem"][name]
             elif field.on_resize == "keep" and (field.late or name in own["mem"]):
-                kept.setdefault(name, tensor)
-    shared = {name: tensor * host.float_(new / old) for name, tensor in shared.items()}
-    mean = total / total.new_full((), old)
+                kept.setdefault(name, state["mem"][name])
+        # Freed before the next one is read; `enumerate` would keep it, too.
+        del state
+    shared = {name: tensor.mul_(host.float_(new / old)) for name, tensor in shared.items()}
+    mean = total.div_(total.new_full((), old))
     return {
         **taken,
         "anchor": taken["anchor"] if exchange.replicates else mean,
@@ -484,12 +503,13 @@ def take_up(part: Part | torch.Generator, state: Any) -> None:
         part.load_state_dict(state)
 
 
-def to_plain(value: Any, where: str) -> Any:
+def to_plain(value: Any, where: str, tied: dict[Any, Tensor] | None = None) -> Any:
     """Returns a copy on the host that `torch.load(weights_only=True)` reads back.
 
     Args:
         value: plain data, containers of it, and tensors.
         where: names it in errors.
+        tied: the copies made so far, so that tied weights are copied once; None copies each.
 
     Raises:
         ConfigError: something in it is neither.
@@ -506,13 +526,18 @@ def to_plain(value: Any, where: str) -> Any:
     if is_sharded(value):
         return part_of(value)
     if isinstance(value, Tensor):
-        return value.detach().to(host.CPU, copy=True)
+        if tied is None or kind is not Tensor or value.layout != torch.strided:
+            return value.detach().to(host.CPU, copy=True)
+        place = value.device, value.data_ptr(), value.dtype, value.shape, value.stride()
+        if place not in tied:
+            tied[place] = value.detach().to(host.CPU, copy=True)
+        return tied[place]
     if isinstance(value, np.generic):
         return value.item()
     if kind in SCALARS:
         return value
     if kind in DICTS:
-        return kind({k: to_plain(v, f"{where}[{k!r}]") for k, v in value.items()})
+        return kind({k: to_plain(v, f"{where}[{k!r}]", tied) for k, v in value.items()})
     if kind in (list, tuple, set):
         return kind(to_plain(v, f"{where}[{n}]") for n, v in enumerate(value))
     raise ConfigError(

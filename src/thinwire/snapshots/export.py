@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 Kind = Literal["safetensors", "dcp"]
 Model = dict[str, Tensor]
 State = dict[str, Any]
+NEEDED = {"anchor", "layout"}
+"""What an export needs of the saved rounds."""
 
 
 class Exported(Model):
@@ -78,13 +80,16 @@ def export(
 def agreed_now(model: nn.Module, optimizer: LocalSGD) -> CommCoroutine[Model]:
     """Returns the model that all workers agree on now on the first rank, and {} on the others.
 
-    If the model is sharded, the first site's ranks gather one tensor after another.
+    If the model is sharded, the first site's ranks gather one tensor after another. Its tensors
+    may be views of the anchor and of the model: write them before training continues.
 
     Args:
         model: this rank's model.
         optimizer: its optimizer.
     """
     worker = optimizer.worker
+    # A late round writes the anchor while it runs.
+    optimizer.runner.finish_begun()
     agreed = yield from agreed_by_all(worker)
     if worker.place[0] != 0:
         return {}
@@ -93,12 +98,13 @@ def agreed_now(model: nn.Module, optimizer: LocalSGD) -> CommCoroutine[Model]:
         end = at + worker.site.piece(p).numel()
         whole = yield from worker.site.whole(p, agreed[at:end], worker.at_site)
         if worker.members.is_first:
-            trained[name] = host.to_cpu(whole)
+            trained[name] = whole.cpu()
         at = end
     for name, value in worker.state_of(model).items():
         whole = cast("DTensor", value).full_tensor() if is_sharded(value) else value
         if worker.members.is_first:
-            held[name] = whole.detach().cpu() if isinstance(whole, Tensor) else whole
+            # Only a gathered tensor must leave the device: most others are replaced by the anchor.
+            held[name] = whole.cpu() if is_sharded(value) else whole
     return (
         Exported(with_trained(held, trained), files_beside(model))
         if worker.members.is_first
@@ -118,9 +124,11 @@ def newest(there: Folder, step: int | None) -> File:
         if files.issuperset(all_of(file, file.N)):
             return file
     for file in reversed(firsts):
-        content = there.read(file.name) if files.issuperset(all_of(file, 1)) else None
-        if content is not None and exchange_of(head_of(content, file, str(there))).replicates:
-            return file
+        if not files.issuperset(all_of(file, 1)):
+            continue
+        with there.open(file.name) as content:
+            if content is not None and exchange_of(head_of(content, file, str(there))).replicates:
+                return file
     steps = sorted({file.step for file in files})
     found = f"there are files of steps {steps}" if steps else "there is no snapshot"
     wanted = "" if step is None else f" of step {step}"
@@ -143,31 +151,37 @@ def exchange_of(head: Mapping[str, Any]) -> Exchange:
 
 def agreed_model(there: Folder, first: File) -> Model:
     """Returns the model that the workers of a set agree on, by the names of the plain module."""
-    read: dict[File, tuple[State, State]] = {}
+    step, N, shards = first.set
 
     def state(file: File) -> tuple[State, State]:
-        if file not in read:
-            content = there.read(file.name)
+        with there.open(file.name) as content:
             if content is None:
                 raise SnapshotError(f"{there}: {file.name} is cut short or altered")
-            read[file] = head_of(content, file, str(there)), state_of(content)
-        return read[file]
+            head, saved = head_of(content, file, str(there)), state_of(content)
+        # The residual and the inner optimizer's state are freed before the next file is read.
+        rounds = {name: saved["optimizer"][name] for name in saved["optimizer"].keys() & NEEDED}
+        return head, {"model": saved["model"], "optimizer": rounds}
 
-    head, _ = state(first)
-    exchange = exchange_of(head)
-    parts = range(first.shards)
+    def worker(rank: int) -> list[tuple[State, State]]:
+        return [state(File(step, N, rank, shards, part)) for part in range(shards)]
+
+    each = worker(0)
+    head, trained = each[0][0], anchor_of(each)
     # If all workers hold the same model, the first worker's is enough.
-    workers = range(1 if exchange.replicates else first.N)
-    step, N, shards = first.set
-    trained: Model = {}
-    for rank in workers:
-        each = [state(File(step, N, rank, shards, part)) for part in parts]
-        for name, tensor in anchor_of(each).items():
-            trained[name] = trained.get(name, torch.zeros_like(tensor)) + tensor / len(workers)
-    held = [state(File(step, N, 0, shards, part))[1]["model"] for part in parts]
+    if not exchange_of(head).replicates:
+        for tensor in trained.values():
+            tensor.div_(N)
+        for rank in range(1, N):
+            _add(anchor_of(worker(rank)), trained, N)
+    held = [saved["model"] for _, saved in each]
     whole = {name: joined([one[name] for one in held], name) for name in held[0]}
     # Snapshots of older versions have no "files".
     return Exported(with_trained(whole, trained), head.get("files", {}))
+
+
+def _add(anchor: Model, mean: Model, N: int) -> None:
+    for name, tensor in anchor.items():
+        mean[name] += tensor.div_(N)
 
 
 def with_trained(whole: Model, trained: Mapping[str, Tensor]) -> Model:
@@ -180,22 +194,27 @@ def with_trained(whole: Model, trained: Mapping[str, Tensor]) -> Model:
     names = {unwrapped_name(name): name for name in whole}
     known = {names[unwrapped_name(name)]: value for name, value in trained.items()}
     result = {}
+    used: set[str | int] = set()
     for name, held in whole.items():
         # A state holds a tied tensor under each of its names, and the rounds under the first.
         tied = (other for other in known if same(whole[other], held))
         source = name if name in known else next(tied, None)
         value = held if source is None else known[source].view(held.shape).to(held.dtype)
-        result[unwrapped_name(name)] = value.clone().contiguous()
+        # Safetensors refuses tensors that overlap in memory; all others need no copy.
+        memory = held.untyped_storage().data_ptr() if source is None else source
+        result[unwrapped_name(name)] = value.detach().to(host.CPU, copy=memory in used).contiguous()
+        used.add(memory)
     return result
 
 
 def same(a: Tensor, b: Tensor) -> bool:
     """Returns whether two tensors of more than one entry have equal shapes, dtypes and values."""
-    return a.shape == b.shape and a.dtype == b.dtype and a.numel() > 1 and torch.equal(a, b)
+    alike = (a.shape, a.dtype, a.device) == (b.shape, b.dtype, b.device)
+    return alike and a.numel() > 1 and torch.equal(a, b)
 
 
 def anchor_of(parts: Sequence[tuple[State, State]]) -> Model:
-    """Returns one worker's anchor as whole float32 tensors, by parameter name.
+    """Returns one worker's anchor as whole float32 tensors, by parameter name; views where it can.
 
     Args:
         parts: head and state of each of the worker's ranks.
@@ -214,8 +233,11 @@ def anchor_of(parts: Sequence[tuple[State, State]]) -> Model:
             ]
         entries, at = entries_of(tensors, "parameter"), 0
         for (name, *_), (low, high, n) in zip(tensors, entries, strict=True):
-            vector = result.setdefault(name, host.zeros(n))
-            vector[low:high] = rounds["anchor"][at : at + high - low]
+            piece = rounds["anchor"][at : at + high - low]
+            if name not in result:
+                result[name] = piece if len(parts) == 1 else host.zeros(n)
+            if len(parts) > 1:
+                result[name][low:high] = piece
             at += high - low
     return result
 

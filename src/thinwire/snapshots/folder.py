@@ -8,14 +8,14 @@ import os
 import platform
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.files import NoLocks, Sealed, lock, open_lock_of_machine, whole, written
+from thinwire.files import Content, NoLocks, Sealed, content_of, lock, open_lock_of_machine, written
 from thinwire.store import move_file
 
 MAGIC = b"twsnap\x00\x01"
@@ -149,21 +149,27 @@ class RankFiles:
         seen: list[File] = []
         broken: list[File] = []
         for file in needed(self._files(), self.rank, self.N, self.shards, self.shard):
-            (broken if self._folder.read(file.name) is None else seen).append(file)
+            with self._folder.open(file.name) as content:
+                (broken if content is None else seen).append(file)
         return seen, broken
 
-    def read(self, file: File) -> memoryview:
-        """Returns a file's content.
+    @contextmanager
+    def open(self, file: File, check: bool = True) -> Iterator[Content]:
+        """Yields the content of a file that `look` has found whole.
+
+        Args:
+            file: the file.
+            check: False does not read all of it again to compare the checksum.
 
         Raises:
             SnapshotError: it is not whole any more.
         """
-        content = self._folder.read(file.name)
-        if content is None:
-            raise SnapshotError(
-                f"{self}: {file.name} was complete before and is not any more; try again"
-            )
-        return content
+        with self._folder.open(file.name, check) as content:
+            if content is None:
+                raise SnapshotError(
+                    f"{self}: {file.name} was complete before and is not any more; try again"
+                )
+            yield content
 
     def write(self, step: int, fill: Callable[[Writer], None]) -> None:
         """Writes this rank's file of that step, whole or not at all."""
@@ -250,12 +256,14 @@ class Folder(ABC):
     def free(self) -> None:
         """Releases the folder, so that another job can claim it."""
 
-    def read(self, name: str) -> memoryview | None:
-        """Returns a file's content, or None if a byte of it is missing or altered."""
-        return whole(self._bytes(name), MAGIC)
-
     @abstractmethod
-    def _bytes(self, name: str) -> bytes: ...
+    def open(self, name: str, check: bool = True) -> AbstractContextManager[Content | None]:
+        """Yields a file's content, or None if a byte of it is missing or altered.
+
+        Args:
+            name: the file's name.
+            check: False does not read all of it to compare the checksum.
+        """
 
 
 def folder_of(where: str | Path) -> Folder:
@@ -336,8 +344,15 @@ class Local(Folder):
             os.close(self._lock)
             self._lock = None
 
-    def _bytes(self, name: str) -> bytes:
-        return (self.path / name).read_bytes()
+    @contextmanager
+    def open(self, name: str, check: bool = True) -> Iterator[Content | None]:
+        with open(self.path / name, "rb") as file:
+
+            def read_at(low: int, high: int) -> bytes:
+                file.seek(low)
+                return file.read(high - low)
+
+            yield content_of(read_at, os.fstat(file.fileno()).st_size, MAGIC, check)
 
 
 class Remote(Folder):
@@ -425,9 +440,14 @@ class Remote(Folder):
             return None
         return held if isinstance(held, dict) and {"job", "host", "process"} <= set(held) else None
 
-    def _bytes(self, name: str) -> bytes:
-        content: bytes = self._fs.cat_file(self._at(name))
-        return content
+    @contextmanager
+    def open(self, name: str, check: bool = True) -> Iterator[Content | None]:
+        path = self._at(name)
+
+        def read_at(low: int, high: int) -> bytes:
+            return bytes(self._fs.cat_file(path, start=low, end=high))
+
+        yield content_of(read_at, self._fs.size(path), MAGIC, check)
 
     def _at(self, name: str) -> str:
         return f"{self._path}/{name}"

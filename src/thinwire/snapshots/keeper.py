@@ -468,6 +468,8 @@ class Snapshots:
 
     def _write(self) -> CommCoroutine[None]:
         assert self._run is not None
+        # A late round writes the anchor while it runs.
+        self._known().runner.finish_begun()
         yield from compare_replicas(self._known().worker)
         # Wait for the last write before copying, so that memory holds only one set of copies.
         self._writing.wait()

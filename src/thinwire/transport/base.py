@@ -65,6 +65,8 @@ class CommStep:
             so that no sender has to wait. A hint only: results do not depend on it.
         departed: ranks that have stopped; nobody waits until frames to them have left.
         shares: the weight of each rank's update in this round, for observers; transports ignore it.
+        flush: whether to wait first until the frames of earlier steps have left, which frees their
+            memory. Only for frames that do not go in a circle. Results do not depend on it.
     """
 
     sends: tuple[Send, ...] = ()
@@ -72,6 +74,7 @@ class CommStep:
     upcoming: tuple[Recv, ...] = ()
     departed: tuple[int, ...] = ()
     shares: tuple[float, ...] = ()
+    flush: bool = False
 
 
 @dataclass(frozen=True)

@@ -118,7 +118,9 @@ class PacedTransport:
         due = []
         for take, frame in zip(
             recvs,
-            self._stamped.sendrecv(CommStep(sends, recvs, upcoming, step.departed)),
+            self._stamped.sendrecv(
+                CommStep(sends, recvs, upcoming, step.departed, flush=step.flush)
+            ),
             strict=True,
         ):
             first, last, clock = _STAMP.unpack_from(frame)

@@ -211,7 +211,7 @@ class PrivateTransport:
             for some in (step.recvs, step.upcoming)
         )
         sends = self._encrypted(step.sends)
-        arrived = self._carrier.sendrecv(CommStep(sends, recvs, upcoming, step.departed))
+        arrived = self._carrier.sendrecv(replace(step, sends=sends, recvs=recvs, upcoming=upcoming))
         frames: list[Bytes] = []
         refused: dict[int, str] = {}
         for take, frame in zip(step.recvs, arrived, strict=True):

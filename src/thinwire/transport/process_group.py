@@ -260,6 +260,8 @@ class DistributedTransport:
         ahead = deque([*recvs, *(t for t in step.upcoming if t.source != self.rank)])
         # Ask before sending: on a slow link a request would wait behind the frame.
         self._ask(ahead)
+        if step.flush:
+            self.flush()
         for post in step.sends:
             self._post(post)
         arrived: deque[Bytes] = deque()

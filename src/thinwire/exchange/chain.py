@@ -1,0 +1,182 @@
+"""Whole vectors, sent exactly: rank 0's to all ranks (`broadcast`), or the mean of all (`average`).
+
+A vector goes in pieces along a chain of ranks, and each piece is written where it belongs. So no
+rank needs memory for a second vector, and what a rank sends does not grow with the workers.
+
+    broadcast   0 -> 1 -> ... -> N - 1
+    average     0 -> 1 -> ... -> N - 1      each rank adds its own, so the sum is in rank order
+                N - 1 -> 0 -> ... -> N - 2  the sum, divided once
+
+Pieces are frames of the kind VECTOR, with the piece's number in place of the round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from thinwire import flat, host
+from thinwire.errors import FrameError, NonFiniteError
+from thinwire.exchange.agree import ROOT, Info, decide
+from thinwire.exchange.base import RoundContext, divisor, tensor_name
+from thinwire.exchange.failure import ALL_RANKS, first_nonfinite
+from thinwire.host import Bytes
+from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send
+from thinwire.wire.body import Reader, as_tensor
+from thinwire.wire.frame import BUFFER_PART, HEADER, WATCH_PART, Address, Kind, seal_pooled, unseal
+
+PIECE = 1 << 21
+"""The most bytes of a piece. Each rank of a chain delays the vector by the time of one piece."""
+TINY = 256
+"""Up to this many bytes the root sends a vector to all others itself, as it does a verdict."""
+LONGEST = 64
+"""A chain of more ranks than this, and than there are pieces, would mostly wait: it is a tree."""
+
+
+def broadcast(
+    vector: Tensor, run: int, part: int, rank: int, N: int, root: int = ROOT
+) -> CommCoroutine[Tensor]:
+    """Overwrites a vector with the root's on every rank, and returns it.
+
+    Cost: a rank sends the vector once at most; twice if the chain is a tree (see `LONGEST`).
+
+    Args:
+        vector: (d,) float32 and finite, or uint8, on any device; all lengths agree.
+        run: the run's fingerprint.
+        part: which conversation.
+        rank: this worker.
+        N: workers in all.
+        root: the rank whose values count; the chain leads from there to the right.
+
+    Raises:
+        FrameError: a piece is broken. The other pieces were written and passed on, so that no rank
+            waits for ever.
+    """
+    if N == 1:
+        return vector
+    pieces, place = _pieces(vector), (rank - root) % N
+    fan = N if vector.nbytes <= TINY else 2 if max(LONGEST, len(pieces)) < N else 1
+    source = ((place - 1) // fan + root) % N if place else None
+    targets = [(p + root) % N for p in range(fan * place + 1, min(fan * (place + 1) + 1, N))]
+    errors: list[FrameError] = []
+
+    def take(number: int, frame: Bytes | None) -> Bytes:
+        at, piece = Address(run, number, root, part), pieces[number]
+        if frame is None:
+            return seal_pooled(Kind.VECTOR, at, host.bytes_of(piece))
+        try:
+            piece.copy_(_values(frame, at, piece))
+        except FrameError as error:
+            errors.append(error)
+        return frame
+
+    yield from _relay(pieces, source, targets, take, forwarded=source is not None)
+    if errors:
+        raise errors[0]
+    return vector
+
+
+def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
+    """Overwrites a tensor, of any dtype and device, with rank 0's; see `broadcast`."""
+    held = tensor.detach()
+    dense = held.contiguous()
+    yield from broadcast(dense.view(-1).view(torch.uint8), run, BUFFER_PART, rank, N)
+    if rank != ROOT and not held.is_contiguous():
+        flat.once_each(held).copy_(flat.once_each(dense, like=held))
+
+
+def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
+    """Overwrites a vector with the mean of all ranks' vectors, and returns it.
+
+    The mean has the bits of `Server` without compression: summed in rank order, divided once.
+    Cost: a rank sends and receives the vector twice, as in a ring all-reduce.
+
+    Args:
+        vector: (d,) float32 and finite, on any device.
+        ctx: of this worker; its round only serves to name an error.
+
+    Raises:
+        NonFiniteError, FrameError: the sum overflows, or a piece of it is broken; on every rank.
+    """
+    pieces, rank, last = _pieces(vector), ctx.rank, ctx.N - 1
+    problem: Info = {}
+
+    def add(number: int, frame: Bytes | None) -> Bytes:
+        piece, low = pieces[number], number * len(pieces[0])
+        total = host.zeros(len(piece))
+        try:
+            if frame is not None:
+                total += _values(frame, Address(ctx.run, number, rank - 1, BUFFER_PART), piece)
+        except FrameError as error:
+            problem.setdefault("problem", str(error)[:500])
+        total += host.to_cpu(piece)
+        starts = (ctx.spans.starts - low).clamp(0, len(piece))
+        if (broken := first_nonfinite(None, total, starts)) >= 0:
+            problem.setdefault("tensor", tensor_name(ctx, broken)[:500])
+            total.zero_()  # The next rank would refuse the piece; all raise the error below.
+        if rank == last:
+            piece.copy_(total.div_(divisor(ctx.N, total)))
+            return b""
+        at = Address(ctx.run, number, rank, BUFFER_PART)
+        return seal_pooled(Kind.VECTOR, at, host.bytes_of(total))
+
+    yield from _relay(pieces, rank - 1 if rank else None, [rank + 1] if rank < last else [], add)
+    # Asynchronous workers are in different rounds, so this message has a fixed number.
+    at = replace(ctx.address(rank, WATCH_PART), round=0)
+    found = yield from decide(problem, lambda infos: next(filter(None, infos), {}), at, ctx.N)
+    if "problem" in found:
+        raise FrameError(f"the mean of the models failed on all ranks: {found['problem']}")
+    if "tensor" in found:
+        raise NonFiniteError([(ALL_RANKS, found["tensor"])], ctx.round)
+    return (yield from broadcast(vector, ctx.run, BUFFER_PART, rank, ctx.N, root=last))
+
+
+def _pieces(vector: Tensor) -> list[Tensor]:
+    """Returns views of a vector's pieces; at least one."""
+    entries = PIECE // vector.element_size()
+    return [vector[low : low + entries] for low in range(0, max(len(vector), 1), entries)]
+
+
+def _relay(
+    pieces: list[Tensor],
+    source: int | None,
+    targets: list[int],
+    take: Callable[[int, Bytes | None], Bytes],
+    forwarded: bool = False,
+) -> CommCoroutine[None]:
+    """Receives one frame for each piece, and sends what `take` makes of it.
+
+    Args:
+        pieces: the pieces of this rank's vector.
+        source: the rank before this one; None for the first, whose `take` gets no frames.
+        targets: the ranks after this one.
+        take: is given a piece's number and its frame, and returns the frame to send.
+        forwarded: whether `take` returns the frames that it is given.
+    """
+    bounds = [HEADER + piece.nbytes for piece in pieces]
+    recvs = () if source is None else tuple(Recv(source, bound) for bound in bounds)
+    sends: tuple[Send, ...] = ()
+    for number, bound in enumerate(bounds):
+        # A transport keeps what it has sent until it is flushed: that would be a second vector.
+        now, upcoming = recvs[number : number + 1], recvs[number + 1 : number + 2]
+        frames = (yield CommStep(sends, now, upcoming, flush=True)) if sends or now else []
+        assert isinstance(frames, list)
+        frame = take(number, frames[0] if frames else None)
+        sends = tuple(Send(to, frame, bound, forwarded) for to in targets)
+    if sends:
+        yield CommStep(sends)
+
+
+def _values(frame: Bytes, at: Address, like: Tensor) -> Tensor:
+    """Returns the piece in a frame, on the host, with the length and dtype of `like`."""
+    _, body = unseal(frame, at, Kind.VECTOR)
+    reader = Reader(body, f"frame from rank {at.rank}, piece {at.round} of a vector")
+    if like.dtype == torch.uint8:
+        values = as_tensor(reader.take(len(like), "vector"))
+    else:
+        values = reader.floats(len(like), "vector")
+    reader.end()
+    return values
