@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import importlib
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, fields
@@ -28,16 +28,18 @@ from thinwire.kernels.conventions import (
     AS_PACKED,
     BLOCK,
     BodyShape,
+    Entries,
     MarkedVector,
     PendingUpdate,
+    mask_bytes,
     packed_bytes,
 )
 from thinwire.kernels.reference.index import index_bytes_bound
 from thinwire.kernels.reference.vectors import Key
 
 __all__ = [
-    "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Kernels", "Key", "MarkedVector", "PendingUpdate",
-    "active", "index_bytes_bound", "packed_bytes", "use",
+    "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Entries", "Kernels", "Key", "MarkedVector",
+    "PendingUpdate", "active", "index_bytes_bound", "mask_bytes", "packed_bytes", "use",
 ]  # fmt: skip
 
 NAMES = ("reference", "cpu", "gpu")
@@ -56,8 +58,9 @@ class Kernels:
     topk_pending: Callable[[PendingUpdate, Tensor, Tensor], tuple[Tensor, Tensor]]
     topk_marked: Callable[[MarkedVector, Tensor, Tensor], tuple[Tensor, Tensor]]
     update_residual: Callable[[PendingUpdate, Tensor, Tensor], None]
-    scatter: Callable[[tuple[Tensor, ...], Tensor, Tensor], None]
-    apply_mean: Callable[[Tensor, tuple[Tensor, ...], int, float], None]
+    keep_largest: Callable[[Tensor, Tensor, Tensor], Tensor]
+    add_entries: Callable[[Tensor, Entries, float], None]
+    apply_updates: Callable[[PendingUpdate, Entries, Sequence[Entries], int, float], None]
     gather: Callable[[Tensor, Tensor], Tensor]
     randk: Callable[[Tensor, Tensor, Key], Tensor]
     checksums: Callable[[Tensor, Tensor], Tensor]
@@ -204,15 +207,11 @@ def use(name: str) -> Iterator[Kernels]:
         _chosen.reset(token)
 
 
-_CHANGED = {
-    "divide": 1,
-    "accumulate": 1,
-    "accumulate_codes": 1,
-    "update_residual": 1,
-    "scatter": 1,
-    "apply_mean": 2,
-}
-"""How many of its first arguments an operation changes."""
+_CHANGING = {
+    "divide", "accumulate", "accumulate_codes", "update_residual", "keep_largest", "add_entries",
+    "apply_updates",
+}  # fmt: skip
+"""Operations that change their first argument."""
 _ANSWERED_ON_CPU = {"first_nonfinite", "norms", "extrema", "fit", "largest_code"}
 _CPU_ONLY = {
     "encode_index", "decode_index", "encode_codes", "decode_codes",
@@ -250,11 +249,10 @@ def cpu_fallback(
     def change(*given: Any) -> Any:
         near = [_to_cpu(x) for x in given]
         result = call(*near)
-        for far, close in zip(given[: _CHANGED[operation]], near, strict=False):
-            _write_back(far, close)
-        return result
+        _write_back(given[0], near[0])
+        return host.to_device(result, device) if isinstance(result, Tensor) else result
 
-    return change if operation in _CHANGED else answer
+    return change if operation in _CHANGING else answer
 
 
 def _to_cpu(given: Any) -> Any:
@@ -263,14 +261,16 @@ def _to_cpu(given: Any) -> Any:
         return PendingUpdate(
             host.to_cpu(given.anchor), _to_cpu(given.params), residual, given.decay
         )
-    if isinstance(given, tuple) and given and isinstance(given[0], Tensor):
-        return tuple(host.to_cpu(part) for part in given)
+    if isinstance(given, Entries):
+        return Entries(*(_to_cpu(getattr(given, field.name)) for field in fields(given)))
+    if isinstance(given, tuple | list):
+        return tuple(_to_cpu(part) for part in given)
     return host.to_cpu(given) if isinstance(given, Tensor) else given
 
 
 def _write_back(far: Any, near: Any) -> None:
     if isinstance(far, PendingUpdate):
-        _write_back(far.residual, near.residual)
+        _write_back(*((own.anchor, own.params, own.residual) for own in (far, near)))
     elif isinstance(far, tuple):
         for a, b in zip(far, near, strict=True):
             _write_back(a, b)

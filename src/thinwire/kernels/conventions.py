@@ -8,7 +8,7 @@ a few hundred numbers start several times faster than torch's.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, wraps
 from itertools import pairwise
@@ -145,6 +145,34 @@ class PendingUpdate:
 
     def __len__(self) -> int:
         return len(self.anchor)
+
+
+@dataclass(frozen=True, eq=False)
+class Entries:
+    """The values that an update has for n entries of a vector, and their places.
+
+    Args:
+        values: (k,) float32, contiguous. Without index and mask there is one for every entry.
+        index: (k,) int64, contiguous, ascending from `first` to less than first + n.
+        mask: (mask_bytes(first + n) or more,) uint8, a bit for each position, lowest first; k of
+            the n bits from `first` on are set.
+        first: the position of the first of the n entries, as index and mask count.
+    """
+
+    values: Tensor
+    index: Tensor | None = None
+    mask: Tensor | None = None
+    first: int = 0
+
+
+def mask_bytes(n: int) -> int:
+    """Returns the bytes of a mask for n entries: whole words, and one more that kernels may read.
+
+    Example:
+        >>> mask_bytes(64), mask_bytes(65)
+        (16, 24)
+    """
+    return 8 * ((n + 63) // 64 + 1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -587,6 +615,39 @@ def check_pending(pending: PendingUpdate) -> None:
         p.dtype not in PARAM_DTYPES or p.device != pending.anchor.device for p in pending.params
     ):
         raise ValueError("params must be float32, bfloat16 or float16 where the anchor is")
+
+
+def check_entries(update: Entries, n: int) -> None:
+    """Raises unless these are values for some of n entries.
+
+    Raises:
+        ValueError: dtypes or lengths do not fit.
+        IndexError: the first or last index on the host lies outside the n entries.
+    """
+    values, index, mask = update.values, update.index, update.mask
+    check_plain((values,))
+    if mask is not None:
+        check_typed(mask, torch.uint8)
+        if update.first < 0 or not mask.is_contiguous() or len(mask) < mask_bytes(update.first + n):
+            raise ValueError(f"a mask of {len(mask)} bytes for {n} entries from {update.first} on")
+        return
+    if values.numel() != (n if index is None else index.numel()):
+        raise ValueError(f"{values.numel()} values for {n if index is None else len(index)} places")
+    if index is not None:
+        check_typed(index, torch.int64)
+        if not index.is_contiguous():
+            raise ValueError("the index must be contiguous")
+        ends = index.numpy() if index.device.type == "cpu" else ()
+        if len(ends) and not update.first <= ends[0] <= ends[-1] < update.first + n:
+            raise IndexError(f"index outside {n} entries from {update.first} on")
+
+
+def check_applied(pending: PendingUpdate, updates: Sequence[Entries]) -> None:
+    """Raises unless these updates can be applied to the anchor and to float32 params in place."""
+    check_pending(pending)
+    check_plain(pending.params)
+    for update in updates:
+        check_entries(update, len(pending))
 
 
 def check_plain(tensors: tuple[torch.Tensor, ...]) -> None:

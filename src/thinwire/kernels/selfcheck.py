@@ -104,16 +104,6 @@ def trials(
         table.update_residual(given, to(index), to(v[index]))
         return given.residual
 
-    def scatter(table: Any, to: Send) -> Any:
-        sums = to(v[: n // 2]), to(v[n // 2 :])
-        table.scatter(sums, to(index), to(v[index]))
-        return sums
-
-    def apply_mean(table: Any, to: Send) -> Any:
-        anchor, sums = to(v), (to(v.flip(0)[: n // 2]), to(v.flip(0)[n // 2 :]))
-        table.apply_mean(anchor, sums, 3, 0.7)
-        return anchor, sums
-
     return {
         "words": lambda table, to: table.words(n, KEY),
         "first_nonfinite": lambda table, to: table.first_nonfinite(to(v / 0.0), starts),
@@ -148,8 +138,6 @@ def trials(
         "materialize": lambda table, to: table.materialize(pending(to)),
         "topk_pending": lambda table, to: table.topk_pending(pending(to), starts, counts),
         "update_residual": update_residual,
-        "scatter": scatter,
-        "apply_mean": apply_mean,
     }
 
 

@@ -29,7 +29,7 @@ from torch import Tensor
 from thinwire import host
 from thinwire.files import NoLocks, lock, open_lock_of_machine
 from thinwire.kernels import meanwhile
-from thinwire.kernels.conventions import BodyShape, MarkedVector, PendingUpdate
+from thinwire.kernels.conventions import BodyShape, Entries, MarkedVector, PendingUpdate
 from thinwire.kernels.cpu.batch_updates import subtract_bodies, topk_marked
 from thinwire.kernels.cpu.cache import HOME, writable
 from thinwire.kernels.cpu.codes import (
@@ -42,20 +42,21 @@ from thinwire.kernels.cpu.codes import (
 )
 from thinwire.kernels.cpu.index_decode import ROW, decode_index, note_rows, read_side_by_side
 from thinwire.kernels.cpu.index_encode import encode_index, sum_ahead
-from thinwire.kernels.cpu.pending import apply_mean, materialize, scatter, update_residual
+from thinwire.kernels.cpu.masks import keep_largest
+from thinwire.kernels.cpu.pending import materialize, update_residual
 from thinwire.kernels.cpu.quantization import (
     accumulate,
     accumulate_codes,
     decode,
     fit,
-    look_up,
     quantize,
     quantize_levels,
     signs,
-    two_levels,
 )
 from thinwire.kernels.cpu.select import gather, randk, topk, topk_pending
 from thinwire.kernels.cpu.support import KERNELS, array, disabled, note_complete, on_disk
+from thinwire.kernels.cpu.two_levels import look_up, two_levels
+from thinwire.kernels.cpu.updates import add_entries, apply_updates
 from thinwire.kernels.cpu.vectors import (
     checksums,
     divide,
@@ -225,8 +226,9 @@ def _call_others() -> None:
     pending = PendingUpdate(v.clone(), (v, v[:0].bfloat16()), host.zeros(3))
     materialize(pending)
     update_residual(pending, *topk_pending(pending, starts, counts))
-    scatter((v,), index, v[:2])
-    apply_mean(pending.anchor, (v,), 2, 1.0)
+    sent = Entries(v[:2], mask=keep_largest(v.clone(), starts, counts))
+    add_entries(host.zeros(3), sent, 1.0)
+    apply_updates(PendingUpdate(v.clone(), (v.clone(),)), sent, [sent], 2, 1.0)
     accumulate(host.zeros(3), None, v, 1.0)
     accumulate(host.zeros(3), index, v[:2], 1.0)
     accumulate_codes(host.zeros(3), None, codes, 4, starts, low, step, 1.0)

@@ -202,6 +202,12 @@ def has(home: Path, name: str) -> bool:
     return any(os.path.exists(folder / name) for folder in folders(home))
 
 
+def processor_has(*features: str) -> bool:
+    """Returns whether the processor for which kernels are compiled has these features of LLVM."""
+    _, _, listed = cpu_target.target_context.codegen().magic_tuple()
+    return {f"+{feature}" for feature in features} <= set(listed.split(","))
+
+
 def keep(home: Path, name: str, data: bytes) -> None:
     """Writes a file to the first folder that can be written; logs a warning once if none can."""
     problems: list[str] = []

@@ -1,4 +1,4 @@
-"""Pending updates in Numba: u block by block in the cache, residual and anchor in place.
+"""Pending updates in Numba: u block by block in the cache, the residual in place.
 
 Parameters are read in place, through their addresses and in their own dtypes: no flat copy of them
 is made. The tensors are kept while a kernel runs, and their layout is checked before.
@@ -245,58 +245,3 @@ def update_residual(pending: PendingUpdate, index: torch.Tensor, sent: torch.Ten
     given = array(index), array(sent)
     with pending_arrays(pending) as arrays:
         parallel_for(len(pending), lambda low, high: _update_residual(arrays, low, high, *given))
-
-
-@kernel
-def _scatter(addresses: Array, starts: Array, index: Array, values: Array) -> None:
-    t = 0
-    k = 0
-    while k < index.size:
-        while starts[t + 1] <= index[k]:
-            t += 1
-        sums = carray(pointer(addresses[t]), starts[t + 1] - starts[t], np.float32)
-        while k < index.size and index[k] < starts[t + 1]:
-            sums[index[k] - starts[t]] += values[k]
-            k += 1
-
-
-def scatter(tensors: tuple[torch.Tensor, ...], index: torch.Tensor, values: torch.Tensor) -> None:
-    """Agrees bit for bit with `reference.scatter`."""
-    addresses, starts = _places(tensors)
-    conventions.check_inside(index, int(starts[-1]))
-    _scatter(addresses, starts, array(index), array(values))
-
-
-@kernel
-def _apply_mean(
-    anchor: Array, addresses: Array, starts: Array, count: Number, lr: Number,
-    low: Number, high: Number,
-) -> None:  # fmt: skip
-    t = group_of(starts, low)
-    at = low
-    while at < high:
-        while starts[t + 1] <= at:
-            t += 1
-        upto = min(high, starts[t + 1])
-        address = addresses[t] + 4 * (at - starts[t])
-        sums = carray(pointer(address), upto - at, np.float32)
-        a = anchor[at:upto]
-        for j in range(sums.size):
-            mean = np.float32(np.float32(sums[j] / count) + np.float32(0))
-            a[j] = a[j] - np.float32(mean * lr)
-            sums[j] = a[j]
-        at = upto
-
-
-def apply_mean(anchor: torch.Tensor, sums: tuple[torch.Tensor, ...], count: int, lr: float) -> None:
-    """Agrees bit for bit with `reference.apply_mean`."""
-    addresses, starts = _places(sums)
-    given = array(anchor), addresses, starts, np.float32(count), np.float32(lr)
-    parallel_for(anchor.numel(), lambda low, high: _apply_mean(*given, low, high))
-
-
-def _places(tensors: tuple[torch.Tensor, ...]) -> tuple[Array, Array]:
-    conventions.check_plain(tensors)
-    starts = np.zeros(len(tensors) + 1, np.int64)
-    np.cumsum([t.numel() for t in tensors], out=starts[1:])
-    return np.array([t.data_ptr() for t in tensors], np.int64), starts

@@ -125,7 +125,7 @@ def _by_histogram(bits: Array, mask: Number, k: Number, histogram: Array) -> Num
 
 
 @kernel
-def _bin(bits: Array, mask: Number, floor: Number, k: Number, histogram: Array) -> Number:
+def bin_of_largest(bits: Array, mask: Number, floor: Number, k: Number, histogram: Array) -> Number:
     """Returns the bin's lowest and highest key, and how many of the k largest lie in it."""
     edge, shift, quota = threshold(bits, mask, floor, k, histogram)
     return edge, np.uint32(edge + np.uint32((np.int64(1) << shift) - 1)), quota
@@ -148,7 +148,7 @@ def collect(
         return
     if k == 0:
         return
-    edge, last, quota = _bin(bits, mask, np.uint32(0), k, histogram)
+    edge, last, quota = bin_of_largest(bits, mask, np.uint32(0), k, histogram)
     m = 0
     for at in range(0, bits.size, _BLOCK):
         block = bits[at : at + _BLOCK]
@@ -183,7 +183,7 @@ def take(
         return
     if k == 0:
         return
-    edge, last, quota = _bin(bits, mask, floor, k, histogram)
+    edge, last, quota = bin_of_largest(bits, mask, floor, k, histogram)
     m, end = np.uint64(0), np.uint64(k)
     for j in range(bits.size):
         if m == end:

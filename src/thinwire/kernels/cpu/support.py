@@ -195,6 +195,13 @@ def inlined(function: _F) -> _F:
     return cast(_F, numba.njit(nogil=True, error_model="numpy", inline="always")(function))
 
 
+@inlined
+def bits_between(low: Number, high: Number) -> Number:
+    """Returns the uint64 whose bits low to high - 1 are set, for low < 64 and high > 0."""
+    every = ~np.uint64(0)
+    return every << np.uint64(max(low, 0)) & every >> np.uint64(max(64 - high, 0))
+
+
 @kernel
 def copy(out: Array, data: Array) -> None:
     """Fills out with the first entries of data."""

@@ -20,7 +20,7 @@ import torch
 from thinwire.kernels import cpu, cpu_fallback
 from thinwire.kernels.cpu import decode_codes, encode_codes
 from thinwire.kernels.gpu.index import decode_index, encode_index
-from thinwire.kernels.gpu.pending import apply_mean, materialize, scatter, update_residual
+from thinwire.kernels.gpu.pending import materialize, update_residual
 from thinwire.kernels.gpu.quantization import (
     accumulate,
     accumulate_codes,
@@ -45,7 +45,10 @@ from thinwire.kernels.gpu.vectors import (
     words,
 )
 
-CPU_FALLBACK = "two_levels", "look_up", "subtract_bodies", "topk_marked"
+CPU_FALLBACK = (
+    "two_levels", "look_up", "keep_largest", "add_entries", "apply_updates", "subtract_bodies",
+    "topk_marked",
+)  # fmt: skip
 """Operations that rounds on a device do not need for a whole vector: hubs run on the host, and two
 levels are fitted to the few values that a sparsifier keeps (a dense `TwoLevel` copies every entry).
 """

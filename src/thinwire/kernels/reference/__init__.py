@@ -25,11 +25,12 @@ from thinwire.kernels.reference.quantization import (
     two_levels,
 )
 from thinwire.kernels.reference.select import (
-    apply_mean,
+    add_entries,
+    apply_updates,
     gather,
+    keep_largest,
     materialize,
     randk,
-    scatter,
     subtract_bodies,
     topk,
     topk_marked,

@@ -128,6 +128,9 @@ def two_levels(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, tor
     becomes (a + b) / 2, until it stands still, at most `LLOYD_ROUNDS` times in all. A part that is
     empty has the other's mean. Everything is in float64, sums over lanes as in `norms`.
 
+    In a group that holds a zero, a is 0 and t begins at 0, so that a zero stays zero. Its entries
+    up to t all count as positive: one code for 0 is shorter than two once it is entropy-coded.
+
     Args:
         v: (n,) float32.
         starts: (G + 1,) int64.
@@ -144,7 +147,8 @@ def two_levels(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, tor
     check_vector(v, starts)
     codes, levels = [host.empty(0, torch.int32)], []
     for lo, hi in groups(starts):
-        m, t, a, b = v[lo:hi].to(torch.float64).abs(), math.inf, 0.0, 0.0
+        m, zero = v[lo:hi].to(torch.float64).abs(), bool((v[lo:hi] == 0).any())
+        t, a, b = 0.0 if zero else math.inf, 0.0, 0.0
         for again in range(LLOYD_ROUNDS - 1, -1, -1):
             above = m > t
             many, n = int(above.sum()), hi - lo
@@ -152,12 +156,13 @@ def two_levels(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, tor
             high = lane_sum(m.where(above, 0.0), lo)
             if n:
                 b = high / many if many else low / n
-                a = low / (n - many) if many < n else b
+                a = 0.0 if zero else low / (n - many) if many < n else b
             middle = (a + b) / 2
             if not again or (t < math.inf and abs(middle - t) <= LLOYD_STILL * t):
                 break
             t = middle
-        codes.append(2 * (v[lo:hi] >= 0).to(torch.int32) + (m > t).to(torch.int32))
+        positive = (v[lo:hi] >= 0) | ((m <= t) & zero)
+        codes.append(2 * positive.to(torch.int32) + (m > t).to(torch.int32))
         levels.append([a, b])
     table = torch.tensor(levels, dtype=torch.float64, device=host.CPU).view(-1, 2)
     return pack(torch.cat(codes), 2), table.to(torch.float32)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from itertools import pairwise
 
 import torch
@@ -11,16 +12,20 @@ from thinwire import host
 from thinwire.kernels.conventions import (
     MAGNITUDE,
     BodyShape,
+    Entries,
     MarkedVector,
     PendingUpdate,
+    check_applied,
     check_bodies,
     check_counts,
+    check_entries,
     check_inside,
     check_marked,
     check_pending,
     check_steps,
     check_vector,
 )
+from thinwire.kernels.masks import index_of, mask_of
 from thinwire.kernels.reference.codes import largest_code
 from thinwire.kernels.reference.index import decode_index
 from thinwire.kernels.reference.quantization import accumulate, decode
@@ -84,55 +89,60 @@ def update_residual(pending: PendingUpdate, index: torch.Tensor, sent: torch.Ten
     accumulate(pending.residual, index, sent, -1.0)
 
 
-def scatter(tensors: tuple[torch.Tensor, ...], index: torch.Tensor, values: torch.Tensor) -> None:
-    """Adds values in place to tensors laid end to end.
+def add_entries(acc: torch.Tensor, update: Entries, weight: float) -> None:
+    """Adds weight times an update's values to their entries, in place; the others stay as they are.
 
     Args:
-        tensors: contiguous float32.
-        index: (k,) int64, ascending without repeats.
-        values: (k,) float32.
-
-    Raises:
-        IndexError: when an index lies outside the tensors.
+        acc: (n,) float32, contiguous; changed.
+        update: values for some of these n entries, or for all.
+        weight: the factor of each value, rounded to float32.
 
     Examples:
-        >>> a, b = torch.zeros(2), torch.zeros(2)
-        >>> scatter((a, b), torch.tensor([1, 2]), torch.tensor([5.0, 6.0]))
-        >>> a.tolist(), b.tolist()
-        ([0.0, 5.0], [6.0, 0.0])
+        >>> acc = torch.zeros(3)
+        >>> add_entries(acc, Entries(torch.ones(2), torch.tensor([5, 7]), first=5), 0.5)
+        >>> acc.tolist()
+        [0.5, 0.0, 0.5]
     """
-    check_inside(index, sum(t.numel() for t in tensors))
-    low = 0
-    for t in tensors:
-        own = (index >= low) & (index < low + t.numel())
-        accumulate(t.view(-1), index[own] - low, values[own], 1.0)
-        low += t.numel()
+    check_entries(update, acc.numel())
+    index = None if update.index is None else update.index - update.first
+    if update.mask is not None:
+        index = index_of(update.mask, update.first, update.first + acc.numel())
+    accumulate(acc, index, update.values, weight)
 
 
-def apply_mean(anchor: torch.Tensor, sums: tuple[torch.Tensor, ...], count: int, lr: float) -> None:
-    """Moves the anchor by a mean, anchor -= lr (sum / count), and copies it over the sums.
+def apply_updates(
+    pending: PendingUpdate, sent: Entries, updates: Sequence[Entries], count: int, lr: float
+) -> None:
+    """Ends a round in place: residual = u - sent; anchor -= lr (sum / count); params = anchor.
 
-    A mean of -0.0 counts as +0.0. Each operation is rounded to float32.
+    The sum begins at +0 and has the order of `updates`. A mean of -0.0 counts as +0.0. Each
+    operation is rounded to float32.
 
     Args:
-        anchor: (d,) float32; changed.
-        sums: d entries in all, contiguous float32; they become the new anchor.
-        count: the divisor of the sums.
+        pending: the update u; its params are contiguous float32. All its tensors are changed.
+        sent: what this worker has sent of u; not read if there is no residual.
+        updates: the summands of the mean.
+        count: the divisor of their sum.
         lr: the factor of the mean.
 
     Examples:
-        >>> anchor, sums = torch.tensor([1.0, 2.0]), torch.tensor([4.0, 0.0])
-        >>> apply_mean(anchor, (sums,), 4, 1.0)
-        >>> anchor.tolist(), sums.tolist()
-        ([0.0, 2.0], [0.0, 2.0])
+        >>> pending = PendingUpdate(torch.tensor([3.0]), (torch.tensor([1.0]),), torch.zeros(1))
+        >>> sent = Entries(torch.tensor([1.5]))
+        >>> apply_updates(pending, sent, [sent, Entries(torch.tensor([0.5]))], 2, 1.0)
+        >>> pending.residual.tolist(), pending.anchor.tolist(), pending.params[0].tolist()
+        ([0.5], [2.0], [2.0])
     """
-    at = 0
-    for total in sums:
-        piece = anchor[at : at + total.numel()]
-        mean = total.view(-1) / count + 0.0
-        piece -= mean if lr == 1 else mean * host.float_(lr)
-        total.view(-1).copy_(piece)
-        at += total.numel()
+    check_applied(pending, (sent, *updates))
+    if pending.residual is not None:
+        pending.residual.copy_(materialize(pending))
+        add_entries(pending.residual, sent, -1.0)
+    total = host.zeros(len(pending))
+    for update in updates:
+        add_entries(total, update, 1.0)
+    pending.anchor.sub_((total / count + 0.0) * host.float_(lr))
+    parts = pending.anchor.split([p.numel() for p in pending.params])
+    for p, part in zip(pending.params, parts, strict=True):
+        p.view(-1).copy_(part)
 
 
 def _first_of(keys: torch.Tensor, starts: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
@@ -188,6 +198,27 @@ def topk_pending(
     u = materialize(pending)
     index = topk(u, starts, counts)
     return index, gather(u, index)
+
+
+def keep_largest(u: torch.Tensor, starts: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
+    """Selects the same entries as `topk`, and moves them to the front of u, in their order.
+
+    Args:
+        u: (n,) float32, contiguous, any values; after the kept ones its content is undefined.
+        starts: (G + 1,) int64.
+        counts: (G,) int64, entries to keep, each at most its group's length.
+
+    Returns:
+        (mask_bytes(n),) uint8: a bit for each entry, lowest first, set if it is kept.
+
+    Examples:
+        >>> u = torch.tensor([1.0, -3.0, 0.0, 5.0])
+        >>> int(keep_largest(u, torch.tensor([0, 4]), torch.tensor([2]))[0]), u[:2].tolist()
+        (10, [-3.0, 5.0])
+    """
+    index = topk(u, starts, counts)
+    u[: len(index)] = u[index]
+    return mask_of(index, len(u))
 
 
 def topk_marked(
