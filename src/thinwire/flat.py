@@ -56,6 +56,11 @@ class Spans:
         return starts_of(host.ints(self.sizes))
 
     @cached_property
+    def offsets(self) -> tuple[int, ...]:
+        """The same as `starts`, as plain numbers."""
+        return (0, *accumulate(self.sizes))
+
+    @cached_property
     def d(self) -> int:
         """The number of entries in all."""
         return sum(self.sizes)
@@ -63,9 +68,11 @@ class Spans:
     def piece(self, low: int, high: int) -> Spans:
         """Returns the spans of the slice low:high; tensors it cuts keep their names.
 
+        Whole tensors and whole rows keep their shapes.
+
         Example:
-            >>> Spans(("a", "b"), ((4,), (3,))).piece(2, 5)
-            Spans(names=('a', 'b'), shapes=((2,), (1,)))
+            >>> Spans(("a", "b"), ((4, 2), (3, 2))).piece(4, 11)
+            Spans(names=('a', 'b'), shapes=((2, 2), (3,)))
         """
         return _piece(self, low, high)
 
@@ -79,15 +86,18 @@ class Spans:
 
 @lru_cache(maxsize=4096)
 def _piece(spans: Spans, low: int, high: int) -> Spans:
-    starts = spans.starts.tolist()
+    starts = spans.offsets
     first = max(0, bisect_right(starts, low) - 1)
-    names, shapes = [], []
+    names: list[str] = []
+    shapes: list[tuple[int, ...]] = []
     shares: list[tuple[int, int, int]] = []
     for t in range(first, len(spans.names)):
         a, b = max(low, starts[t]), min(high, starts[t + 1])
         if b > a:
             names.append(spans.names[t])
-            shapes.append((b - a,))
+            shape, row = spans.shapes[t], math.prod(spans.shapes[t][1:])
+            in_rows = (a - starts[t]) % row == (b - starts[t]) % row == 0
+            shapes.append(((b - a) // row, *shape[1:])[: len(shape)] if in_rows else (b - a,))
             shares += spans.shares[t : t + 1]
         if starts[t + 1] >= high:
             break
@@ -235,16 +245,53 @@ class Difference:
     anchor: Tensor
     tensors: Sequence[Tensor]
 
+    def __len__(self) -> int:
+        return len(self.anchor)
+
     def __getitem__(self, at: slice) -> Tensor:
-        low, high, _ = at.indices(len(self.anchor))
-        if high - low == len(self.anchor):
-            return difference(self.anchor, self.tensors)
-        return difference(self.anchor[at], list(_within(self._rows, low, high)))
+        own = self.piece(*at.indices(len(self))[:2])
+        return difference(own.anchor, own.tensors)
 
     @cached_property
-    def _rows(self) -> list[Tensor]:
-        """Each tensor as one row; only those that are not contiguous are copied, and only once."""
-        return [tensor.detach().reshape(-1) for tensor in self.tensors]
+    def detached(self) -> tuple[Tensor, ...]:
+        """The tensors, without their gradients."""
+        return tuple(t.detach() if t.requires_grad else t for t in self.tensors)
+
+    def piece(self, low: int, high: int) -> Difference:
+        """Returns the entries low:high, without computing them."""
+        if high - low == len(self):
+            return self
+        parts = [_entries(tensor, a, b) for tensor, _, a, b in self._within(low, high)]
+        return Difference(self.anchor[low:high], parts)
+
+    def write_anchor(self, low: int, high: int) -> None:
+        """Copies the anchor's entries low:high into the tensors; call it for all pieces in order.
+
+        A tensor that is not contiguous is written whole, together with its last entry.
+        """
+        to: list[Tensor] = []
+        given: list[Tensor] = []
+        for tensor, start, a, b in self._within(low, high):
+            if tensor.is_contiguous():
+                to.append(tensor.view(-1)[a:b])
+                given.append(self.anchor[start + a : start + b])
+            elif b == tensor.numel():
+                write(self.anchor[start : start + b], [tensor])
+        _copy(to, given)
+
+    @cached_property
+    def _starts(self) -> tuple[int, ...]:
+        return (0, *accumulate(tensor.numel() for tensor in self.tensors))
+
+    def _within(self, low: int, high: int) -> Iterator[tuple[Tensor, int, int, int]]:
+        """Yields each tensor with entries in low:high, where it starts, and which entries."""
+        starts = self._starts
+        for t in range(max(0, bisect_right(starts, low) - 1), len(self.tensors)):
+            if starts[t] >= high:
+                return
+            a, b = max(low, starts[t]) - starts[t], min(high, starts[t + 1]) - starts[t]
+            if a < b:
+                yield self.detached[t], starts[t], a, b
 
 
 Vector = Tensor | Difference
@@ -252,14 +299,14 @@ Vector = Tensor | Difference
 ALL = slice(None)
 
 
-def _within(rows: Sequence[Tensor], low: int, high: int) -> Iterator[Tensor]:
-    """Yields the entries low:high of these rows, counted one after another."""
-    start = 0
-    for row in rows:
-        a, b = max(low - start, 0), min(high - start, len(row))
-        if a < b:
-            yield row[a:b]
-        start += len(row)
+def _entries(tensor: Tensor, low: int, high: int) -> Tensor:
+    """Returns a tensor's entries low:high; if it is not contiguous, their rows are copied."""
+    if high - low == tensor.numel():
+        return tensor
+    if tensor.is_contiguous():
+        return tensor.view(-1)[low:high]
+    row = tensor.numel() // len(tensor)
+    return tensor[low // row : -(-high // row)].reshape(-1)[low % row :][: high - low]
 
 
 def difference(anchor: Tensor, tensors: Sequence[Tensor]) -> Tensor:

@@ -171,10 +171,12 @@ Memory = np.ndarray[Any, np.dtype[np.uint8]]
 
 LINE = 64
 """Bytes of a cache line; large memory starts at a multiple of it."""
-SHELF = 4
-"""The number of free pieces of one size that are kept."""
 KEPT = 1 << 27
-"""Bytes of free pieces of one size that are kept, if that is more than `SHELF` pieces."""
+"""Bytes of free pieces that are kept in all, or `SHELF` times the largest of them."""
+SHELF = 4
+"""A round that makes vectors of a large model's size needs about so many of them again."""
+SPARE = 1 << 23
+"""Bytes of free pieces that may stay while memory of another size is taken from the system."""
 RETURNS = 1024
 """A free piece returns to the system if nobody has used it while so many others were freed."""
 
@@ -209,11 +211,23 @@ class _Loan:
         now, size = next(_returns), self._memory.size
         shelf.setdefault(size, deque()).append((now, self._memory))
         with suppress(IndexError):
-            if len(shelf[size]) > max(SHELF, KEPT // size):
-                shelf[size].popleft()
             for pieces in tuple(shelf.values()):
                 while pieces and now - pieces[0][0] > RETURNS:
                     pieces.popleft()
+        largest = max((size for size, pieces in tuple(shelf.items()) if pieces), default=0)
+        _shrink_to(max(KEPT, SHELF * largest))
+
+
+def free_bytes() -> int:
+    """Returns the bytes of all free pieces that are kept for reuse."""
+    return sum(size * len(pieces) for size, pieces in tuple(_shelf.items()))
+
+
+def _shrink_to(most: int) -> None:
+    """Returns free pieces to the system, the oldest first, until so many bytes are left."""
+    with suppress(IndexError, ValueError):  # Another thread has taken them.
+        while free_bytes() > most:
+            min((p for p in tuple(_shelf.values()) if p), key=lambda p: p[0][0]).popleft()
 
 
 def _rounded(size: int) -> int:
@@ -228,6 +242,8 @@ def _taken(size: int) -> Memory:
     for there in (rounded, _rounded(rounded + 1)):
         with suppress(KeyError, IndexError):
             return _shelf[there].pop()[1]
+    # Sizes change while the density falls. Pieces of the old ones must not add to the peak.
+    _shrink_to(max(SPARE, free_bytes() - rounded))
     # NumPy asks for huge pages and torch does not: that is 512 times fewer faults on first touch.
     return np.empty(rounded, np.uint8)
 

@@ -196,7 +196,7 @@ def join(worker: Worker) -> CommCoroutine[None]:
         worker.restart((yield from broadcast(worker.state.anchor, members.run, 0, *worker.place)))
     yield from worker.hand_on()
     if members.is_first:
-        for note in worker.settings.exchange.notes(worker.settings.compressor):
+        for note in worker.notes:
             LOG.info(note)
         if members.N > 1 and not members.is_simulated:
             worker.progress = advice.announce(worker)

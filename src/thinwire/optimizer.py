@@ -298,7 +298,7 @@ class LocalSGD(torch.optim.Optimizer):
     @property
     def notes(self) -> list[str]:
         """Settings that the exchange chose itself, and why; rank 0 logs them when ranks join."""
-        return self.exchange.notes(self.compressor)
+        return self.worker.notes
 
     @uncompiled
     def step(self, closure: Closure | None = None) -> Any:

@@ -37,6 +37,14 @@ class Outer(Value, ABC):
             state: what `init` or the last step returned.
         """
 
+    def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
+        """Does the same as `step` for a piece of the model, and overwrites all three arguments.
+
+        A class that defines it needs no vector of the model's size in a round. One that does not,
+        also a subclass of one that does, gets whole vectors in `step`.
+        """
+        raise NotImplementedError(f"{self!r} steps whole vectors only")
+
 
 @dataclass(frozen=True, repr=False)
 class Average(Outer):
@@ -65,6 +73,9 @@ class Average(Outer):
     ) -> tuple[Tensor, OuterState]:
         moved = direction if self.lr == 1 else direction * host.float_(self.lr)
         return torch.sub(anchor, moved, out=host.like(anchor)), state
+
+    def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
+        anchor.sub_(direction if self.lr == 1 else direction.mul_(host.float_(self.lr)))
 
 
 @dataclass(frozen=True, repr=False)
@@ -118,6 +129,11 @@ class Nesterov(Outer):
     ) -> tuple[Tensor, OuterState]:
         b = self.momentum * state["momentum"] + direction
         return anchor - self.lr * (direction + self.momentum * b), {"momentum": b}
+
+    def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
+        b = state["momentum"].mul_(self.momentum).add_(direction)
+        direction += torch.mul(b, self.momentum, out=host.like(b))
+        anchor.sub_(direction.mul_(self.lr))
 
 
 @dataclass(frozen=True, repr=False)

@@ -21,6 +21,7 @@ from thinwire.exchange import (
     DPSGD,
     AllReduce,
     Asynchronous,
+    Auto,
     Choco,
     DeepSqueeze,
     Exchange,
@@ -71,7 +72,8 @@ def qsparse_local_sgd(
     Args:
         H: local steps per round.
         compressor: another compressor; or one for each tensor, as `LocalSGD` takes them.
-        exchange: by default the papers' master, with exact replies.
+        exchange: by default `Auto()`: up to four workers send to each other, and of more each
+            averages a part of the model. `Server()` is the paper's master.
         density: the share of each tensor that every round sends instead, one bit an entry: the
             paper's SignTopK. It needs some 1/density rounds before it learns well.
         outer_momentum: the momentum of the outer step. 0.3 helps most short runs, with the
@@ -81,11 +83,11 @@ def qsparse_local_sgd(
         ConfigError: both a compressor and a density are given.
 
     Source: arXiv 1906.02367, Algorithm 1.
-    Differs: the paper's share is the same in all rounds, and its step is plain.
+    Differs: the paper's share is the same in all rounds, its step is plain, and it has a master.
     """
     C = _sparse(compressor, density)
     outer = Nesterov(lr=1.0, momentum=outer_momentum) if outer_momentum else Average()
-    return Preset(H=H, compressor=C, exchange=exchange or Server(Feedback()), outer=outer)
+    return Preset(H=H, compressor=C, exchange=exchange or Auto(), outer=outer)
 
 
 def _sparse(

@@ -16,6 +16,8 @@
 A round is a generator. It yields "send these frames, give me those", and its caller does so over a
 process group, or in a loop that runs every rank in one process. So a simulation and a real run
 execute the same code object, and any difference in their bits is a bug.
+
+`one_round` is the definition. Most rounds run as `thinwire.in_place`, with the same bits.
 """
 
 from __future__ import annotations
@@ -54,7 +56,6 @@ def one_round(
     exchange: Exchange,
     outer: Outer,
     ctx: RoundContext,
-    in_place: bool = False,
 ) -> CommCoroutine[RoundState]:
     """Runs one round of one worker and returns its new state.
 
@@ -64,17 +65,12 @@ def one_round(
         exchange: how workers send updates to each other.
         outer: how the anchor moves.
         ctx: rank, N, round, key and compressor.
-        in_place: overwrites `state` and `params` with the new anchor, to save memory and time; only
-            for settings that the exchange's `fits_in_place` accepts.
 
     Raises:
         NonFiniteError, FrameError: the round failed; `state` is unchanged and can be used again.
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1.
     """
-    if in_place:
-        yield from exchange.round_in_place(state.anchor, params, state.exchange_state, outer, ctx)
-        return replace(state, round=state.round + 1)
     if (mean := exchange.mean_of_params(state.anchor, params, outer, ctx)) is not None:
         return replace(state, anchor=(yield from mean), round=state.round + 1)
     delta = flat.Difference(state.anchor, params)

@@ -21,13 +21,14 @@ Differs: training continues from the new anchor plus the steps since; the paper 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import cast
 
 import torch
 from torch import Tensor
 
-from thinwire import flat, host, kernels
+from thinwire import flat, host, in_place, kernels
 from thinwire.between_rounds import compare_at_times, compare_copies, follow_changes
 from thinwire.errors import FrameError, NonFiniteError, TransportError
 from thinwire.exchange import Exchange, RoundContext
@@ -64,7 +65,8 @@ class PendingRound:
         shared: (b,) float32, the agreed values of the model's shared buffers; None if the ranks
             could not agree on them.
         cleared: whether the residual was cleared before the round.
-        in_place: whether the parameters already hold the new anchor.
+        apply: if the round runs in place, overwrites the vectors of `state`, which are still those
+            before the round, and unless it is late the parameters.
         entry: what the round adds to the ledger, if there is one.
         skipped: whether a value was not finite, so that no worker's update was applied.
         dropped: the ranks whose updates were left out, because they held such a value.
@@ -75,7 +77,7 @@ class PendingRound:
     state: RoundState
     shared: Tensor | None = None
     cleared: bool = False
-    in_place: bool = False
+    apply: Callable[[], None] | None = None
     entry: Entry | None = None
     skipped: bool = False
     dropped: tuple[int, ...] = ()
@@ -323,23 +325,28 @@ class Round:
         if worker.change is not None:
             # The program may train other tensors now, so this rank sends no update of them.
             ctx, params = replace(ctx, changed=True), [began.anchor]
-        in_place = self._may_overwrite and exchange.fits_in_place(outer, params, ctx)
-        state = yield from one_round(began, params, exchange, outer, ctx, in_place)
+        if self._may_overwrite and in_place.fits(exchange, outer):
+            apply = yield from in_place.receive(began, params, exchange, outer, ctx, self.is_late)
+            pending = PendingRound(replace(began, round=began.round + 1), apply=apply)
+        else:
+            pending = PendingRound((yield from one_round(began, params, exchange, outer, ctx)))
         if worker.site.size > 1 and worker.settings.exchange.sync_mode == "synchronous":
             # A rank that has received all frames cannot know whether the others have. If one has
             # not, no rank applies the round.
             verdict = yield from decide({}, first_problem, ctx.address(ctx.rank, WATCH_PART), ctx.N)
             if verdict["problem"] is not None:
                 raise FrameError(verdict["problem"])
-        return PendingRound(state, in_place=in_place)
+        return pending
 
     @property
     def _may_overwrite(self) -> bool:
         """Whether nobody needs the state and the parameters as they were before this round."""
         worker = self.worker
-        kept = worker.settings.in_turns or worker.settings.ledger or worker.members.elastic
-        reference = kernels.active(worker.device).name == "reference"
-        return not kept and worker.site.size == 1 and worker.change is None and not reference
+        rounds_residual = worker.settings.residual != "float32"
+        kept = rounds_residual or worker.settings.ledger or worker.members.elastic
+        return (
+            not kept and worker.change is None and kernels.active(worker.device).name != "reference"
+        )
 
     def _without_nonfinite(
         self, error: NonFiniteError, began: RoundState, exchange: Exchange, can_exclude: bool
@@ -390,11 +397,21 @@ class Round:
 
         Local steps that have waited find it in the model; those that have not, after `take_up`.
         """
+        # A program that catches Ctrl-C and saves must not find half of a round applied.
+        with in_place.uninterrupted():
+            return self._commit(pending)
+
+    def _commit(self, pending: PendingRound) -> RoundReport:
         worker, before = self.worker, self.worker.state
-        if pending.in_place:
-            worker.tracked.written()
-        else:
+        if pending.apply is None:
             self._write(pending.state.anchor)
+        else:
+            pending.apply()
+            if self.is_late:
+                # A copy: the next round may overwrite the anchor before this one is in the model.
+                self._write(pending.state.anchor.clone())
+            else:
+                worker.tracked.written()
         if pending.shared is not None and self.shares_buffers:
             if self.is_late:
                 worker.shared.agreed = pending.shared
@@ -403,8 +420,8 @@ class Round:
         if pending.cleared:
             before = with_residual(before, torch.zeros_like(before.exchange_state["residual"]))
         # An elastic group may still send a round's state to others, or undo it: so it needs a copy.
-        in_place = worker.members.elastic is None
-        worker.state, worker.lr = self.part.into(before, pending.state, in_place), self.lr
+        overwrite = worker.members.elastic is None
+        worker.state, worker.lr = self.part.into(before, pending.state, overwrite), self.lr
         if worker.settings.ledger is not None and pending.entry is not None:
             worker.settings.ledger.book(pending.entry)
         # An elastic group may go on with rounds that have no further steps of this worker.

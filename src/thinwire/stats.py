@@ -21,7 +21,7 @@ UP = (
     *(k.name for k in (Kind.PLEA, Kind.NUMBER)),
     REPAIR,
 )
-DOWN = (Kind.REPLY.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
+DOWN = (Kind.REPLY.name, Kind.MEAN.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
 LOST = "LOST"
 NOT_SUMS = ("shares", "held", "witness", "_d", "_N")
 PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}

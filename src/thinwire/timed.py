@@ -92,9 +92,5 @@ class Weighted:
         """Runs the round."""
         return (yield from self._exchange.round(anchor, delta[:] * self._weight, state, ctx))
 
-    def fits_in_place(self, *_: object) -> bool:
-        """Returns False: such a round has a vector of its own."""
-        return False
-
     def mean_of_params(self, *_: object) -> None:
         """Returns None: the update is not the plain difference."""

@@ -99,6 +99,11 @@ class Worker:
         alone = self.members.N == self.site.size == 1
         return not alone or self.settings.exchange.sync_mode == "asynchronous"
 
+    @property
+    def notes(self) -> list[str]:
+        """What the exchange has chosen for this group by itself, and why."""
+        return self.settings.exchange.notes_for(self.settings.compressor, self.members.N)
+
     def run_coroutine(self, coroutine: CommCoroutine[R]) -> R:
         """Runs a coroutine over this worker's transports; see `Membership.run_coroutine`."""
         return self.members.run_coroutine(coroutine, self.stats)

@@ -30,7 +30,7 @@ ROOMS = (
     ("compress",),
     ("wire",),
     ("exchange",),
-    ("stats", "round", "fragments", "nonfinite", "ledger"),
+    ("stats", "round", "in_place", "fragments", "nonfinite", "ledger"),
     ("settings", "site", "model", "advice", "membership", "worker"),
     ("between_rounds", "joining", "timed", "rounds", "checkpoint", "runner"),
     ("agreed",),

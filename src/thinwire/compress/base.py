@@ -11,6 +11,7 @@ fits on one page.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -300,7 +301,7 @@ def _thinned(first: Sparsifier, then: Quantizer | None, round: int) -> Compresso
     return plain if then is None else plain >> then
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=4096)
 def _layout(sparsifier: Sparsifier, quantizer: Quantizer, spans: Spans) -> Layout:
     scope: Scope = quantizer.scope if sparsifier.scope is None else sparsifier.scope
     groups = cut(spans, scope, sparsifier.chunk)
@@ -350,6 +351,8 @@ class Sparsifier(Compressor):
     """Whether a vector that holds a NaN or an infinity has one among its kept entries."""
     by_marks: ClassVar[bool] = False
     """Whether it can select from a `MarkedVector` without reading all of it."""
+    by_group: ClassVar[bool] = False
+    """Whether it keeps each group's largest entries, whatever groups come before it."""
     scope: Scope | None
     chunk: int
     density: float | None = None
@@ -406,6 +409,10 @@ class Quantizer(Compressor):
     """Sends each value as one of a few levels, with one or two scales a block."""
 
     scales: ClassVar[int] = 1
+    by_block: ClassVar[bool] = False
+    """Whether each value has one code, which its block's scales alone turn back into a value."""
+    scales_show_nonfinite: ClassVar[bool] = True
+    """Whether a block that holds a NaN or an infinity has a scale that is not finite."""
     scope: Scope
     bucket: int | None
     coding: Coding
@@ -440,6 +447,15 @@ class Quantizer(Compressor):
     def steps(self, codes: Codes, at: Layout) -> Steps | None:
         """Returns what each code stands for, or None if `Steps` cannot describe it."""
         return None
+
+    def largest(self, codes: Codes, at: Layout) -> float:
+        """Returns an upper bound of the decoded magnitudes; infinity if the scales show none."""
+        steps = self.steps(codes, at)
+        if steps is None or not len(steps.lows):
+            return math.inf
+        # Decoded values lie between those of the first and the last code: no need to decode each.
+        ends = torch.stack([steps.lows, steps.lows + self.top * steps.steps])
+        return float(ends.abs().max().nan_to_num(math.inf))
 
     def decode(self, values: Tensor | Codes, at: Layout, key: Key) -> Tensor:
         """Returns the values the codes stand for, (n,) float32."""
@@ -494,6 +510,7 @@ class Everything(Sparsifier):
     sends_index: ClassVar[bool] = False
     drops: ClassVar[bool] = False
     sees_nonfinite: ClassVar[bool] = True
+    by_group: ClassVar[bool] = True
     drops_biased: ClassVar[bool] = False
     scope: ClassVar[Scope | None] = None  # type: ignore[misc]
     chunk: ClassVar[int] = 4096  # type: ignore[misc]
@@ -510,6 +527,7 @@ class Float32(Quantizer):
     """Sends every value exactly: the quantizer of a sparsifier that is used alone."""
 
     scales: ClassVar[int] = 0
+    by_block: ClassVar[bool] = True
     top: ClassVar[int] = 0
     width: ClassVar[int] = 32
     rounds_biased: ClassVar[bool] = False

@@ -222,7 +222,7 @@ def _thinned(by_tensor: ByTensor, round: int) -> ByTensor:
     return ByTensor(tuple((pattern, C.in_round(round)) for pattern, C in by_tensor._rules))
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=4096)
 def _runs(by_tensor: ByTensor, spans: Spans) -> tuple[Run, ...]:
     rules, starts = by_tensor._rules, spans.starts.tolist()
     found: list[Run] = []
@@ -237,7 +237,7 @@ def _runs(by_tensor: ByTensor, spans: Spans) -> tuple[Run, ...]:
     return tuple(found)
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=4096)
 def _joined(by_tensor: ByTensor, spans: Spans) -> Layout:
     each = [run.compressor.layout(run.spans) for run in by_tensor.runs(spans)]
 

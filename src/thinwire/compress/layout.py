@@ -94,6 +94,7 @@ class Layout:
         domain_counts: (S,) int64, entries kept of each domain.
         blocks: (B + 1,) int64, where each block that shares a scale starts in the kept vector.
         codes: (B + 1,) int64, the same in the code vector (longer where a rotation pads).
+        skipped: if this is a later slice of a message, the codes before it; a multiple of 128.
     """
 
     spans: Spans
@@ -103,6 +104,7 @@ class Layout:
     domain_counts: Tensor
     blocks: Tensor
     codes: Tensor
+    skipped: int = 0
 
     @property
     def d(self) -> int:
@@ -128,6 +130,10 @@ class Layout:
     def index_bytes(self) -> int:
         """The most bytes that the positions of the kept entries take in a message."""
         return kernels.index_bytes_bound(self.counts, self.groups, self.domains)
+
+    def words(self, key: Key) -> kernels.Key:
+        """Returns the key under which its codes draw what they would in the whole message."""
+        return kernels.uniforms_from(self.skipped, key.words)
 
     def per_block(self, fact: Callable[[int], float]) -> Tensor:
         """Returns `fact` of each block's length, (B,) float32."""

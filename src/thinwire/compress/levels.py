@@ -43,6 +43,7 @@ class Levels(Quantizer):
     """
 
     scales: ClassVar[int] = 2
+    by_block: ClassVar[bool] = True
     levels: int = 15
     scale: Literal["fit", "beta", "none"] = "fit"
     scope: Scope = "tensor"
@@ -74,7 +75,8 @@ class Levels(Quantizer):
         return self.scaled(self.scale, self.beta(n))
 
     def encode(self, v: Tensor, at: Layout, key: Key) -> Codes:
-        return encode_levels(v, at.blocks, self.levels, self.scale, at.per_block(self.beta), key)
+        beta, words = at.per_block(self.beta), at.words(key.draw(ROUNDING))
+        return encode_levels(v, at.blocks, self.levels, self.scale, beta, words)
 
     def steps(self, codes: Codes, at: Layout) -> Steps:
         return steps_of(codes.scales, at.blocks)
@@ -143,9 +145,8 @@ class Rotated(Quantizer):
 
     def encode(self, v: Tensor, at: Layout, key: Key) -> Codes:
         rotated = kernels.active(v.device).hadamard(v, at.blocks, at.codes, self._signs(key), False)
-        return encode_levels(
-            rotated, at.codes, self.levels, self.scale, at.per_block(self.beta), key
-        )
+        beta, words = at.per_block(self.beta), key.draw(ROUNDING).words
+        return encode_levels(rotated, at.codes, self.levels, self.scale, beta, words)
 
     def decode(self, values: Tensor | Codes, at: Layout, key: Key) -> Tensor:
         assert isinstance(values, Codes)
@@ -158,7 +159,7 @@ class Rotated(Quantizer):
 
 
 def encode_levels(
-    v: Tensor, blocks: Tensor, levels: int, scale: str, beta: Tensor, key: Key
+    v: Tensor, blocks: Tensor, levels: int, scale: str, beta: Tensor, words: kernels.Key
 ) -> Codes:
     """Returns the stochastic s-level codes of v, with scales (lo, step) a block.
 
@@ -168,13 +169,13 @@ def encode_levels(
         levels: s.
         scale: "fit", "beta" or "none".
         beta: (B,) float32, the variance bound of each block.
-        key: names the rounding.
+        words: the key of the rounding.
     """
     table, width = kernels.active(v.device), levels.bit_length()
     lo, hi = table.extrema(v, blocks)
     # In float64, since hi - lo can exceed float32 where neither end does.
     step = ((hi.double() - lo.double()) / levels).clamp(max=host.LARGEST).float()
-    packed = table.quantize_levels(v, blocks, lo, step, levels, key.draw(ROUNDING).words)
+    packed = table.quantize_levels(v, blocks, lo, step, levels, words)
     scales = torch.stack([lo, step], 1)
     if scale == "fit":
         at = steps_of(scales, blocks)

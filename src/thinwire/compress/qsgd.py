@@ -50,6 +50,7 @@ class QSGD(Quantizer):
     Differs: "fit" and the max norm are ours; both facts above were derived and are tested.
     """
 
+    by_block: ClassVar[bool] = True
     levels: int | None = None
     bits: int | None = None
     norm: Literal["l2", "max"] = "l2"
@@ -102,7 +103,7 @@ class QSGD(Quantizer):
     def encode(self, v: Tensor, at: Layout, key: Key) -> Codes:
         table = kernels.active(v.device)
         norms = table.norms(v, at.blocks, self.norm)
-        packed = table.quantize(v, at.blocks, norms, self.s, key.draw(ROUNDING).words)
+        packed = table.quantize(v, at.blocks, norms, self.s, at.words(key.draw(ROUNDING)))
         units = norms / self.s
         if self.scale == "fit":
             whole = Steps.around_zero(at.blocks, torch.ones_like(norms), self.s)
@@ -140,6 +141,7 @@ class Ternary(Quantizer):
     Differs: no gradient clipping; a clip belongs in the training loop.
     """
 
+    by_block: ClassVar[bool] = True
     top: ClassVar[int] = 2
     width: ClassVar[int] = 2
     scale: Literal["fit", "beta", "none"] = "fit"

@@ -34,6 +34,7 @@ class Sign(Quantizer):
     Source: Qsparse-local-SGD (arXiv 1906.02367), Sign and SignComp_k.
     """
 
+    by_block: ClassVar[bool] = True
     top: ClassVar[int] = 1
     width: ClassVar[int] = 1
     coding: ClassVar[Coding] = "fixed"  # type: ignore[misc]
@@ -72,6 +73,9 @@ class TwoLevel(Quantizer):
     its square sum and neither part is empty unless all magnitudes are equal, which costs nothing.
     Bytes: at most two bits an entry, and 8 bytes a block.
 
+    An entry that is exactly zero stays zero: in a block that holds one, a is 0. The iteration then
+    begins with the signs of all other entries and only improves on them, so both bounds hold.
+
     Args:
         scope: "tensor" or "global", when it stands alone.
         bucket: entries that share both magnitudes; None for the whole group.
@@ -80,14 +84,18 @@ class TwoLevel(Quantizer):
     Example:
         >>> from thinwire import Key
         >>> C = TwoLevel()
-        >>> C.decompress(C.compress(torch.tensor([1., -2., 9., 0.]), Key(0))).tolist()
-        [1.0, -1.0, 9.0, 1.0]
+        >>> C.decompress(C.compress(torch.tensor([1., -3., 9.]), Key(0))).tolist()
+        [2.0, -2.0, 9.0]
+        >>> C.decompress(C.compress(torch.tensor([1., -7., 9., 0.]), Key(0))).tolist()
+        [0.0, -8.0, 8.0, 0.0]
 
     Source: Lloyd, Least squares quantization in PCM (1982), of the magnitudes; the signs as in
     Qsparse-local-SGD (arXiv 1906.02367), Sign.
     """
 
     scales: ClassVar[int] = 2
+    by_block: ClassVar[bool] = True
+    scales_show_nonfinite: ClassVar[bool] = False
     top: ClassVar[int] = 3
     width: ClassVar[int] = 2
     scope: Scope = "tensor"
@@ -107,6 +115,9 @@ class TwoLevel(Quantizer):
     def encode(self, v: Tensor, at: Layout, key: Key) -> Codes:
         packed, magnitudes = kernels.active(v.device).two_levels(v, at.blocks)
         return Codes(packed, at.kept, self.width, magnitudes)
+
+    def largest(self, codes: Codes, at: Layout) -> float:
+        return float(abs(codes.scales.numpy()).max(initial=0.0))
 
     def decode(self, values: Tensor | Codes, at: Layout, key: Key) -> Tensor:
         assert isinstance(values, Codes)

@@ -46,6 +46,7 @@ class TopK(Sparsifier):
 
     sees_nonfinite: ClassVar[bool] = True
     by_marks: ClassVar[bool] = True
+    by_group: ClassVar[bool] = True
     k: int | None = None
     density: float | None = None
     scope: Scope = "tensor"

@@ -40,7 +40,7 @@ class Bucket(ListedRounds):
 
     Each worker writes its update there as one object a round and reads those of the others. No
     worker needs an address, an open port or a server. Workers may be late, die, return and join at
-    any time. Use it with `exchange=Gather()`.
+    any time. The exchange is the default or `Gather()`.
 
     Args:
         where: a folder that all workers see, or any URL that fsspec knows, such as

@@ -42,9 +42,9 @@ from thinwire.elastic.history import History
 from thinwire.elastic.meet import StateTransfer
 from thinwire.elastic.published import LEFT, SETTINGS, fingerprint, numbers, rest_of
 from thinwire.errors import ConfigError, DivergedError, FrameError
-from thinwire.exchange import Exchange, Feedback, Gather
+from thinwire.exchange import Auto, Exchange, Feedback, Gather
 from thinwire.exchange.agree import difference, digest
-from thinwire.exchange.listed import ListedGather
+from thinwire.exchange.listed import ListedGather, over_a_bucket
 from thinwire.host import Bytes
 from thinwire.joining import handshake, join_site
 from thinwire.ledger import Entry, fold
@@ -140,6 +140,8 @@ class ListedRounds:
         """Adds a worker to the run: it then holds the run's newest model."""
         worker.run_coroutine(join_site(worker))
         check(worker)
+        if isinstance(worker.settings.exchange, Auto) and self.rank == 0:
+            LOG.info("the exchange is Gather: in a bucket each worker reads the updates of all")
         yield from self._try_store()
         first = yield from self._agree(worker)
         self._life = yield from self._new_life()
@@ -315,7 +317,7 @@ class ListedRounds:
             frames: those on the list.
         """
         began, worker = (yield Pause(0)), run.worker
-        agreed = cast(Gather, worker.settings.exchange)
+        agreed = cast(Gather, over_a_bucket(worker.settings.exchange))
         exchange = ListedGather(agreed, self.N, posts=listed is None)
         before, round = worker.capture()[0], worker.round
         worker.members.set_rank(self.rank, 1, self.run)
@@ -554,7 +556,7 @@ class ListedRounds:
 
 def check(worker: Worker) -> None:
     """Raises a ConfigError unless this worker's rounds can run over a store."""
-    settings, exchange = worker.settings, worker.settings.exchange
+    settings, exchange = worker.settings, over_a_bucket(worker.settings.exchange)
     if not isinstance(exchange, Gather) or exchange != Gather(exchange.feedback, exchange.bound):
         raise ConfigError(
             f"{exchange!r} does not work over a bucket, where each worker posts one object a round "

@@ -225,7 +225,7 @@ def _replayed(store: Store, run: dict[str, Any], round: int) -> tuple[int, Tenso
             return None
         now = replace(ctx, round=round, key=Key(own["seed"], round, 0))
         try:
-            direction, _ = mean_of_listed(there, now, bound)
+            direction = mean_of_listed(there, now, bound)
         except FrameError as error:
             raise ConfigError(f"{store}: round {round} cannot be read: {error}") from error
         anchor, outer_state = outer.step(anchor, direction, outer_state)

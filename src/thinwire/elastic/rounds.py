@@ -116,6 +116,7 @@ class Member(ABC):
         self._generation: TermId = (0, 0)
         self._names: tuple[str, ...] = ()
         self._met = False
+        self._notes: list[str] = []
         self.broken: Exception | None = None
 
     @abstractmethod
@@ -453,6 +454,10 @@ class Elastic(Member):
         if self.mean == "configured" and n < self.N:
             outer = cast(Outer, Scaled(outer, n / self.N))
         worker.members.set_rank(members.index(rank), n, run)
+        if (notes := worker.notes) != self._notes and worker.members.is_first:
+            self._notes = notes
+            for note in notes:
+                LOG.info(note)
         try:
             every = worker.settings.watch.compare
             if every and worker.round and worker.round % every == 0:

@@ -2,6 +2,7 @@
 
 from thinwire.exchange.allreduce import AllReduce
 from thinwire.exchange.asynchronous import Asynchronous
+from thinwire.exchange.auto import Auto
 from thinwire.exchange.base import (
     Exchange,
     ExchangeState,
@@ -25,12 +26,14 @@ from thinwire.exchange.hub import (
 from thinwire.exchange.marsit import Marsit
 from thinwire.exchange.ring import Ring
 from thinwire.exchange.server import Server
+from thinwire.exchange.sharded import Sharded
 from thinwire.exchange.shares import DropAbove
 
 __all__ = [
     "DPSGD",
     "AllReduce",
     "Asynchronous",
+    "Auto",
     "ByWeight",
     "Choco",
     "DeepSqueeze",
@@ -52,6 +55,7 @@ __all__ = [
     "RoundContext",
     "RoundCoroutine",
     "Server",
+    "Sharded",
     "Staleness",
     "Stream",
 ]

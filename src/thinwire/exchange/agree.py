@@ -24,6 +24,7 @@ from torch import Tensor
 from thinwire import host, kernels, piecewise
 from thinwire.compress import goes_on
 from thinwire.errors import ConfigError, DivergedError, FrameError, NonFiniteError
+from thinwire.exchange.auto import replaces
 from thinwire.exchange.base import RoundContext
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
@@ -254,12 +255,17 @@ def mismatch(mine: dict[str, Any], theirs: dict[str, Any], strict: bool = False)
 def mismatch_with_saved(mine: dict[str, Any], saved: dict[str, Any]) -> Mismatch | None:
     """Returns where a saved run differs first from the one that resumes it, as `mismatch` does.
 
-    A run that was saved with an older version's default compressor may resume with this version's.
+    A run that was saved with an older version's default compressor or exchange may resume with this
+    version's.
     """
     own, other = mine.get("settings", {}), saved.get("settings", {})
-    if goes_on(other.get("compressor"), own.get("compressor")):
-        saved = {**saved, "settings": {**other, "compressor": own["compressor"]}}
-    return mismatch(mine, saved)
+    return mismatch(mine, {**saved, "settings": {**other, **newer_defaults(own, other)}})
+
+
+def newer_defaults(own: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
+    """Returns those of a run's settings, as JSON, that replace a default of the saved run."""
+    rules = {"compressor": goes_on, "exchange": replaces}
+    return {name: own[name] for name, fits in rules.items() if fits(saved.get(name), own.get(name))}
 
 
 def show(setting: Any) -> str:

@@ -13,7 +13,8 @@ from torch import Tensor
 
 from thinwire import host, kernels
 from thinwire.compress import ByTensor, Compressor, Payload
-from thinwire.errors import ConfigError, FrameError, NonFiniteError
+from thinwire.compress.pending import Pending
+from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.failure import (
     ALL_RANKS,
     NONFINITE_BODY,
@@ -23,7 +24,7 @@ from thinwire.exchange.failure import (
     nonfinite_once_encoded,
 )
 from thinwire.exchange.traffic import Traffic, TrafficContext
-from thinwire.flat import ALL, Spans, Vector
+from thinwire.flat import Spans, Vector
 from thinwire.host import Bytes
 from thinwire.kernels import PendingUpdate
 from thinwire.keys import Key
@@ -185,21 +186,6 @@ class Exchange(Value, ABC):
             FrameError: a frame was truncated, altered, foreign or stale.
         """
 
-    def fits_in_place(self, outer: Outer, params: Sequence[Tensor], ctx: RoundContext) -> bool:
-        """Returns whether `round_in_place` can run with this outer step and these parameters."""
-        return False
-
-    def round_in_place(
-        self, anchor: Tensor, params: Sequence[Tensor], state: ExchangeState, outer: Outer,
-        ctx: RoundContext,
-    ) -> CommCoroutine[None]:  # fmt: skip
-        """Does what `round` and the outer step do, and overwrites anchor, parameters and state.
-
-        The result is the same to the last bit, with less time and memory. It writes nothing before
-        all frames are read and valid.
-        """
-        raise NotImplementedError(f"{self!r} has no rounds in place")
-
     def mean_of_params(
         self, anchor: Tensor, params: Sequence[Tensor], outer: Outer, ctx: RoundContext
     ) -> CommCoroutine[Tensor] | None:
@@ -251,6 +237,10 @@ class Exchange(Value, ABC):
     def notes(self, compressor: Compressor) -> list[str]:
         """Returns sentences for the user about what this exchange chose by itself."""
         return []
+
+    def notes_for(self, compressor: Compressor, N: int) -> list[str]:
+        """Returns the same for a group of N workers, if the choice depends on it."""
+        return self.notes(compressor)
 
     @abstractmethod
     def check(self, compressor: Compressor, spans: Spans) -> None:
@@ -330,11 +320,14 @@ class Feedback(Value):
         in_range(self, "decay", self.decay, 0.0, 1.0)
         one_of(self, "permit", self.permit, ("contraction", "any"))
 
-    def pending(self, delta: Vector, state: ExchangeState, at: slice = ALL) -> Tensor:
-        """Returns u[at], where u = delta + decay * residual, as a new tensor."""
-        moved, m = delta[at], state["residual"][at]
-        kept = m if self.decay == 1 else m * host.float_(self.decay)
-        return torch.add(moved, kept, out=host.like(m))
+    def unsent(self, delta: Vector, state: ExchangeState) -> Pending:
+        """Returns u = delta + decay * residual, without computing it."""
+        return Pending(delta, state["residual"], self.decay)
+
+    def pending(self, delta: Vector, state: ExchangeState) -> Tensor:
+        """Returns u as a new tensor."""
+        # In float32, also where the worker keeps its residual in bfloat16.
+        return Pending(delta, state["residual"].float(), self.decay).vector()
 
 
 @dataclass(frozen=True, repr=False)
@@ -350,9 +343,13 @@ class NoFeedback(Value):
     def __post_init__(self) -> None:
         one_of(self, "permit", self.permit, ("unbiased", "biased"))
 
-    def pending(self, delta: Vector, state: ExchangeState, at: slice = ALL) -> Tensor:
-        """Returns u[at], where u = delta."""
-        return delta[at]
+    def unsent(self, delta: Vector, state: ExchangeState) -> Pending:
+        """Returns u = delta, without computing it."""
+        return Pending(delta)
+
+    def pending(self, delta: Vector, state: ExchangeState) -> Tensor:
+        """Returns u as a tensor."""
+        return delta[:]
 
 
 @dataclass(frozen=True)
@@ -369,18 +366,6 @@ class Message:
     frame: Bytes
     payload: Payload | None = None
     u: Tensor | None = None
-
-    @property
-    def lasting(self) -> Payload | None:
-        """The payload; None if it may share memory with u, which `subtract_sent` overwrites."""
-        payload = self.payload
-        if (
-            payload is None
-            or payload.parts
-            or (payload.index is None and isinstance(payload.values, Tensor))
-        ):
-            return None
-        return payload
 
     def subtract_sent(self, ctx: RoundContext) -> Tensor | None:
         """Subtracts C(u) from u in place and returns it, the new residual; None without feedback.
@@ -421,15 +406,17 @@ def encode_pending(u: Tensor | PendingUpdate, ctx: RoundContext) -> Message:
     """
     if ctx.changed:
         return Message(ctx.seal(Kind.CHANGED))
-    payload, broken = _payload(u, ctx)
+    payload, broken = checked_payload(u, ctx.compressor, ctx.spans, ctx.key, ctx.device)
     if broken >= 0 or payload is None:
         return encode_nonfinite(broken, ctx)
     return Message(ctx.seal(Kind.SAID, *in_pieces(payload, ctx.compressor, ctx.rate)), payload)
 
 
-def _payload(u: Tensor | PendingUpdate, ctx: RoundContext) -> tuple[Payload | None, int]:
+def checked_payload(
+    u: Tensor | PendingUpdate, C: Compressor, spans: Spans, key: Key, device: torch.device
+) -> tuple[Payload | None, int]:
     """Returns C(u), and the first tensor that is not finite, or -1."""
-    C, starts, table = ctx.compressor, ctx.spans.starts, kernels.active(ctx.device)
+    starts, table = spans.starts, kernels.active(device)
     by_tensor = isinstance(C, ByTensor)
     if by_tensor or not C.sparsifier.sees_nonfinite:
         u = table.materialize(u) if isinstance(u, PendingUpdate) else u
@@ -437,10 +424,10 @@ def _payload(u: Tensor | PendingUpdate, ctx: RoundContext) -> tuple[Payload | No
             return None, broken
     if by_tensor:
         assert isinstance(u, Tensor)
-        payload = C.compress(u, ctx.key, ctx.spans)
+        payload = C.compress(u, key, spans)
         return payload, nonfinite_once_encoded(payload, u, C, starts)
-    kept = C.keep(u, ctx.key, ctx.spans)
-    scaled = ctx.device != host.CPU and C.quantizer.scales
+    kept = C.keep(u, key, spans)
+    scaled = device != host.CPU and C.quantizer.scales and C.quantizer.scales_show_nonfinite
     encoded = C.payload_of(kept) if scaled else None
     if encoded is not None and largest(encoded, C) < host.LARGEST:
         # On a device, finite scales mean finite values. To check the values themselves would wait
@@ -626,50 +613,3 @@ def check_finite(total: Tensor, ctx: RoundContext) -> None:
 def _refuse(broken: int, ctx: RoundContext) -> None:
     if broken >= 0:
         raise NonFiniteError([(ALL_RANKS, tensor_name(ctx, broken))], ctx.round)
-
-
-class RunningMean:
-    """The mean of all ranks' messages, summed in rank order while the later ones are on the wire.
-
-    Args:
-        ctx: of this round.
-        own: this rank's payload, if known, so that its own frame need not be decoded.
-    """
-
-    def __init__(self, ctx: RoundContext, own: Payload | None = None) -> None:
-        self._own = own
-        self._ctx, self._next, self._stuck, self._most = ctx, 0, False, 0.0
-        self._total: Tensor | None = None
-        self._later: list[Reader] = []
-
-    def go_on(self, frames: dict[int, Bytes]) -> None:
-        """Adds the frames whose turn in rank order has come; `mean` reports broken ones."""
-        ctx = self._ctx
-        while not self._stuck and self._next in frames:
-            self._total = ctx.zeros() if self._total is None else self._total
-            if self._next == ctx.rank and self._own is not None:
-                self._most += add_payload(self._total, self._own, ctx)
-                self._next += 1
-                continue
-            try:
-                body, broken = unseal_update(frames[self._next], self._next, ctx)
-                self._stuck = broken is not None
-                if not self._stuck:
-                    reader = ctx.reader(body, self._next)
-                    self._most += add(self._total, reader, self._next, ctx)
-                    reader.end(self._later)
-                    self._next += 1
-            except (FrameError, ModelChanged):
-                self._stuck = True
-
-    def mean(self, frames: list[Bytes]) -> Tensor:
-        """Returns the mean of all frames, given in rank order.
-
-        Raises:
-            NonFiniteError, FrameError: as `unseal_updates` and `mean_of` would.
-        """
-        self.go_on(dict(enumerate(frames)))
-        if self._total is None or self._stuck:
-            return mean_of(unseal_updates(frames, self._ctx), self._ctx)
-        settle(self._later)
-        return divided(self._total, self._ctx, self._most)

@@ -77,12 +77,7 @@ def largest(payload: Payload, C: Compressor) -> float:
     if isinstance(C, ByTensor):
         return max((largest(part, run.compressor) for run, part in C.parts(payload)), default=0.0)
     sent = payload.values
-    steps = C.quantizer.steps(sent, payload.layout) if isinstance(sent, Codes) else None
-    if steps is None or not len(steps.lows):
-        return math.inf
-    # Decoded values lie between those of the first and the last code: no need to decode each.
-    ends = torch.stack([steps.lows, steps.lows + C.quantizer.top * steps.steps])
-    return float(ends.abs().max().nan_to_num(math.inf))
+    return C.quantizer.largest(sent, payload.layout) if isinstance(sent, Codes) else math.inf
 
 
 def encode_abort(error: NonFiniteError | FrameError) -> bytes:

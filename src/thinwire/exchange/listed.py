@@ -3,35 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from torch import Tensor
 
-from thinwire import kernels
+from thinwire import host
+from thinwire.compress.pending import Pending
 from thinwire.errors import NonFiniteError
+from thinwire.exchange.auto import Auto
 from thinwire.exchange.base import (
     Exchange,
     ExchangeState,
     Feedback,
     RoundContext,
     RoundCoroutine,
-    add,
-    divided,
-    encode_update,
     max_update_bytes,
     tensor_name,
     unseal_update,
     with_residual,
 )
-from thinwire.exchange.gather import Gather
-from thinwire.exchange.shares import Bound, BoundedMean, noted, without_cut
+from thinwire.exchange.gather import Gather, Inbox
+from thinwire.exchange.outcome import Outcome
+from thinwire.exchange.shares import Bound, noted
+from thinwire.exchange.updates import Codec
 from thinwire.flat import Vector
 from thinwire.host import Bytes
 from thinwire.transport.base import Recv, Send, sendrecv
-from thinwire.wire.body import Reader, settle
+from thinwire.wire.update import Update
 
 ALL_OTHERS = -1
 """The rank to send a frame to that all others read."""
+
+
+def over_a_bucket(exchange: Exchange) -> Exchange:
+    """Returns the exchange that runs over a bucket: `Auto` always gathers there."""
+    return Gather(exchange.feedback) if isinstance(exchange, Auto) else exchange
 
 
 class ListedGather:
@@ -65,64 +70,51 @@ class ListedGather:
         Raises:
             NonFiniteError: this worker's update holds a NaN or an infinity, and nothing was sent.
         """
-        most, frame, message = max_update_bytes(ctx), None, None
+        most, u = max_update_bytes(ctx), self.feedback.unsent(delta, state)
+        inbox, frame, own = Inbox(Codec(ctx, self._N)), None, None
         if self._posts:
-            message = encode_update(delta, state, ctx, self.feedback)
-            frame, u = bytes(message.frame), message.u
-            _, broken = unseal_update(frame, ctx.rank, ctx)
+            made, own = inbox.codec.message(u)
+            _, broken = unseal_update(frame := bytes(made), ctx.rank, ctx)
             if broken is not None:
                 raise NonFiniteError([(ctx.rank, broken)], ctx.round)
             yield from sendrecv((Send(ALL_OTHERS, frame, most),))
-        else:
-            u = self.feedback.pending(delta, state)
-            place = kernels.active(ctx.device).first_nonfinite(u, ctx.spans.starts)
-            if place >= 0:
-                raise NonFiniteError([(ctx.rank, tensor_name(ctx, place))], ctx.round)
+        elif (place := u.first_nonfinite(ctx.spans)) >= 0:
+            raise NonFiniteError([(ctx.rank, tensor_name(ctx, place))], ctx.round)
         # An empty frame is that of a worker that is not on the list.
         frames = yield from sendrecv(recvs=tuple(Recv(rank, most) for rank in range(self._N)))
         there = {rank: frame for rank, frame in enumerate(frames) if frame}
-        direction, shares = mean_of_listed(there, ctx, self._bound)
-        if shares:
-            yield from noted([shares.get(rank, 1.0) for rank in range(self._N)])
         # After a restart the listed frame may be one that this worker sent before it.
-        self.counted = message is not None and frames[ctx.rank] == frame
-        residual: Tensor | None = u
-        if message and self.counted:
-            residual = without_cut(message.subtract_sent(ctx), shares.get(ctx.rank, 1.0))
+        counted = own is not None and frames[ctx.rank] == frame
+        if own is not None and counted:
+            inbox.updates[ctx.rank] = own
+        outcome = _outcome(inbox, there, u, own if counted else None, self._bound)
+        if shares := dict(zip(there, outcome.results[0].weights, strict=False)):
+            yield from noted([shares.get(rank, 1.0) for rank in range(self._N)])
+        self.counted = counted
+        direction, residual = outcome.vectors()
         return direction, with_residual(state, residual)
 
 
-def mean_of_listed(
-    frames: Mapping[int, Bytes], ctx: RoundContext, bound: Bound | None
-) -> tuple[Tensor, dict[int, float]]:
+def mean_of_listed(frames: Mapping[int, Bytes], ctx: RoundContext, bound: Bound | None) -> Tensor:
     """Returns (sum of these ranks' updates, in rank order) / their number, (d,) float32.
 
     Args:
         frames: the listed ones, by rank.
         ctx: of the round.
-        bound: as in `Gather`; ignored with fewer than three updates, which cannot show which one
-            is too long.
-
-    Returns:
-        The mean, and each update's share by rank, empty if no bound was applied.
+        bound: as in `Gather`.
 
     Raises:
         FrameError: a frame is broken.
         NonFiniteError: finite updates sum to an infinity.
     """
-    ranks, here = sorted(frames), replace(ctx, N=len(frames))
-    if bound is not None and len(frames) > 2:
-        bounded = BoundedMean(here, bound)
-        for rank in ranks:
-            bounded.add(unseal_update(frames[rank], rank, ctx)[0], rank)
-        direction = bounded.mean_of([])
-        return direction, dict(zip(ranks, bounded.shares, strict=True))
-    total, most = ctx.zeros(), 0.0
-    readers: list[Reader] = []
-    for rank in ranks:
-        body, _ = unseal_update(frames[rank], rank, ctx)
-        reader = ctx.reader(body, rank)
-        most += add(total, reader, rank, ctx)
-        reader.end(readers)
-    settle(readers)
-    return divided(total, here, most), {}
+    inbox, nothing = Inbox(Codec(ctx, len(frames))), Pending(host.empty(0))
+    return _outcome(inbox, frames, nothing, None, bound).vectors()[0]
+
+
+def _outcome(
+    inbox: Inbox, frames: Mapping[int, Bytes], u: Pending, own: Update | None, bound: Bound | None
+) -> Outcome:
+    ctx = inbox.codec.ctx
+    inbox.read({rank: unseal_update(frames[rank], rank, ctx)[0] for rank in sorted(frames)})
+    # Fewer than three updates cannot show which one is too long.
+    return inbox.outcome(u, own, bound if len(frames) > 2 else None)

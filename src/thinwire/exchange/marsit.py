@@ -9,11 +9,14 @@ from torch import Tensor
 
 from thinwire import host, kernels
 from thinwire.compress import Compressor, Identity, Sign
+from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError
 from thinwire.exchange.agree import agreed_mean, mean_traffic
 from thinwire.exchange.base import Exchange, ExchangeState, NoFeedback, RoundContext, RoundCoroutine
-from thinwire.exchange.ring import Ring, RingErrors, hop_traffic, ring_schedule, two_phase_traffic
+from thinwire.exchange.pieces import PieceCoder
+from thinwire.exchange.ring import Ring, hop_traffic, ring_schedule
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext
+from thinwire.exchange.two_phase import two_phase_traffic
 from thinwire.flat import Spans, Vector
 from thinwire.transport.base import CommCoroutine, Send
 from thinwire.value import whole
@@ -82,16 +85,16 @@ class Marsit(Exchange):
             dense = replace(ctx, compressor=Identity())
             direction, _ = yield from exact.round(anchor, u, {}, dense)
             return direction, {"residual": ctx.zeros()}
-        errors = RingErrors(ctx, lambda: u)
-        errors.look()
+        coder = PieceCoder(ctx, Pending(u))
+        coder.look()
         own = float(u.double().abs().sum()) / max(1, ctx.spans.d)
         scale = yield from agreed_mean(own, ctx)
-        bits = yield from self._sample(u, ctx, errors)
-        errors.end()
+        bits = yield from self._sample(u, ctx, coder)
+        coder.end()
         direction = (bits * 2 - 1).float() * scale
         return direction, {"residual": u - direction}
 
-    def _sample(self, u: Tensor, ctx: RoundContext, errors: RingErrors) -> CommCoroutine[Tensor]:
+    def _sample(self, u: Tensor, ctx: RoundContext, coder: PieceCoder) -> CommCoroutine[Tensor]:
         N, r, table = ctx.N, ctx.rank, kernels.active(u.device)
         right, left = (r + 1) % N, (r - 1) % N
         bits = torch.zeros(len(u), dtype=torch.int32, device=u.device)
@@ -103,19 +106,19 @@ class Marsit(Exchange):
                 b = table.unpack(packed, len(own), 1)
                 if hop:
                     (frame,) = yield from recvs.sendrecv(1)
-                    v = errors.decode_bits(frame, piece, left)
+                    v = coder.decode_bits(frame, piece, left)
                     coins = table.words(len(b), piece.ctx.key.draw(COIN).words)
                     b = torch.where(coins * (hop + 1) < 1 << 32, b, v)
                 bits[piece.low : piece.high] = b
                 if N > 1:
-                    frame = errors.encode_bits(b, piece)
+                    frame = coder.encode_bits(b, piece)
                     yield from recvs.sendrecv(0, (Send(right, frame, piece.max_bytes),))
         for hop in range(N - 1):
             segment = (r - hop) % N
             for piece in pieces[segment]:
                 (frame,) = yield from recvs.sendrecv(1)
                 owner = (segment - 1) % N
-                bits[piece.low : piece.high] = errors.decode_bits(frame, piece, owner)
+                bits[piece.low : piece.high] = coder.decode_bits(frame, piece, owner)
                 if hop < N - 2:
                     yield from recvs.sendrecv(0, (Send(right, frame, piece.max_bytes),))
         return bits

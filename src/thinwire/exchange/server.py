@@ -34,7 +34,7 @@ from thinwire.exchange.base import (
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.exchange.shares import (
     Bound,
-    BoundedMean,
+    bounded_mean,
     check_bound,
     check_workers,
     noted,
@@ -193,8 +193,7 @@ class Server(Exchange):
             if self.bound is None:
                 direction = mean_of(bodies, ctx)
             else:
-                bounded = BoundedMean(ctx, self.bound)
-                direction, shares = bounded.mean_of(bodies), bounded.shares
+                direction, shares = bounded_mean(bodies, ctx, self.bound)
             if (downlink := self._downlink_in(ctx.turn)) is None:
                 body = encode_exact(direction, bodies)
             else:

@@ -22,15 +22,12 @@ from torch import Tensor
 
 from thinwire import host, kernels
 from thinwire.compress import ByTensor, Compressor, Payload
-from thinwire.errors import ConfigError, FrameError
+from thinwire.errors import ConfigError
 from thinwire.exchange.base import (
     RoundContext,
     add_payload,
     divided,
-    unseal_update,
-    unseal_updates,
 )
-from thinwire.exchange.failure import ModelChanged
 from thinwire.transport.base import CommCoroutine, CommStep
 from thinwire.value import Value, in_range
 from thinwire.wire.body import Reader, settle, unpack
@@ -145,64 +142,28 @@ def without_cut(residual: Tensor | None, share: float) -> Tensor | None:
     return residual if residual is None or share in (0, 1) else residual.mul_(host.float_(share))
 
 
-class BoundedMean:
-    """The mean of all ranks' updates, each scaled down to the bound; used like `RunningMean`.
+def bounded_mean(
+    bodies: Sequence[memoryview], ctx: RoundContext, bound: Bound
+) -> tuple[Tensor, tuple[float, ...]]:
+    """Returns (sum of share C(u), in rank order) / N, (d,) float32, and each update's share.
 
     Args:
+        bodies: one of each rank, in rank order.
         ctx: of this round.
         bound: how many times the median norm an update may be long.
-        own: this rank's payload, if known, so that its own frame need not be decoded.
 
-    Attributes:
-        shares: each update's share, once the mean was computed.
+    Raises:
+        NonFiniteError, FrameError: a worker's update, or its frame, is broken.
     """
-
-    def __init__(self, ctx: RoundContext, bound: Bound, own: Payload | None = None) -> None:
-        self._ctx, self._bound = ctx, bound
-        self._own = own
-        self._later: list[Reader] = []
-        self._payloads: list[Payload] = []
-        self._norms: list[float] = []
-        self.shares: tuple[float, ...] = ()
-
-    def go_on(self, frames: dict[int, host.Bytes]) -> None:
-        """Decodes the frames whose turn in rank order has come; `mean` reports broken ones."""
-        while (rank := len(self._payloads)) in frames:
-            try:
-                body, broken = unseal_update(frames[rank], rank, self._ctx)
-                if broken is not None:
-                    return
-                self.add(body, rank)
-            except (FrameError, ModelChanged):
-                return
-
-    def add(self, body: memoryview, rank: int) -> None:
-        """Decodes the update of the next rank."""
-        ctx = self._ctx
-        payload = self._own if rank == ctx.rank else None
-        if payload is None:
-            reader = ctx.reader(body, rank)
-            key = ctx.key_of(rank)
-            payload = unpack(reader, ctx.compressor, ctx.spans, key, ctx.device)
-            reader.end(self._later)
-        self._norms.append(norm_of(payload, ctx.compressor))
-        self._payloads.append(payload)
-
-    def mean(self, frames: list[host.Bytes]) -> Tensor:
-        """Returns (sum of share C(u), in rank order) / N, (d,) float32.
-
-        Raises:
-            NonFiniteError, FrameError: a worker's update, or its frame, is broken.
-        """
-        return self.mean_of(unseal_updates(frames, self._ctx))
-
-    def mean_of(self, bodies: list[memoryview]) -> Tensor:
-        """Returns the same, given the bodies of all frames."""
-        for rank in range(len(self._payloads), len(bodies)):
-            self.add(bodies[rank], rank)
-        settle(self._later)
-        self.shares = shares_of(self._norms, self._bound)
-        total, most = self._ctx.zeros(), 0.0
-        for payload, share in zip(self._payloads, self.shares, strict=True):
-            most += add_payload(total, payload, self._ctx, share)
-        return divided(total, self._ctx, most, self.shares)
+    later: list[Reader] = []
+    payloads = []
+    for rank, body in enumerate(bodies):
+        reader = ctx.reader(body, rank)
+        payloads.append(unpack(reader, ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device))
+        reader.end(later)
+    settle(later)
+    shares = shares_of([norm_of(payload, ctx.compressor) for payload in payloads], bound)
+    total, most = ctx.zeros(), 0.0
+    for payload, share in zip(payloads, shares, strict=True):
+        most += add_payload(total, payload, ctx, share)
+    return divided(total, ctx, most, shares), shares

@@ -12,7 +12,7 @@ import platform
 import struct
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -118,9 +118,7 @@ class PacedTransport:
         due = []
         for take, frame in zip(
             recvs,
-            self._stamped.sendrecv(
-                CommStep(sends, recvs, upcoming, step.departed, flush=step.flush)
-            ),
+            self._stamped.sendrecv(replace(step, sends=sends, recvs=recvs, upcoming=upcoming)),
             strict=True,
         ):
             first, last, clock = _STAMP.unpack_from(frame)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from thinwire import host, kernels
 from thinwire.compress import ByTensor, Codes, Compressor, Payload
+from thinwire.compress.layout import Layout
 from thinwire.errors import FrameError
 from thinwire.flat import Spans
 from thinwire.host import Bytes
@@ -70,6 +71,11 @@ class Reader:
 
     def __len__(self) -> int:
         return len(self._view) - self._at
+
+    @property
+    def rest(self) -> memoryview:
+        """The bytes that are left to read."""
+        return self._view[self._at :]
 
     def take(self, n: int, what: str) -> memoryview:
         """Returns the next n bytes; `what` names them in errors."""
@@ -213,26 +219,47 @@ def in_pieces(payload: Payload, compressor: Compressor, rate: float = 0.0) -> li
     if isinstance(compressor, ByTensor):
         runs = compressor.parts(payload)
         return [piece for run, part in runs for piece in in_pieces(part, run.compressor, rate)]
-    at, values, pieces = payload.layout, payload.values, []
-    there = device_codes_bodies(payload.device)
+    if not compressor.sparsifier.sends_index:
+        return value_sections(payload, compressor, rate)
+    assert payload.index is not None
+    values = payload.values
     sent = values.packed if isinstance(values, Codes) else values
-    if compressor.sparsifier.sends_index:
-        assert payload.index is not None
-        if there:
-            index, sent = _device().fetch_index_and_values(at, payload.index, sent)
+    index, fetched = index_section(payload.layout, payload.index, sent)
+    return [index, *value_sections(payload, compressor, rate, fetched)]
+
+
+def index_section(at: Layout, index: Tensor, more: Tensor) -> tuple[memoryview, Tensor]:
+    """Returns the bytes of an index, and another tensor of its device on the host: one wait."""
+    if device_codes_bodies(index.device):
+        section, more = _device().fetch_index_and_values(at, index, more)
+    else:
+        index, more = host.together_to_cpu(index, more)
+        section = kernels.active().encode_index(index, at.counts, at.groups, at.domains)
+    return host.bytes_of(section), more
+
+
+def value_sections(
+    payload: Payload, compressor: Compressor, rate: float, fetched: Tensor | None = None
+) -> list[memoryview]:
+    """Returns the bytes of a payload's scales and values.
+
+    Args:
+        payload: of one compressor.
+        compressor: the operator that made it.
+        rate: as for `in_pieces`.
+        fetched: its values or packed codes on the host, if they were copied there already.
+    """
+    values = payload.values
+    if not isinstance(values, Codes):
+        return [host.bytes_of(values if fetched is None else fetched)]
+    sent, sections = host.to_cpu(values.packed) if fetched is None else fetched, []
+    sections.append(host.bytes_of(values.scales))
+    if compressor.quantizer.coding == "smallest":
+        if device_codes_bodies(payload.device) and not _device().entropy_pays(rate, values.width):
+            sections.append(memoryview(bytes([kernels.AS_PACKED])))
         else:
-            index, sent = host.together_to_cpu(payload.index, sent)
-            index = kernels.active().encode_index(index, at.counts, at.groups, at.domains)
-        pieces.append(host.bytes_of(index))
-    sent = host.to_cpu(sent)
-    if isinstance(values, Codes):
-        pieces.append(host.bytes_of(values.scales))
-        if compressor.quantizer.coding == "smallest":
-            if there and not _device().entropy_pays(rate, values.width):
-                pieces.append(memoryview(bytes([kernels.AS_PACKED])))
-            else:
-                sent = kernels.active().encode_codes(sent, values.n, values.width)
-    return [*pieces, host.bytes_of(sent)]
+            sent = kernels.active().encode_codes(sent, values.n, values.width)
+    return [*sections, host.bytes_of(sent)]
 
 
 def unpack(
@@ -266,18 +293,26 @@ def _unpack(
         ]
         return compressor.joined(parts, spans, key, device)
     at = compressor.in_round(key.round).layout(spans)
-    sparsifier, quantizer = compressor.sparsifier, compressor.quantizer
+    sparsifier = compressor.sparsifier
     if sparsifier.sends_index:
         decoded = reader.index(at.counts, at.groups, at.domains, at.index_bytes)
         index: Tensor | None = host.to_device(decoded, device)
     else:
         index = sparsifier.select(host.empty(0, device=device), at, key)
+    return Payload(at, index, read_values(reader, compressor, at, device), key)
+
+
+def read_values(
+    reader: Reader, compressor: Compressor, at: Layout, device: torch.device
+) -> Tensor | Codes:
+    """Returns the values, or the scales and codes, that follow a body's index section."""
+    quantizer = compressor.quantizer
     if quantizer.scales == 0:
-        return Payload(at, index, host.to_device(reader.values(at.kept, "values"), device), key)
+        return host.to_device(reader.values(at.kept, "values"), device)
     scales = reader.floats(quantizer.scales * at.n_blocks, "scales").view(-1, quantizer.scales)
     read = reader.coded if quantizer.coding == "smallest" else reader.codes
     packed = host.to_device(read(at.n_codes, quantizer.width, quantizer.top, "codes"), device)
-    return Payload(at, index, Codes(packed, at.n_codes, quantizer.width, scales), key)
+    return Codes(packed, at.n_codes, quantizer.width, scales)
 
 
 def pack_sparse(index: Tensor, values: Tensor, d: int) -> bytes:

@@ -12,7 +12,7 @@ from enum import IntEnum
 from isal.isal_zlib import crc32
 
 from thinwire.errors import ConfigError, FrameError
-from thinwire.host import Bytes, large
+from thinwire.host import LINE, Bytes, large
 from thinwire.transport.private import MAGIC as ENCRYPTED_MAGIC
 
 MAGIC = b"tw"
@@ -27,6 +27,8 @@ CHECKED = _START.size
 MAX_BODY = (1 << 48) - 1
 LARGE = 1 << 20
 """From this many bytes on, new memory costs more than writing into it."""
+FREE_PARTS = 0xFFE0
+"""Parts below this number are for pieces of the parameters; the others have fixed meanings."""
 BUFFER_PART = 0xFFFF
 """The part number under which a model's buffers are shared."""
 REPAIR_PART = 0xFFFE
@@ -66,6 +68,8 @@ class Kind(IntEnum):
     """A hub's or a master's model for one worker, as a change of the one that worker holds."""
     CHANGED = 12
     """Sent instead of a message: the program has changed this worker's model."""
+    MEAN = 13
+    """An owner's compressed mean of a piece of the model."""
 
 
 TIMELESS = (Kind.HELLO, Kind.VERDICT)
@@ -109,7 +113,8 @@ def seal_pooled(kind: Kind, address: Address, *body: Bytes) -> Bytes:
     n = HEADER + sum(len(piece) for piece in body)
     if n < LARGE:
         return seal(kind, address, *body)
-    frame, at = large(n).data, 0
+    # The body starts on a cache line, so that its values can be read in place.
+    frame, at = large(n + LINE)[-HEADER % LINE :][:n].data, 0
     for piece in (_header(kind, address, body), *body):
         frame[at : at + len(piece)] = piece
         at += len(piece)

@@ -1,0 +1,93 @@
+"""Pending: what a worker has not sent yet, computed piece by piece and never stored as a vector."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from thinwire import host, kernels
+from thinwire.flat import Difference, Spans, Vector
+from thinwire.kernels import Entries, PendingUpdate
+from thinwire.kernels.conventions import PARAM_DTYPES
+
+CHECKED = 1 << 22
+"""Entries that are computed at a time to look for a NaN."""
+
+
+@dataclass(frozen=True, eq=False)
+class Pending:
+    """u = delta + decay * residual.
+
+    Args:
+        delta: (d,) float32.
+        residual: (d,) float32; None without feedback.
+        decay: the factor of the residual.
+
+    Example:
+        >>> Pending(torch.tensor([1.0, 2.0]), torch.tensor([4.0, 4.0]), 0.5).piece(1, 2).vector()
+        tensor([4.])
+    """
+
+    delta: Vector
+    residual: Tensor | None = None
+    decay: float = 1.0
+
+    def __len__(self) -> int:
+        return len(self.delta)
+
+    def piece(self, low: int, high: int) -> Pending:
+        """Returns the entries low:high, without computing them."""
+        if high - low == len(self):
+            return self
+        delta, residual = self.delta, self.residual
+        own = delta.piece(low, high) if isinstance(delta, Difference) else delta[low:high]
+        return Pending(own, None if residual is None else residual[low:high], self.decay)
+
+    def for_kernels(self) -> PendingUpdate | None:
+        """Returns u in the form that kernels read in place; None if they cannot."""
+        delta = self.delta
+        if not isinstance(delta, Difference):
+            return None
+        device = delta.anchor.device
+        if not all(p.dtype in PARAM_DTYPES and p.device == device for p in delta.tensors):
+            return None
+        return PendingUpdate(delta.anchor, delta.detached, self.residual, self.decay)
+
+    def to_read(self) -> PendingUpdate | Tensor:
+        """Returns u for a reader that does not change it, with as little work as possible."""
+        if self.residual is None and isinstance(self.delta, Tensor):
+            return self.delta.contiguous()
+        lazy = self.for_kernels()
+        return self.vector() if lazy is None else lazy
+
+    def vector(self) -> Tensor:
+        """Returns u as a new vector, (d,) float32."""
+        if (lazy := self.for_kernels()) is not None:
+            return kernels.active(lazy.anchor.device).materialize(lazy)
+        moved, m = self.delta[:], self.residual
+        if m is None:
+            return host.like(moved).copy_(moved) if isinstance(self.delta, Tensor) else moved
+        kept = m if self.decay == 1 else m * host.float_(self.decay)
+        return torch.add(moved, kept, out=host.like(m))
+
+    def first_nonfinite(self, spans: Spans) -> int:
+        """Returns the first of these tensors in which u holds a NaN or an infinity, or -1."""
+        for low in range(0, spans.d, CHECKED):
+            high = min(spans.d, low + CHECKED)
+            u, cuts = self.piece(low, high).vector(), spans.starts.clamp(low, high) - low
+            if (broken := kernels.active(u.device).first_nonfinite(u, cuts)) >= 0:
+                return broken
+        return -1
+
+    def keep_unsent(self, sent: Entries) -> None:
+        """Overwrites the residual with u - sent."""
+        assert self.residual is not None
+        table, lazy = kernels.active(self.residual.device), self.for_kernels()
+        if lazy is None:
+            self.residual.copy_(self.vector())
+        else:
+            nothing = host.empty(0, torch.int64, self.residual.device)
+            table.update_residual(lazy, nothing, sent.values[:0])
+        table.add_entries(self.residual, sent, -1.0)

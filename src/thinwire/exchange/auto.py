@@ -1,0 +1,106 @@
+"""Auto: the default exchange. `Gather` for few workers, `Sharded` for many."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+from thinwire.compress import Compressor
+from thinwire.compress.pending import Pending
+from thinwire.exchange.base import (
+    ExchangeState,
+    Feedback,
+    NoFeedback,
+    RoundContext,
+    check_feedback,
+    zero_residual,
+)
+from thinwire.exchange.gather import Gather
+from thinwire.exchange.outcome import Outcome, Streaming
+from thinwire.exchange.server import Server
+from thinwire.exchange.sharded import Sharded, compressors_in, why_not_sharded
+from thinwire.exchange.traffic import Traffic, TrafficContext
+from thinwire.flat import Spans
+from thinwire.transport.base import CommCoroutine
+from thinwire.value import of_kind
+
+FEW = 4
+"""Up to so many workers gather. At the default's density a mean takes three times the bytes of an
+update, so that `Sharded` sends less than `Gather` from five workers on."""
+
+
+@dataclass(frozen=True, repr=False)
+class Auto(Streaming):
+    """Chooses `Gather` for up to four workers, and `Sharded` for more; the log says which.
+
+    Both keep only the residual, so the choice may change between rounds: in an elastic group, or
+    when a run resumes with another number of workers. Over a bucket it is always `Gather`, and so
+    it is with a compressor that does not work on parts of tensors.
+
+    Args:
+        feedback: `Feedback()` or `NoFeedback()`.
+
+    Example:
+        >>> from thinwire import TopK
+        >>> [Auto().choose(TopK(density=0.05), N)[0] for N in (4, 5)]
+        [Gather(feedback=Feedback()), Sharded(feedback=Feedback())]
+    """
+
+    sits_out: ClassVar[bool] = True
+    feedback: Feedback | NoFeedback = field(default_factory=Feedback)
+
+    def __post_init__(self) -> None:
+        of_kind(self, "feedback", self.feedback, Feedback, NoFeedback)
+
+    def choose(self, compressor: Compressor, N: int) -> tuple[Gather | Sharded, str]:
+        """Returns the exchange that N workers take with that compressor, and why."""
+        if N <= FEW:
+            return Gather(self.feedback), f"up to {FEW} workers send least if each sends to all"
+        why = why_not_sharded(compressor) or _why_not_denser(compressor)
+        if why is not None:
+            return Gather(self.feedback), f"{why}; so the traffic grows with the {N} workers"
+        return Sharded(self.feedback), (
+            f"each of the {N} workers averages a part of the model, so that the traffic on a link "
+            "does not grow with their number"
+        )
+
+    def notes_for(self, compressor: Compressor, N: int) -> list[str]:
+        exchange, why = self.choose(compressor, N)
+        return [f"the exchange is {type(exchange).__name__}: {why}"]
+
+    def check(self, compressor: Compressor, spans: Spans) -> None:
+        check_feedback(self.feedback, compressor, spans, "the exchange")
+
+    def init(self, ctx: RoundContext) -> ExchangeState:
+        return zero_residual(self.feedback, ctx)
+
+    def payload_spans(
+        self, compressor: Compressor, spans: Spans, N: int, part: int
+    ) -> Spans | None:
+        return self.choose(compressor, N)[0].payload_spans(compressor, spans, N, part)
+
+    def traffic(self, at: TrafficContext) -> Traffic:
+        return self.choose(at.sizes.compressor, at.N)[0].traffic(at)
+
+    def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
+        return self.choose(ctx.compressor, ctx.N)[0].receive(u, ctx)
+
+
+def _why_not_denser(compressor: Compressor) -> str | None:
+    """Returns why feedback might diverge if the way back kept more entries, or None."""
+    for C in compressors_in(compressor):
+        if C.sparsifier.drops and C.quantizer.scales and not C.quantizer.rounds_biased:
+            return f"{C!r} rounds without bias, whose error grows with the entries that it keeps"
+    return None
+
+
+def replaces(saved: Any, own: Any) -> bool:
+    """Returns whether a run with `Auto` resumes one that an earlier default has saved.
+
+    That was `Server()`, which keeps the same state and, like `Gather`, takes the exact mean.
+
+    Args:
+        saved: the JSON of the saved run's exchange.
+        own: the JSON of the exchange in the run that resumes.
+    """
+    return bool((saved, own) == (Server().to_json(), Auto().to_json()))

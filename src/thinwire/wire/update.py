@@ -1,0 +1,267 @@
+"""Update: a message's content in little more memory than its bytes, decoded piece by piece.
+
+Its values stay packed codes. The places of its entries stay decoded only if that takes little
+memory; otherwise their bytes are kept, and read again when they are needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import pairwise
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from thinwire import host, kernels
+from thinwire.compress import ByTensor, Compressor, Payload
+from thinwire.compress.layout import Layout
+from thinwire.compress.slices import LONG, Slice, values_between
+from thinwire.flat import Spans
+from thinwire.host import Bytes
+from thinwire.kernels import Entries, masks
+from thinwire.kernels.conventions import ALL_OR_NONE, BITMAP
+from thinwire.keys import Key
+from thinwire.wire.body import Reader, once, read_values, reader_of
+
+ROOM = 0.85
+"""Bytes for each entry of a vector that the decoded places of all its updates may take."""
+BITMAP_FROM = 3
+"""A mask is sent as it is if at least one entry in so many is kept. Gaps could save a twenty-fifth
+at most, and take ten times as long to write and read."""
+
+Places = Tensor | Bytes | None
+"""Which entries of a slice are kept: an index of int64, a mask of uint8 on the host, the index
+section that holds one of them, or None for all."""
+
+
+@dataclass(frozen=True, eq=False)
+class Update:
+    """One worker's compressed update.
+
+    Args:
+        compressor: the operator that made it.
+        payload: its values; it has no index.
+        slices: of the vector, in order.
+        places: for each slice.
+    """
+
+    compressor: Compressor
+    payload: Payload
+    slices: tuple[Slice, ...]
+    places: tuple[Places, ...]
+
+    @staticmethod
+    def of(
+        C: Compressor, spans: Spans, key: Key, device: torch.device,
+        runs: Sequence[Payload], kept: Sequence[tuple[Slice, Places]],
+    ) -> Update:  # fmt: skip
+        """Returns the update with these payloads for its runs, and these places for its slices."""
+        payload = C.joined(runs, spans, key, device) if isinstance(C, ByTensor) else runs[0]
+        return Update(C, payload, tuple(s for s, _ in kept), tuple(p for _, p in kept))
+
+    def entries(self, cuts: Sequence[int]) -> Iterator[Entries]:
+        """Yields the decoded entries from each cut to the next.
+
+        Args:
+            cuts: ascending from 0 to d; every slice begins at one of them.
+        """
+        at = 0
+        for part, places in zip(self.slices, self.places, strict=True):
+            end = at
+            while cuts[end] < part.high:
+                end += 1
+            if end > at:
+                yield from self._entries(part, places, [c - part.low for c in cuts[at : end + 1]])
+            at = end
+
+    def _entries(self, part: Slice, places: Places, cuts: list[int]) -> Iterator[Entries]:
+        C, device = part.run.compressor, self.payload.device
+        payload = self.payload.parts[part.run.number] if self.payload.parts else self.payload
+        if not C.quantizer.by_block:
+            payload = Payload(payload.layout, None, C.values(payload), payload.key)
+        if isinstance(places, bytes | memoryview):
+            places = read_places(
+                reader_of(places, "an update that was valid", device), part, device
+            )
+        firsts = _kept_before(places, cuts, part.layout.kept)
+        mask = None
+        if places is not None and places.dtype == torch.uint8:
+            mask, places = host.to_device(places, device), None
+        for low, (a, b) in zip(cuts, pairwise(firsts), strict=False):
+            if isinstance(payload.values, Tensor):
+                values = payload.values[part.first + a : part.first + b]
+            else:
+                values = values_between(C, payload, part.first + a, part.first + b)
+            yield Entries(values, None if places is None else places[a:b], mask, low)
+
+
+def _kept_before(places: Tensor | None, cuts: list[int], kept: int) -> list[int]:
+    """Returns how many entries of a slice are kept before each cut."""
+    if places is None:
+        return cuts
+    if len(cuts) == 2:
+        return [0, kept]
+    if places.dtype == torch.uint8:
+        return np.cumsum([0, *(masks.count_ones(places, *cut) for cut in pairwise(cuts))]).tolist()  # type: ignore[no-any-return]
+    edges = host.to_device(host.ints(cuts), places.device)
+    return host.to_cpu(torch.searchsorted(places, edges)).tolist()
+
+
+def compact(places: Tensor | None, section: Bytes, part: Slice, N: int) -> Places:
+    """Returns the places of a slice, or their bytes if N like them would take too much memory."""
+    if places is None or not len(section) or part.layout.d < LONG:
+        return places
+    return places if N * places.nbytes <= ROOM * part.layout.d else section
+
+
+def read_update(
+    reader: Reader, C: Compressor, spans: Spans, key: Key, device: torch.device,
+    slices: tuple[tuple[Slice, ...], ...], N: int,
+) -> Update:  # fmt: skip
+    """Returns the update whose body comes next, all of it checked, and moves the reader past it.
+
+    A device checks what it reads: keep nothing before `reader.end()` or `settle` has returned.
+
+    Args:
+        reader: before the body's first byte.
+        C: the operator that made it.
+        spans: the tensors.
+        key: the sender's key.
+        device: the device on which it will be added up.
+        slices: what `slices_of` returns for them.
+        N: how many updates of these tensors are held at a time.
+
+    Raises:
+        FrameError: the bytes are not such a body.
+    """
+
+    def read() -> Update:
+        runs, kept = [], []
+        for parts in slices:
+            run = parts[0].run
+            own, at, sparsifier = (
+                run.key(key),
+                run.compressor.layout(run.spans),
+                run.compressor.sparsifier,
+            )
+            for part in parts:
+                rest = reader.rest
+                if sparsifier.sends_index:
+                    places = read_places(reader, part, device)
+                else:
+                    places = sparsifier.select(host.empty(0, device=device), part.layout, own)
+                kept.append((part, compact(places, rest[: len(rest) - len(reader)], part, N)))
+            runs.append(Payload(at, None, read_values(reader, run.compressor, at, device), own))
+        return Update.of(C, spans, key, device, runs, kept)
+
+    return once(reader, (C, spans, key, device, slices), read)
+
+
+# The index section of a dense slice: a mask, tensor by tensor.
+
+
+@dataclass(frozen=True, eq=False)
+class _Domain:
+    """One tensor of a slice, as the index codes see it.
+
+    Args:
+        low: its first entry in the slice.
+        high: one past its last.
+        kept: how many are kept.
+        cut: counts, groups and domains of this tensor alone.
+        most: the most bytes of its index section.
+    """
+
+    low: int
+    high: int
+    kept: int
+    cut: tuple[Tensor, Tensor, Tensor]
+    most: int
+
+    @property
+    def bitmap_bytes(self) -> int:
+        return 1 + (self.high - self.low + 7) // 8
+
+
+@lru_cache(maxsize=512)
+def _domains(at: Layout) -> tuple[_Domain, ...]:
+    if at.groups is at.domains:
+        firsts = list(range(len(at.domains)))
+    else:
+        firsts = torch.searchsorted(at.groups, at.domains).tolist()
+    found = []
+    each = zip(
+        pairwise(at.domains.tolist()), pairwise(firsts), at.domain_counts.tolist(), strict=True
+    )
+    for (low, high), (a, b), kept in each:
+        cut = at.counts[a:b], at.groups[a : b + 1] - low, host.ints([0, high - low])
+        found.append(_Domain(low, high, kept, cut, kernels.index_bytes_bound(*cut)))
+    return tuple(found)
+
+
+def write_mask(mask: Tensor | None, at: Layout) -> bytes:
+    """Returns the index section of a mask on the host; None stands for every entry."""
+    sections: list[Bytes] = []
+    for own in _domains(at):
+        length = own.high - own.low
+        if mask is None or own.kept in (0, length):
+            sections.append(bytes([ALL_OR_NONE]))
+        elif BITMAP_FROM * own.kept >= length and own.bitmap_bytes <= own.most:
+            bits = masks.packed(masks.flags_of(mask, own.low, own.high))
+            sections += [bytes([BITMAP]), host.bytes_of(bits)[: own.bitmap_bytes - 1]]
+        else:
+            index = masks.index_of(mask, own.low, own.high)
+            sections.append(host.bytes_of(kernels.active().encode_index(index, *own.cut)))
+    return b"".join(sections)
+
+
+def read_places(reader: Reader, part: Slice, device: torch.device) -> Tensor | None:
+    """Reads a slice's index section: as an index on the device, or if it is dense as a mask.
+
+    Raises:
+        FrameError: the bytes are no such section.
+    """
+    at = part.layout
+    if not part.is_dense:
+        return host.to_device(
+            reader.index(at.counts, at.groups, at.domains, at.index_bytes), device
+        )
+    flags = None if at.kept == at.d else host.large(at.d).view(np.bool_)
+    for own in _domains(at):
+        found = _read_flags(reader, own)
+        if flags is not None and isinstance(found, Tensor):
+            flags[own.low : own.high] = False
+            flags[own.low : own.high][found.numpy()] = True
+        elif flags is not None:
+            flags[own.low : own.high] = found
+    return None if flags is None else masks.packed(flags)
+
+
+def _read_flags(reader: Reader, own: _Domain) -> masks.Flags | bool | Tensor:
+    """Reads which entries of a tensor are kept: a flag for each, one for all, or an index."""
+    rest, length = reader.rest, own.high - own.low
+    tag = rest[0] if len(rest) else None
+    if tag == ALL_OR_NONE and own.kept in (0, length):
+        reader.take(1, "index section")
+        return own.kept > 0
+    if tag == BITMAP and own.bitmap_bytes <= min(own.most, len(rest)):
+        data = np.frombuffer(rest[1 : own.bitmap_bytes], np.uint8)
+        bits = np.unpackbits(data, bitorder="little")
+        counts, groups, _ = own.cut
+        if (
+            np.count_nonzero(bits) == own.kept
+            and not bits[length:].any()
+            and (
+                len(counts) == 1
+                or np.array_equal(
+                    np.add.reduceat(bits, groups.numpy()[:-1], dtype=np.int32), counts
+                )
+            )
+        ):
+            reader.take(own.bitmap_bytes, "index section")
+            return bits[:length].view(np.bool_)
+    # Another code, or broken bytes, whose problem this names. On the host, also for a device.
+    return Reader.index(reader, *own.cut, own.most)
