@@ -34,6 +34,7 @@ SETTINGS = {
     "ring": Setting(tw.Ring("ring", tw.Feedback(permit="any")), UNBIASED, relays=True),
     "ring, two-phase": Setting(tw.Ring("two-phase"), UNBIASED),
     "ring, gather": Setting(tw.Ring("gather", tw.Feedback()), SPARSE, relays=True),
+    "sharded": Setting(tw.Sharded(), TopK(density=0.1)),
     "marsit": Setting(tw.Marsit(K=2), Sign(), relays=True),
     "all-reduce": Setting(tw.AllReduce(), Identity()),
     "gossip": Setting(tw.Gossip(), UNBIASED, lossy="mended"),
@@ -267,7 +268,7 @@ def test_whatever_three_messages_of_three_rounds_three_workers_lose_they_mend(na
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["gather", "ring, two-phase"])
+@pytest.mark.parametrize("name", ["gather", "ring, two-phase", "sharded"])
 def test_long_frames_that_go_round_end_in_the_same_bits(name: str, monkeypatch) -> None:
     short = Group(SETTINGS[name], 4, 2)
     monkeypatch.setattr(all_gather, "RING_ABOVE", 0)

@@ -13,7 +13,6 @@ from torch import nn
 
 import thinwire as tw
 from thinwire import QSGD, Feedback, Gather, Levels, NoFeedback, Sign, TopK
-from thinwire.exchange.gather import gather_in_place
 
 N = 3
 PERMIT = NoFeedback(permit="biased")

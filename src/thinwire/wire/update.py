@@ -105,7 +105,7 @@ def _kept_before(places: Tensor | None, cuts: list[int], kept: int) -> list[int]
     if len(cuts) == 2:
         return [0, kept]
     if places.dtype == torch.uint8:
-        return np.cumsum([0, *(masks.count_ones(places, *cut) for cut in pairwise(cuts))]).tolist()  # type: ignore[no-any-return]
+        return list(masks.ones_before(places, np.array(cuts)).tolist())
     edges = host.to_device(host.ints(cuts), places.device)
     return host.to_cpu(torch.searchsorted(places, edges)).tolist()
 
@@ -210,8 +210,7 @@ def write_mask(mask: Tensor | None, at: Layout) -> bytes:
         if mask is None or own.kept in (0, length):
             sections.append(bytes([ALL_OR_NONE]))
         elif BITMAP_FROM * own.kept >= length and own.bitmap_bytes <= own.most:
-            bits = masks.packed(masks.flags_of(mask, own.low, own.high))
-            sections += [bytes([BITMAP]), host.bytes_of(bits)[: own.bitmap_bytes - 1]]
+            sections += [bytes([BITMAP]), masks.bitmap_of(mask, own.low, own.high).data]
         else:
             index = masks.index_of(mask, own.low, own.high)
             sections.append(host.bytes_of(kernels.active().encode_index(index, *own.cut)))
@@ -229,39 +228,29 @@ def read_places(reader: Reader, part: Slice, device: torch.device) -> Tensor | N
         return host.to_device(
             reader.index(at.counts, at.groups, at.domains, at.index_bytes), device
         )
-    flags = None if at.kept == at.d else host.large(at.d).view(np.bool_)
+    mask = None if at.kept == at.d else masks.empty_mask(at.d)
     for own in _domains(at):
-        found = _read_flags(reader, own)
-        if flags is not None and isinstance(found, Tensor):
-            flags[own.low : own.high] = False
-            flags[own.low : own.high][found.numpy()] = True
-        elif flags is not None:
-            flags[own.low : own.high] = found
-    return None if flags is None else masks.packed(flags)
-
-
-def _read_flags(reader: Reader, own: _Domain) -> masks.Flags | bool | Tensor:
-    """Reads which entries of a tensor are kept: a flag for each, one for all, or an index."""
-    rest, length = reader.rest, own.high - own.low
-    tag = rest[0] if len(rest) else None
-    if tag == ALL_OR_NONE and own.kept in (0, length):
-        reader.take(1, "index section")
-        return own.kept > 0
-    if tag == BITMAP and own.bitmap_bytes <= min(own.most, len(rest)):
-        data = np.frombuffer(rest[1 : own.bitmap_bytes], np.uint8)
-        bits = np.unpackbits(data, bitorder="little")
-        counts, groups, _ = own.cut
-        if (
-            np.count_nonzero(bits) == own.kept
-            and not bits[length:].any()
-            and (
-                len(counts) == 1
-                or np.array_equal(
-                    np.add.reduceat(bits, groups.numpy()[:-1], dtype=np.int32), counts
-                )
-            )
-        ):
+        rest, length = reader.rest, own.high - own.low
+        if mask is None and len(rest) and rest[0] == ALL_OR_NONE:
+            reader.take(1, "index section")
+            continue
+        bitmap = _valid_bitmap(rest, own)
+        if bitmap is None:
+            # Another code, or broken bytes, whose problem this names. On the host, also for a device.
+            bitmap = masks.mask_of(Reader.index(reader, *own.cut, own.most), length)
+        else:
             reader.take(own.bitmap_bytes, "index section")
-            return bits[:length].view(np.bool_)
-    # Another code, or broken bytes, whose problem this names. On the host, also for a device.
-    return Reader.index(reader, *own.cut, own.most)
+        if mask is not None:
+            masks.set_bits(mask, own.low, bitmap.numpy()[: own.bitmap_bytes - 1])
+    return mask
+
+
+def _valid_bitmap(data: memoryview, own: _Domain) -> Tensor | None:
+    """Returns the mask of one tensor if the bytes begin with a valid bitmap of it."""
+    if not (own.bitmap_bytes <= min(own.most, len(data)) and data[0] == BITMAP):
+        return None
+    mask, (counts, groups, _) = masks.empty_mask(own.high - own.low), own.cut
+    masks.set_bits(mask, 0, np.frombuffer(data[1 : own.bitmap_bytes], np.uint8))
+    # The last count is that of the padding.
+    found = np.diff(masks.ones_before(mask, np.append(groups.numpy(), 8 * own.bitmap_bytes - 8)))
+    return mask if np.array_equal(found, np.append(counts.numpy(), 0)) else None

@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from thinwire import host
@@ -221,6 +222,9 @@ def _call_others() -> None:
     decode(codes, 4, starts, low, step)
     largest_code(pack(unpack(signs(v, starts)[0], 3, 1), 4), 3, 4)
     decode_codes(encode_codes(pack(host.ints([9] * 100), 4), 100, 4), 100, 4, 14)
+    # Only so many codes are coded on eight states.
+    many = pack(torch.arange(1 << 16, dtype=torch.int32, device=host.CPU) % 5 // 4, 2)
+    decode_codes(encode_codes(many, 1 << 16, 2), 1 << 16, 2, 3)
     index = topk(v, starts, counts)
     gather(v, index)
     pending = PendingUpdate(v.clone(), (v, v[:0].bfloat16()), host.zeros(3))

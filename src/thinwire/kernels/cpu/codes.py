@@ -26,6 +26,14 @@ from thinwire.kernels.cpu.support import (
     parallel_for_pieces,
     trailing_zeros,
 )
+from thinwire.kernels.cpu.two_bits import (
+    count_two_bits,
+    decode_two_bits,
+    encode_two_bits,
+    is_fast,
+    pack_two_bits,
+    unpack_two_bits,
+)
 from thinwire.kernels.reference.codes import entropy_shape, entropy_shares
 
 _U64 = np.uint64
@@ -99,6 +107,9 @@ def _put_plane(codes: Array, p: Number, out: Array) -> None:
 @kernel
 def put_block(codes: Array, width: Number, out: Array) -> None:
     """Packs one block of at most 4096 uint16 codes, and may change them."""
+    if width == 2 and codes.size == _BLOCK:
+        pack_two_bits(codes, out)
+        return
     at = 0
     left = width
     for p in (8, 8, 4, 2, 1):
@@ -155,6 +166,9 @@ def get_block(data: Array, width: Number, codes: Array) -> None:
     if width == 8:
         for j in range(codes.size):
             codes[j] = data[j]
+        return
+    if width == 2 and codes.size == _BLOCK:
+        unpack_two_bits(data, codes)
         return
     if width == 4:
         S = data.size
@@ -371,7 +385,9 @@ def _entropy_coded(packed: Array, n: int, width: int) -> list[Array] | None:
 
     def count(low: int, high: int) -> None:
         counts = np.zeros((4 if width <= 8 else 1, 1 << width), np.int64)
-        _histogram(packed, width, low, high, counts)
+        whole = low + (high - low) // _BLOCK * _BLOCK if width == 2 else low
+        count_two_bits(packed[low // 4 : whole // 4], counts[0])
+        _histogram(packed, width, whole, high, counts)
         counted.append(counts.sum(0))
 
     parallel_for(n, count)
@@ -394,7 +410,10 @@ def _entropy_coded(packed: Array, n: int, width: int) -> list[Array] | None:
             size = min(_SEGMENT, n - s * _SEGMENT)
             words = np.empty(size + 1, np.uint16)
             states = np.full(lanes, _STATE, np.int64)
-            at = _encode(own, size, width, shares, R, states, words)
+            # The last codes first: those of a block that is not whole, or all.
+            whole = size // _BLOCK * _BLOCK if is_fast(width, lanes) else 0
+            at = _encode(own[whole // 4 :], size - whole, width, shares, R, states, words)
+            at = encode_two_bits(own[: whole // 4], shares, R, states, words, at) if whole else at
             tails = states.view(np.uint8).reshape(lanes, 8)[:, :_STATE_BYTES]
             segments[s] = [tails.ravel(), words[at:].view(np.uint8).copy()]
 
@@ -537,8 +556,17 @@ class _Book:
         words = np.zeros(there + _BLOCK + 1, np.uint16)
         words.view(np.uint8)[: 2 * there] = data[head : head + 2 * there]
         table = self.codes, self.shares, self.owner, self.R
-        status, used = _decode(words, there, n, width, *table, x, out)
-        return status, head + 2 * used
+        whole = used = 0
+        if is_fast(width, self.lanes) and self.codes.max() < 4:
+            shares = np.zeros(4, np.int64)
+            shares[self.codes] = self.shares
+            whole = n // _BLOCK * _BLOCK
+            used = decode_two_bits(words, there, shares, self.R, x, out[: whole // 4])
+            if used > there:
+                return _ENDS_EARLY, 0
+        rest = words[used:], there - used, n - whole, width
+        status, more = _decode(*rest, *table, x, out[whole // 4 :])
+        return status, head + 2 * (used + more)
 
 
 def _read_entropy(

@@ -147,7 +147,7 @@ def _narrow_delta(anchor: Array, params: Array, kind: Number, out: Array) -> Non
 
 
 @kernel
-def load(pending: Any, low: Number, out: Array) -> None:
+def form(pending: Any, low: Number, out: Array) -> None:
     """Writes u[low : low + out.size] to out."""
     t = group_of(pending.starts, low)
     at = 0
@@ -194,7 +194,7 @@ def fetch(pending: Any, low: Number) -> None:
 @kernel
 def _load_all(pending: Any, low: Number, high: Number, out: Array) -> None:
     for first in range(low, high, _BLOCK):
-        load(pending, first, out[first : min(high, first + _BLOCK)])
+        form(pending, first, out[first : min(high, first + _BLOCK)])
 
 
 def materialize(pending: PendingUpdate) -> torch.Tensor:
@@ -229,7 +229,7 @@ def _update_residual(pending: Any, low: Number, high: Number, index: Array, sent
                 for j in range(m.size):
                     m[j] = np.float32(a[j] - p[j]) + m[j] * pending.decay
         else:
-            load(pending, at, scratch[: m.size])
+            form(pending, at, scratch[: m.size])
             copy(m, scratch)
         while k < index.size and index[k] < upto:
             m[index[k] - at] -= sent[k]

@@ -21,7 +21,8 @@ import torch
 from thinwire import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import PendingUpdate
-from thinwire.kernels.cpu.pending import FLOAT32, NOTHING_PENDING, fetch, load, pending_arrays
+from thinwire.kernels.cpu.pending import FLOAT32, NOTHING_PENDING, fetch, form, pending_arrays
+from thinwire.kernels.cpu.simd import AVX512, compress, load, ones
 from thinwire.kernels.cpu.support import (
     LINE,
     Array,
@@ -38,97 +39,12 @@ from thinwire.kernels.cpu.support import (
     thread_ranges,
     trailing_zeros,
 )
+from thinwire.kernels.cpu.threshold import STEP, among_largest, bin_of_largest, step_at, threshold
 from thinwire.kernels.cpu.vectors import fill_words, halves
 from thinwire.kernels.reference.vectors import Key
 
 _BLOCK = 32
-_CACHED = 1 << 19
-
-
-@kernel
-def _holds(bits: Array, mask: Number, shift: Number, prefix: Number) -> Number:
-    found = False
-    for j in range(bits.size):
-        found |= np.uint32(np.uint32(bits[j] & mask) >> shift) == prefix
-    return found
-
-
-@kernel
-def threshold(bits: Array, mask: Number, floor: Number, k: Number, histogram: Array) -> Number:
-    """Finds the bin of keys that holds the k-th largest, for 0 < k <= bits.size.
-
-    No key may be below the floor.
-
-    Returns:
-        The bin's lowest key, how many low bits its keys may differ in, and how many of the k
-        largest lie in it: all of its keys, or the first so many of keys that are equal.
-    """
-    if bits.size > _CACHED:
-        return _by_histogram(bits, mask, k, histogram)
-    # Bit by bit from the top: a bit is set where k keys are still as large.
-    edge = np.uint32(0)
-    above = 0
-    shift = 32
-    while shift > 0:
-        shift -= 1
-        tried = np.uint32(edge | np.uint32(np.uint32(1) << np.uint32(shift)))
-        if tried <= floor:
-            edge = tried
-            continue
-        if tried > mask:
-            continue
-        count = np.int32(0)
-        for j in range(bits.size):
-            count += np.int32(np.uint32(bits[j] & mask) >= tried)
-        if count >= k:
-            edge = tried
-        else:
-            above = np.int64(count)
-        if count == k:
-            return edge, shift, k - above
-    return edge, 0, k - above
-
-
-@kernel
-def _by_histogram(bits: Array, mask: Number, k: Number, histogram: Array) -> Number:
-    """Finds the same as `threshold`, for keys that do not fit in a cache: in two passes at most."""
-    prefix = np.uint32(0)
-    shift = 32
-    need = k
-    while shift > 0:
-        step = 16
-        below = np.uint32(shift - step)
-        bins = 1 << step
-        low = np.uint32(bins - 1)
-        histogram[:bins] = 0
-        if shift == 32:
-            for j in range(bits.size):
-                histogram[np.uint32(bits[j] & mask) >> below] += 1
-        else:
-            above = np.uint32(shift)
-            for at in range(0, bits.size, _BLOCK):
-                block = bits[at : at + _BLOCK]
-                if _holds(block, mask, above, prefix):
-                    for j in range(block.size):
-                        key = np.uint32(block[j] & mask)
-                        if np.uint32(key >> above) == prefix:
-                            histogram[np.uint32(key >> below) & low] += 1
-        chosen = bins - 1
-        while histogram[chosen] < need:
-            need -= histogram[chosen]
-            chosen -= 1
-        prefix = np.uint32(np.uint32(prefix << np.uint32(step)) | np.uint32(chosen))
-        shift -= step
-        if histogram[chosen] == need:
-            break
-    return np.uint32(prefix << np.uint32(shift)), shift, need
-
-
-@kernel
-def bin_of_largest(bits: Array, mask: Number, floor: Number, k: Number, histogram: Array) -> Number:
-    """Returns the bin's lowest and highest key, and how many of the k largest lie in it."""
-    edge, shift, quota = threshold(bits, mask, floor, k, histogram)
-    return edge, np.uint32(edge + np.uint32((np.int64(1) << shift) - 1)), quota
+_TAKEN = 1 << 10
 
 
 @inlined
@@ -184,20 +100,21 @@ def take(
     if k == 0:
         return
     edge, last, quota = bin_of_largest(bits, mask, floor, k, histogram)
-    m, end = np.uint64(0), np.uint64(k)
-    for j in range(bits.size):
-        if m == end:
-            return
-        # Without a branch on the key: among candidates it would be guessed wrong.
-        key = np.uint32(bits[j] & mask)
-        level = _in_bin(key, edge, last, quota)
-        quota -= level
-        out[m] = index[j]
-        if kept.size:
-            kept[m] = bits[j]
-        m += np.uint64(np.int64(key > last) | level)
+    # Places are compressed as uint32, into the histogram's memory, and then widened.
+    places, m = histogram.view(np.uint32), 0
+    for first in range(0, bits.size, _TAKEN):
+        found = 0
+        for at in range(first, min(bits.size, first + _TAKEN), STEP):
+            inside, line = step_at(bits, at, 0, bits.size)
+            hits, quota = among_largest(line & mask, inside, edge, last, quota)
+            if kept.size:
+                compress(kept, m + found, line, hits)
+            found += compress(places, found, step_at(index, at, 0, bits.size)[1], hits)
+        copy(out[m : m + found], places)
+        m += found
 
 
+_IN_ORDER = np.arange(STEP, dtype=np.uint32)
 CHECKED = 1024
 """Entries that are searched between two checks whether there is room."""
 
@@ -211,6 +128,12 @@ def noted(
     Places are unsigned, since Numba would test whether each signed one is negative.
     """
     one = np.uint64(1)
+    if AVX512:
+        for first_of_step in range(0, LINE, STEP):
+            j, some = at + np.uint64(first_of_step), hits >> np.uint64(first_of_step)
+            compress(index, to, load(_IN_ORDER, 0, STEP) + (first + j), some)
+            to += np.uint64(compress(raw, to, load(block, j, STEP), some))
+        return to
     # The first two without a branch that would be guessed wrong; more are rare.
     for _ in range(2):
         j = at + (trailing_zeros(hits) & np.uint64(LINE - 1))
@@ -303,7 +226,7 @@ def room_of(size: int, n: int) -> Array:
     kept: Array = getattr(_KEPT, "room", np.empty((2, 0), np.uint32))
     if kept.shape[1] >= size:
         return kept
-    room = np.empty((2, size), np.uint32)
+    room = host.large(8 * size).view(np.uint32).reshape(2, size)
     if size <= max(n // 16, 1 << 16):
         _KEPT.room = room
     return room
@@ -336,12 +259,29 @@ _WHOLE = 256
 
 
 @kernel
-def _expect(n: Number, k: Number, drawn: Number) -> Number:
-    """Returns which rank in a sample bounds the k largest of n, and the candidates to expect."""
+def _expect(n: Number, k: Number, drawn: Number, alike: Number) -> Number:
+    """Returns which rank in a sample bounds the k largest of n, and the candidates to expect.
+
+    `alike` is how many times more the sample varies than one of independent entries would.
+    """
     share = k * (drawn / n)
-    rank = np.int64(math.ceil(share + 4 * math.sqrt(share) + 4))
-    most = np.int64(1.5 * (rank + 4 * math.sqrt(np.float64(rank))) * n / drawn) + 64
+    rank = np.int64(math.ceil(share + 4 * math.sqrt(alike * share) + 4 * alike))
+    most = np.int64(1.5 * (rank + 4 * math.sqrt(alike * rank)) * n / drawn) + 64
     return rank, min(n, max(most, 2 * k))
+
+
+@kernel
+def _alike(drawn: Array, hits: Number, histogram: Array) -> Number:
+    """Returns `alike` for `_expect`, from how unevenly a sample's largest lie in its lines.
+
+    The rows of a weight's update differ in size, so its large entries come in crowds.
+    """
+    limit, _, _ = threshold(drawn, _MAGNITUDE, np.uint32(0), hits, histogram)
+    total = squares = 0
+    for at in range(0, drawn.size, _DRAWN):
+        count = ones((load(drawn, at, _DRAWN) & _MAGNITUDE) >= limit)
+        total, squares = total + count, squares + count * count
+    return max(1.0, squares / total - total * _DRAWN / drawn.size)
 
 
 @kernel
@@ -357,9 +297,10 @@ def _bounds(
         n, k = starts[g + 1] - starts[g], counts[g]
         bounds[g] = np.uint32(0) if k else _EVERY_BIT
         most[g] = n if k else 0
-        # As many as hold about 64 of the k largest, where those are few.
-        lines = min(_LINES, n // (8 * _DRAWN), 64 * n // (_DRAWN * max(k, 1)) + 1)
-        rank, expected = _expect(max(n, 1), k, max(1, lines * _DRAWN))
+        # As many as hold about 64 of the k largest, or one entry in 128 if that is more.
+        enough = max(64 * n // (_DRAWN * max(k, 1)) + 1, n // (128 * _DRAWN))
+        lines = min(_LINES, n // (8 * _DRAWN), enough)
+        rank, expected = _expect(max(n, 1), k, max(1, lines * _DRAWN), 1.0)
         if not 0 < k < n or n <= _WHOLE or rank >= lines * _DRAWN:
             continue
         drawn = sample[: lines * _DRAWN]
@@ -371,10 +312,14 @@ def _bounds(
                 fetch(pending, at + min(_EARLY, lines - 1 - line) * stride)
             room = drawn[line * _DRAWN : (line + 1) * _DRAWN]
             if not plain.size:
-                load(pending, at, values)
+                form(pending, at, values)
             given = plain[at : at + _DRAWN] if plain.size else values.view(np.uint32)
             for j in range(_DRAWN):
                 room[j] = given[j]
+        if lines >= _DRAWN:
+            alike = _alike(drawn, max(1, k * drawn.size // n), histogram)
+            rank, expected = _expect(n, k, drawn.size, alike)
+            rank = min(rank, drawn.size)
         bounds[g], _, _ = threshold(drawn, _MAGNITUDE, np.uint32(0), rank, histogram)
         most[g] = expected
 
@@ -415,7 +360,7 @@ def _pending_candidates(
             low += LINE
         return low, np.int64(to)
     upto = min(high, low + CHECKED)
-    load(pending, low, scratch[: upto - low])
+    form(pending, low, scratch[: upto - low])
     return upto, candidates(block[: upto - low], low, _MAGNITUDE, limit, m, index, raw)
 
 
@@ -476,7 +421,7 @@ def _finish(
             group = plain[starts[g] : starts[g + 1]]
         else:
             formed = np.empty(starts[g + 1] - starts[g], np.float32)
-            load(pending, starts[g], formed)
+            form(pending, starts[g], formed)
             group = formed.view(np.uint32)
         collect(group, _MAGNITUDE, k, histogram, 0, chosen)
         for j in range(k):

@@ -23,12 +23,14 @@ from thinwire.kernels.cpu.support import (
     inlined,
     kernel,
     parallel_for,
+    prefetch,
 )
 from thinwire.kernels.cpu.vectors import next_piece, total
 
 _BLOCK = conventions.BLOCK
 _CHUNK = conventions.CHUNK
 _LANES = conventions.LANES
+_AHEAD = 4096
 _ROUNDS = conventions.LLOYD_ROUNDS
 _STILL = conventions.LLOYD_STILL
 _MAGNITUDE = np.uint32(conventions.MAGNITUDE)
@@ -54,6 +56,8 @@ def _split(raw: Array, begin: Number, end: Number, t: Number, lanes: Array, slot
             keys = load(raw, at, _LANES) & _MAGNITUDE
         else:
             keys = load_where(raw, at, _LANES, bits_between(begin - at, end - at)) & _MAGNITUDE
+        for byte in range(0, 4 * _LANES, 64):
+            prefetch(raw.ctypes.data + 4 * at + _AHEAD + byte)
         m = view(keys, np.float32)
         above, wide = m > limit, astype(m, np.float64)
         low, high = where(above, low, low + wide), where(above, high + wide, high)

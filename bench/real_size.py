@@ -1,0 +1,333 @@
+"""What a round costs at real sizes: time, peak memory, and bytes on the busiest link.
+
+    python bench/real_size.py                       # all of it: ten minutes, 2 cores, 20 GB
+    python bench/real_size.py --parts rounds --sizes 124 --methods default --out here.md
+
+Models have the tensors of GPT-2, at three widths. Local steps are left out: each round follows a
+random change of all weights, whose rows differ in size as those of a trained model's updates do.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from published import publish
+from torch import Tensor, nn
+
+import thinwire as tw
+from thinwire import flat, kernels
+from thinwire.exchange.traffic import Sizes
+from thinwire.kernels import cpu
+from thinwire.runs import ran_on
+from thinwire.simulate.run import Method, run_sizes
+from thinwire.simulate.virtual_time import Compute
+
+H, FIRST, SETTLED, LATER = 8, 4, 100, 5
+"""Local steps; the first rounds that are timed; the round from which on, and how many, later ones."""
+SHAPES = {12: (160, 12), 30: (320, 11), 124: (768, 12), 500: (1280, 22)}
+"""Width and layers, by millions of parameters."""
+METHODS: dict[str, Callable[[], Any]] = {
+    "default": tw.qsparse_local_sgd,
+    "outer_momentum": lambda: tw.qsparse_local_sgd(outer_momentum=0.3),
+    "by_tensor": lambda: tw.qsparse_local_sgd(
+        compressor={"*bias": tw.Identity(), "*": tw.qsparse_local_sgd()["compressor"]}
+    ),
+    "sparseloco": tw.sparseloco,
+    "qprsgd_ring": tw.qprsgd_ring,
+    "diloco": tw.diloco,
+}
+WORKERS = (2, 3, 4, 5, 8, 16, 32, 64)
+
+
+def shapes_of(size: int) -> dict[str, tuple[int, ...]]:
+    """Returns the shapes of a GPT-2 of so many million parameters, by name."""
+    w, layers = SHAPES[size]
+    shapes: dict[str, tuple[int, ...]] = {"wte": (50257, w), "wpe": (1024, w)}
+    matrices = {"qkv": (w, 3 * w), "out": (w, w), "up": (w, 4 * w), "down": (4 * w, w)}
+    for layer in range(layers):
+        for name, shape in matrices.items():
+            shapes |= {f"{layer}_{name}_weight": shape, f"{layer}_{name}_bias": shape[1:]}
+        shapes |= {f"{layer}_ln{n}_{kind}": (w,) for n in (1, 2) for kind in ("weight", "bias")}
+    return shapes | {"ln_weight": (w,), "ln_bias": (w,)}
+
+
+class Changing:
+    """A model, and the random changes that stand for its local steps."""
+
+    def __init__(self, shapes: dict[str, tuple[int, ...]], rank: int) -> None:
+        same, self._draws = (torch.Generator().manual_seed(seed) for seed in (0, 1 + rank))
+        self.model = nn.Module()
+        for name, shape in shapes.items():
+            p = nn.Parameter(torch.empty(shape).normal_(0, 0.02, generator=same))
+            self.model.register_parameter(name, p)
+        self.d = sum(p.numel() for p in self.model.parameters())
+        self._noise = torch.randn(1 << 22, generator=self._draws)
+
+    @torch.no_grad()
+    def change(self) -> None:
+        for p in self.model.parameters():
+            for rows in p.view(-1, p.shape[-1]).split(len(self._noise) // 2 // p.shape[-1]):
+                at = int(torch.randint(len(self._noise) // 2, (), generator=self._draws))
+                scales = torch.empty(len(rows), 1).log_normal_(-7, 0.5, generator=self._draws)
+                rows.addcmul_(self._noise[at : at + rows.numel()].view_as(rows), scales)
+
+    def optimizer(self, method: str, **more: Any) -> tw.LocalSGD:
+        inner = torch.optim.SGD(self.model.parameters(), lr=0.1)
+        return tw.LocalSGD(self.model, inner, **METHODS[method](), **more)
+
+
+def status(field: str) -> int:
+    """Returns a figure of this process's memory, in bytes."""
+    lines = Path("/proc/self/status").read_text().splitlines()
+    return next(1024 * int(line.split()[1]) for line in lines if line.startswith(field))
+
+
+def seconds(act: Callable[[], object]) -> float:
+    began = time.perf_counter()
+    act()
+    return time.perf_counter() - began
+
+
+def numbered(optimizers: list[tw.LocalSGD]) -> Iterator[None]:
+    """Yields before each round that is timed: the first ones, then settled ones."""
+    for number in range(FIRST + LATER):
+        for optimizer in optimizers if number == FIRST else ():
+            optimizer.worker.fast_forward(SETTLED, {})
+        yield
+
+
+def copy_seconds(params: list[Tensor], into: Tensor) -> float:
+    """Returns the time to copy a model once, into memory that is there."""
+    return statistics.median(seconds(lambda: flat.read(params, into)) for _ in range(5))
+
+
+def one_rank(size: int, method: str) -> dict[str, Any]:
+    """Runs the rounds of one process, and returns their times and its peak memory."""
+    torch.set_num_threads(1)
+    rank, N = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    dist.init_process_group("gloo", f"file://{os.environ['STORE']}", rank=rank, world_size=N)
+    torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1)  # Torch imports more for the first one.
+    bare = status("VmRSS")
+    cpu.warm()
+    fixed, own = status("VmRSS") - bare, Changing(shapes_of(size), rank)
+    own.change()
+    Path("/proc/self/clear_refs").write_text("5")
+    before, optimizer, times = status("VmRSS"), own.optimizer(method), []
+    for _ in numbered([optimizer]):
+        own.change()
+        dist.barrier()
+        times.append(seconds(optimizer.sync))
+    peak = status("VmHWM") - before
+    dist.barrier()
+    # Into the anchor, which the model equals now: no further vector is needed.
+    copy = copy_seconds(list(own.model.parameters()), optimizer.anchor)
+    dist.barrier()
+    return {"times": times, "copy": copy, "peak": peak / own.d, "d": own.d, "fixed": fixed}
+
+
+def ranks(N: int, size: int, method: str) -> dict[str, Any]:
+    """Starts N processes; returns the figures of rank 0, and the highest peak of all."""
+    with tempfile.TemporaryDirectory() as folder:
+        env = {**os.environ, "STORE": str(Path(folder, "store")), "WORLD_SIZE": str(N)}
+        command = [sys.executable, __file__, "--sizes", str(size), "--methods", method]
+        running = [
+            subprocess.Popen(command, env={**env, "RANK": str(rank)}, stdout=subprocess.PIPE)
+            for rank in range(N)
+        ]
+        try:
+            printed = [process.communicate(timeout=1800)[0] for process in running]
+        finally:
+            for process in running:
+                process.kill()
+    if any(process.returncode for process in running):
+        raise SystemExit("a rank failed: see above")
+    found = [json.loads(text) for text in printed]
+    return {**found[0], "peak": max(each["peak"] for each in found)}
+
+
+def rounds(given: argparse.Namespace) -> list[str]:
+    """Returns the table of times and memory."""
+    main = 124 if 124 in given.sizes else given.sizes[0]
+    rows = [(2, size, given.methods[0]) for size in given.sizes]
+    rows += [(2, main, method) for method in given.methods[1:]]
+    rows += [(N, 30 if N > 8 else main, given.methods[0]) for N in given.workers]
+    lines = [
+        "| method | parameters | workers | rounds 0 to 3, copies | settled, copies | settled, s | "
+        "peak, bytes a parameter |",
+        "|---|---|---|---|---|---|---|",
+    ]
+    for N, size, method in rows:
+        found = ranks(N, size, method)
+        # Workers that share a core wait for each other, and so do their copies.
+        copies = [took / found["copy"] for took in found["times"]]
+        settled = statistics.median(found["times"][FIRST:])
+        first = ", ".join(f"{each:.0f}" for each in copies[:FIRST])
+        lines.append(
+            f"| {method} | {found['d'] / 1e6:.0f} M | {N} | {first} | "
+            f"{settled / found['copy']:.1f} | {settled:.2f} | {found['peak']:.1f} |"
+        )
+        print(lines[-1], file=sys.stderr)
+    return [
+        "## Time and memory of a round",
+        "",
+        "A process of one thread for each worker, over loopback. A copy is the time to copy the "
+        "model once in the same run, on all workers at the same time. The peak is that of the "
+        "process from before `LocalSGD(...)` to the last round, beside the model; the compiled "
+        f"kernels take {found['fixed'] / 1e6:.0f} MB more, whatever the model.",
+        "",
+        *lines,
+    ]
+
+
+def threads(given: argparse.Namespace) -> list[str]:
+    """Returns the table of one thread against two."""
+    size, took = 124 if 124 in given.sizes else given.sizes[0], {}
+    cpu.warm()
+    for count in (1, 2):
+        torch.set_num_threads(count)
+        models = [Changing(shapes_of(size), rank) for rank in range(2)]
+        workers = [own.optimizer("default", group=tw.Seat(r, 2)) for r, own in enumerate(models)]
+        cluster, took[count] = tw.LockStep(workers), []
+        for _ in numbered(workers):
+            for own in models:
+                own.change()
+            took[count].append(seconds(cluster.sync))
+    gains = [one / two for one, two in zip(took[1], took[2], strict=True)]
+    first = ", ".join(f"{gain:.2f}" for gain in gains[:FIRST])
+    return [
+        "## Two threads",
+        "",
+        f"Two workers of {size} M parameters in one process, one after the other, so that each has "
+        f"both cores. Two threads are this many times as fast as one: {first} in rounds 0 to 3, "
+        f"**{statistics.median(gains[FIRST:]):.2f}** settled.",
+    ]
+
+
+def links(given: argparse.Namespace) -> list[str]:
+    """Returns the table of bytes on the busiest link."""
+    d, C = sum(map(math.prod, shapes_of(124).values())), tw.qsparse_local_sgd()["compressor"]
+
+    def fewer(exchange: tw.Exchange, C: tw.Compressor, N: int, count: int) -> str:
+        ended = run_sizes(Method(exchange, Sizes(C, d), H), [tw.Link()] * N, count, Compute(1.0))
+        ddp = count * H * 2 * (N - 1) / N * 4 * d
+        times = ddp / max(*ended.sent, *ended.received)
+        return f"{times:.0f}" if times >= 10 else f"{times:.1f}"
+
+    lines = [f"| workers | {' | '.join(map(str, WORKERS))} |", "|---" * (len(WORKERS) + 1) + "|"]
+    for name, exchange in (
+        ("default", tw.Auto()),
+        ("`Gather()`", tw.Gather()),
+        ("`Server()`", tw.Server()),
+    ):
+        for when, own, count in ("30 rounds", C, 30), ("settled", C.settled, 1):
+            cells = (fewer(exchange, own, N, count) for N in WORKERS)
+            lines.append(f"| {name}, {when} | {' | '.join(cells)} |")
+    return [
+        "## Bytes on the busiest link",
+        "",
+        f"How many times fewer than DDP's ring all-reduce, with 124 M parameters and H = {H}; the "
+        "workers start from the same weights. The frames are those of each exchange's `traffic`, "
+        "with the sizes that normally distributed updates have.",
+        "",
+        *lines,
+    ]
+
+
+def losses(given: argparse.Namespace) -> list[str]:
+    """Returns the table of a small GPT that is trained with real frames."""
+    from short_runs import gpt
+
+    make, loss, judge = gpt(Path())
+    torch.set_num_threads(1)
+    lines = [
+        "| workers | rounds | default, bits a byte | `Gather()` | default's busiest link | `Gather()`'s |",
+        "|---|---|---|---|---|---|",
+    ]
+    for N, count in given.trained:
+        found = []
+        for exchange in tw.Auto(), tw.Gather():
+            models = [make() for _ in range(N)]
+            inner = [torch.optim.AdamW(m.parameters(), 4e-3, fused=True) for m in models]
+            workers = [
+                tw.LocalSGD(m, i, group=tw.Seat(r, N), **tw.qsparse_local_sgd(H, exchange=exchange))
+                for r, (m, i) in enumerate(zip(models, inner, strict=True))
+            ]
+            cluster, draws, steps = (
+                tw.LockStep(workers),
+                torch.Generator().manual_seed(0),
+                count * H,
+            )
+            for step in range(steps):
+                lr = 4e-3 * min(20 * (step + 1) / steps, (steps - step) / (0.95 * steps))
+                for rank, (model, worker) in enumerate(zip(models, workers, strict=True)):
+                    worker.zero_grad()
+                    loss(model, rank % 4, draws).backward()
+                    worker.param_groups[0]["lr"] = lr
+                cluster.step()
+            ddp = steps * 2 * (N - 1) / N * 4 * len(workers[0].anchor)
+            with torch.no_grad():
+                busiest = max(max(worker.stats.totals()[1:]) for worker in workers)
+                found.append((judge(models[0]), ddp / busiest))
+        (own, fewer), (plain, less) = found
+        lines.append(f"| {N} | {count} | {own:.3f} | {plain:.3f} | {fewer:.0f}x | {less:.0f}x |")
+        print(lines[-1], file=sys.stderr)
+    return [
+        "## Loss with many workers",
+        "",
+        "The byte-level GPT of `short_runs.py` (0.12 M parameters), AdamW, one seed, real frames in "
+        "lock-step. In so small a model the headers and scales of its many frames count, too.",
+        "",
+        *lines,
+    ]
+
+
+PARTS = {part.__name__: part for part in (rounds, threads, links, losses)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--sizes", nargs="+", type=int, choices=SHAPES, default=[12, 124, 500])
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument(
+        "--workers", nargs="*", type=int, default=[4, 5, 16],
+        help="More numbers of workers for the first method; above 8 with 30 M parameters.",
+    )  # fmt: skip
+    parser.add_argument(
+        "--trained", nargs="+", type=lambda text: tuple(map(int, text.split("x"))),
+        default=[(8, 60), (16, 30)], metavar="WORKERSxROUNDS", help="The runs of the small GPT.",
+    )  # fmt: skip
+    parser.add_argument(
+        "--out", type=Path, default=Path(__file__).with_name("RESULTS-real_size.md")
+    )
+    given = parser.parse_args()
+    if "STORE" in os.environ:
+        print(json.dumps(one_rank(given.sizes[0], given.methods[0])))
+        return
+    lines = [
+        "# Rounds at real sizes",
+        "",
+        f"{datetime.now(timezone.utc):%Y-%m-%d}, `{' '.join(['python bench/real_size.py', *sys.argv[1:]])}`; "
+        f"{ran_on(kernels=kernels.active().name)}.",
+    ]
+    for name in given.parts:
+        lines += ["", *PARTS[name](given)]
+    publish("\n".join(lines) + "\n", given.out)
+
+
+if __name__ == "__main__":
+    main()
