@@ -29,7 +29,7 @@ from published import publish
 from torch import Tensor, nn
 
 import thinwire as tw
-from thinwire import flat, kernels
+from thinwire import flat
 from thinwire.exchange.traffic import Sizes
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on
@@ -37,7 +37,7 @@ from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
 
 H, FIRST, SETTLED, LATER = 8, 4, 100, 5
-"""Local steps; the first rounds that are timed; the round from which on, and how many, later ones."""
+"""Local steps; how many first rounds are timed; the first later one that is, and how many."""
 SHAPES = {12: (160, 12), 30: (320, 11), 124: (768, 12), 500: (1280, 22)}
 """Width and layers, by millions of parameters."""
 METHODS: dict[str, Callable[[], Any]] = {
@@ -254,7 +254,8 @@ def losses(given: argparse.Namespace) -> list[str]:
     make, loss, judge = gpt(Path())
     torch.set_num_threads(1)
     lines = [
-        "| workers | rounds | default, bits a byte | `Gather()` | default's busiest link | `Gather()`'s |",
+        "| workers | rounds | default, bits a byte | `Gather()` | default, busiest link | "
+        "`Gather()` |",
         "|---|---|---|---|---|---|",
     ]
     for N, count in given.trained:
@@ -288,8 +289,8 @@ def losses(given: argparse.Namespace) -> list[str]:
     return [
         "## Loss with many workers",
         "",
-        "The byte-level GPT of `short_runs.py` (0.12 M parameters), AdamW, one seed, real frames in "
-        "lock-step. In so small a model the headers and scales of its many frames count, too.",
+        "The byte-level GPT of `short_runs.py` (0.12 M parameters), AdamW, one seed, real frames "
+        "in lock-step. In so small a model the headers and scales of its many frames count, too.",
         "",
         *lines,
     ]
@@ -318,11 +319,11 @@ def main() -> None:
     if "STORE" in os.environ:
         print(json.dumps(one_rank(given.sizes[0], given.methods[0])))
         return
+    command = " ".join(["python bench/real_size.py", *sys.argv[1:]])
     lines = [
         "# Rounds at real sizes",
         "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `{' '.join(['python bench/real_size.py', *sys.argv[1:]])}`; "
-        f"{ran_on(kernels=kernels.active().name)}.",
+        f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`; {ran_on()}.",
     ]
     for name in given.parts:
         lines += ["", *PARTS[name](given)]

@@ -68,7 +68,7 @@ def _apply(outcome: Outcome, delta: Difference, outer: Outer, held: OuterState, 
         p.dtype == torch.float32 and p.device == device and p.is_contiguous() for p in delta.tensors
     )
     # The usual case has a kernel of its own, which reads and writes each vector once.
-    at_once = not late and all(plain)
+    at_once = not late and not u.is_halved and all(plain)
     for tile in outcome.tiles(summed=not (at_once and isinstance(outer, Average))):
         at = slice(tile.low, tile.high)
         if at_once and isinstance(outer, Average) and tile.result.is_plain:

@@ -30,6 +30,7 @@ from torch import Tensor
 
 from thinwire import flat, host, in_place, kernels
 from thinwire.between_rounds import compare_at_times, compare_copies, follow_changes
+from thinwire.compress.pending import RESIDUAL_PART, rounded
 from thinwire.errors import FrameError, NonFiniteError, TransportError
 from thinwire.exchange import Exchange, RoundContext
 from thinwire.exchange.agree import decide, first_problem
@@ -37,7 +38,6 @@ from thinwire.exchange.base import ExcludingRanks
 from thinwire.exchange.failure import ModelChanged
 from thinwire.flat import ALL
 from thinwire.fragments import Fragment
-from thinwire.keys import Key
 from thinwire.ledger import Entry, Watched
 from thinwire.nonfinite import apply_policy, reset_nonfinite_state
 from thinwire.outer import Outer
@@ -52,8 +52,6 @@ from thinwire.wire.frame import WATCH_PART
 from thinwire.worker import Worker
 
 LOG = logging.getLogger("thinwire")
-RESIDUAL_PART = 1 << 33
-"""A part of the key that no other random draw uses, for the rounding of residuals."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -193,10 +191,7 @@ class Round:
 
     def state(self) -> RoundState:
         """Returns the worker's state of the part that the round moves."""
-        part = self.part.of(self.worker.state)
-        if (residual := part.exchange_state.get("residual")) is None:
-            return part
-        return replace(part, exchange_state={**part.exchange_state, "residual": residual.float()})
+        return widened(self.part.of(self.worker.state))
 
     def copies(self) -> Named:
         """Returns its parameters of which each rank of this site holds a copy."""
@@ -276,7 +271,8 @@ class Round:
             pending = yield from self._attempt(outer, exchange)
         assert pending is not None
         entry, exchange_state = pending.entry, pending.state.exchange_state
-        if worker.settings.residual != "float32" and "residual" in exchange_state:
+        halved = worker.settings.residual != "float32" and "residual" in exchange_state
+        if halved and pending.apply is None:
             residual = exchange_state["residual"]
             kept = rounded(residual, worker.key().of_part(RESIDUAL_PART))
             exchange_state = {**exchange_state, "residual": kept}
@@ -308,7 +304,9 @@ class Round:
             return None
         except NonFiniteError as error:
             unsent = None if books is None else self.delta()
-            pending = yield from self._without_nonfinite(error, began, exchange, shared is not None)
+            pending = yield from self._without_nonfinite(
+                error, widened(began), exchange, shared is not None
+            )
         if books is not None:
             entry = Entry.nothing(len(began.anchor)) if pending.skipped else books.entry
             if unsent is not None and (pending.skipped or worker.members.rank in pending.dropped):
@@ -329,7 +327,9 @@ class Round:
             apply = yield from in_place.receive(began, params, exchange, outer, ctx, self.is_late)
             pending = PendingRound(replace(began, round=began.round + 1), apply=apply)
         else:
-            pending = PendingRound((yield from one_round(began, params, exchange, outer, ctx)))
+            pending = PendingRound(
+                (yield from one_round(widened(began), params, exchange, outer, ctx))
+            )
         if worker.site.size > 1 and worker.settings.exchange.sync_mode == "synchronous":
             # A rank that has received all frames cannot know whether the others have. If one has
             # not, no rank applies the round.
@@ -342,8 +342,7 @@ class Round:
     def _may_overwrite(self) -> bool:
         """Whether nobody needs the state and the parameters as they were before this round."""
         worker = self.worker
-        rounds_residual = worker.settings.residual != "float32"
-        kept = rounds_residual or worker.settings.ledger or worker.members.elastic
+        kept = worker.settings.ledger or worker.members.elastic
         return (
             not kept and worker.change is None and kernels.active(worker.device).name != "reference"
         )
@@ -383,7 +382,7 @@ class Round:
 
     def _cleared_at_drop(self) -> tuple[RoundState, bool]:
         """Returns the state to begin with, and whether its residual was cleared for this round."""
-        state, before = self.state(), self.worker.lr
+        state, before = self.part.of(self.worker.state), self.worker.lr
         fraction = self.worker.settings.clear_residual_at_drop
         dropped = fraction is not None and self.lr < before and self.lr <= fraction * before
         if not dropped or "residual" not in state.exchange_state:
@@ -505,19 +504,7 @@ def with_residual(state: RoundState, residual: Tensor) -> RoundState:
     return replace(state, exchange_state={**state.exchange_state, "residual": residual})
 
 
-def rounded(vector: Tensor, key: Key) -> Tensor:
-    """Returns float32 values that bfloat16 can hold, rounded up or down at random without bias.
-
-    Args:
-        vector: (d,) float32.
-        key: the key of the random draw.
-
-    Example:
-        >>> rounded(torch.tensor([1.0, -0.5]), Key(0)).tolist()
-        [1.0, -0.5]
-    """
-    words = kernels.active(vector.device).words(len(vector), key.words)
-    # bfloat16 keeps the high half of a float32's bits.
-    up = vector.view(torch.int32) + (words & 0xFFFF).to(torch.int32)
-    kept = (up & ~0xFFFF).view(torch.float32)
-    return torch.where(kept.isfinite(), kept, vector.to(torch.bfloat16).float())
+def widened(state: RoundState) -> RoundState:
+    """Returns a state with its residual as float32, as a round that is not in place needs it."""
+    residual = state.exchange_state.get("residual")
+    return state if residual is None else with_residual(state, residual.float())

@@ -31,6 +31,7 @@ SETTINGS = {
     "ring, no feedback": Setting(tw.Ring("ring"), CODES),
     "ring, two-phase": Setting(tw.Ring("two-phase", OWING), CODES),
     "ring, gather": Setting(tw.Ring("gather", tw.Feedback()), SPARSE),
+    "sharded": Setting(tw.Sharded(), tw.TopK(density=0.1)),
     "marsit": Setting(tw.Marsit(K=2), tw.Sign()),
 }
 

@@ -65,6 +65,20 @@ def test_what_is_kept_is_bounded(n: int, least: int) -> None:
     assert _kept() == 1, "what nobody took in so long went back to the system"
 
 
+def test_what_is_kept_is_bounded_in_total_over_all_sizes() -> None:
+    many = [host.empty(N + N // 8 * n) for n in range(24)]
+    assert sum(vector.nbytes for vector in many) > 3 * host.KEPT
+    del many
+    assert host.KEPT // 2 < host.free_bytes() <= 1.1 * host.KEPT
+
+
+def test_pieces_of_an_old_size_do_not_add_to_the_peak() -> None:
+    for n in (8 * N, 6 * N, 4 * N, 3 * N):  # As kept values while the density falls.
+        vector = host.empty(n)
+        assert host.free_bytes() <= host.SPARE
+        del vector
+
+
 def test_threads_never_share_memory() -> None:
     def work(thread: int) -> bool:
         for _ in range(60):

@@ -66,26 +66,10 @@ def test_float32_is_narrowed_as_torch_does(dtype: torch.dtype) -> None:
     same(cpu.materialize(source), reference.materialize(source))
 
 
-@pytest.mark.parametrize("sizes", SIZES, ids=str)
-def test_sums_taken_where_the_parameters_lie_agree(sizes: tuple[int, ...]) -> None:
-    mine, defined = (pending(sizes, torch.float32, 1.0, None) for _ in range(2))
-    index, values = reference.topk_pending(mine, *kept(sizes))
-    cpu.scatter(mine.params, index, values)
-    reference.scatter(defined.params, index, values)
-    cpu.apply_mean(mine.anchor, mine.params, 3, 0.7)
-    reference.apply_mean(defined.anchor, defined.params, 3, 0.7)
-    same(mine.anchor, defined.anchor)
-    for p, at, low in zip(mine.params, defined.params, kept(sizes)[0], strict=False):
-        same(p, at)
-        same(p, mine.anchor[low : low + len(p)])
-
-
 def test_a_tensor_that_is_not_contiguous_is_read_all_the_same() -> None:
     p = torch.arange(12.0).view(3, 4).t()
     source = PendingUpdate(torch.zeros(12), (p,))
     assert cpu.materialize(source).tolist() == (-p.reshape(-1)).tolist()
-    with pytest.raises(ValueError, match="contiguous"):
-        cpu.scatter((p,), torch.tensor([0]), torch.ones(1))
 
 
 @pytest.mark.parametrize("table", [cpu, reference], ids=["cpu", "reference"])
@@ -100,5 +84,3 @@ def test_what_does_not_fit_together_is_refused(table: object) -> None:
     ):
         with pytest.raises(ValueError, match=says):
             table.materialize(source)
-    with pytest.raises(IndexError):
-        table.scatter((torch.zeros(2),), torch.tensor([2]), torch.ones(1))

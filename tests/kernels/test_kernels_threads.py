@@ -10,7 +10,7 @@ import pytest
 import torch
 from kernel_cases import KEY, same
 
-from thinwire.kernels import conventions, cpu, reference
+from thinwire.kernels import Entries, PendingUpdate, conventions, cpu, reference
 
 N = 2 * conventions.SEGMENT + 70_001
 GENERATOR = torch.Generator().manual_seed(3)
@@ -34,6 +34,17 @@ def added() -> torch.Tensor:
     return acc
 
 
+def applied() -> tuple[torch.Tensor, ...]:
+    u = V.clone()
+    mask = cpu.keep_largest(u, STARTS, COUNTS)
+    kept = u[: len(INDEX)]
+    updates = [Entries(kept, mask=mask), Entries(kept, INDEX), Entries(V)]
+    pending = PendingUpdate(V.clone(), (V.flip(0),), V * 0.1)
+    cpu.apply_updates(pending, updates[0], updates, 3, 1.0)
+    cpu.add_entries(pending.anchor, updates[0], 0.5)
+    return mask, pending.anchor, pending.residual
+
+
 OPERATIONS: dict[str, Callable[[], Any]] = {
     "norms": lambda: cpu.norms(V, STARTS, "l2"),
     "extrema": lambda: cpu.extrema(V, STARTS),
@@ -43,6 +54,7 @@ OPERATIONS: dict[str, Callable[[], Any]] = {
     "fit": lambda: cpu.fit(V, CODES, 4, STARTS, LOWS, STEPS),
     "decode": lambda: cpu.decode(CODES, 4, STARTS, LOWS, STEPS),
     "accumulate_codes": added,
+    "apply_updates": applied,
     "topk": lambda: cpu.topk(V, STARTS, COUNTS),
     "topk of equals": lambda: cpu.topk(torch.ones(N), STARTS, COUNTS),
     "randk": lambda: cpu.randk(STARTS, COUNTS, KEY),

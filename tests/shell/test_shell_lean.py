@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import textwrap
@@ -13,6 +14,8 @@ from torch import nn
 
 import thinwire as tw
 from thinwire import QSGD, Feedback, Gather, Levels, NoFeedback, Sign, TopK
+from thinwire.flat import Difference
+from thinwire.in_place import receive
 
 N = 3
 PERMIT = NoFeedback(permit="biased")
@@ -72,9 +75,9 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     def counted(*args: object):
         seen.append(1)
-        return gather_in_place(*args)
+        return receive(*args)
 
-    monkeypatch.setattr("thinwire.exchange.gather.gather_in_place", counted)
+    monkeypatch.setattr("thinwire.in_place.receive", counted)
     return seen
 
 
@@ -94,7 +97,7 @@ def test_a_round_in_place_is_the_round(
     for at in range(4):
         mine.round(at)
     assert len(calls) == 4 * N
-    monkeypatch.setattr("thinwire.exchange.gather.fits", lambda *_: False)
+    monkeypatch.setattr("thinwire.in_place.fits", lambda *_: False)
     defined = Cluster(dtype, **settings)
     for at in range(4):
         defined.round(at)
@@ -130,11 +133,37 @@ def test_a_refused_round_has_written_nothing(spoil, says: str, calls: list[int])
     assert mine.models[0][1].bias[2] != anchors[0][0][-3]
 
 
+class OwnRound(Gather):
+    def round(self, *given):
+        return super().round(*given)
+
+
+class OwnStep(tw.Nesterov):
+    def step(self, anchor, direction, state):
+        return super().step(anchor, direction / direction.norm(), state)
+
+
+def test_ctrl_c_waits_until_a_round_is_applied(monkeypatch: pytest.MonkeyPatch) -> None:
+    def pressed(*given: object) -> None:
+        signal.raise_signal(signal.SIGINT)
+        write(*given)
+
+    settings = {"compressor": TopK(density=0.2), "exchange": Gather()}
+    calm, stopped, write = Cluster(**settings), Cluster(**settings), Difference.write_anchor
+    calm.round(0)
+    monkeypatch.setattr(Difference, "write_anchor", pressed)
+    with pytest.raises(KeyboardInterrupt):
+        stopped.round(0)
+    assert stopped.workers[0].worker.round == 1
+    assert equal(stopped.held()[:6], calm.held()[:6])
+
+
 def test_other_settings_and_the_definition_take_the_plain_round(calls: list[int]) -> None:
     for settings in (
-        {"compressor": Sign(), "exchange": Gather()},
+        {"compressor": Sign(), "exchange": OwnRound()},
         {"compressor": TopK(k=2), "exchange": tw.Server()},
-        {"compressor": TopK(k=2), "exchange": Gather(), "outer": tw.Nesterov()},
+        {"compressor": TopK(k=2), "exchange": Gather(), "outer": OwnStep()},
+        {"compressor": TopK(k=2), "exchange": Gather(), "outer": tw.DelayedNesterov()},
     ):
         Cluster(**settings).round(0)
     with tw.kernels.use("reference"):
@@ -193,7 +222,7 @@ def test_a_round_in_place_adds_a_tenth_of_a_vector_to_anchor_and_residual() -> N
 @pytest.mark.parametrize("lean", [True, False])
 def test_a_sum_that_rounding_carries_over_the_edge_is_refused(lean, monkeypatch) -> None:
     if not lean:
-        monkeypatch.setattr("thinwire.exchange.gather.fits", lambda *_: False)
+        monkeypatch.setattr("thinwire.in_place.fits", lambda *_: False)
     # Their magnitudes add up to less than the largest float32, in float64.
     said = [2.0**128 - 3 * 2.0**104, *[2.0**103 * (1 + 2.0**-20)] * 3]
     workers = []

@@ -24,6 +24,7 @@ SHARED = {
     "gather": {"compressor": tw.TopK(k=2) >> tw.Sign(), "exchange": tw.Gather()},
     "ring": {"compressor": tw.Sign(), "exchange": tw.Ring("ring", tw.Feedback())},
     "two-phase": {"compressor": tw.Sign(), "exchange": tw.Ring("two-phase", tw.Feedback())},
+    "default": {"compressor": tw.TopK(density=0.1), "exchange": tw.Auto()},
     "marsit": {"compressor": tw.Sign(), "exchange": tw.Marsit(K=100)},
     "nothing owed": {"exchange": tw.AllReduce()},
 }

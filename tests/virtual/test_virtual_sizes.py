@@ -25,6 +25,8 @@ CASES = [
     (tw.Ring("two-phase", pipeline=70), EIGHT),
     (tw.Ring("two-phase"), tw.Identity()),
     (tw.Ring("gather", tw.Feedback()), SIGNTOPK),
+    (tw.Sharded(), SIGNTOPK),
+    (tw.Auto(), SIGNTOPK),
     (tw.Gossip(), EIGHT),
     (tw.Gossip(tw.Exponential(), correction=0.5), EIGHT),
     (tw.Choco(), tw.TopK(density=0.1)),
@@ -98,7 +100,7 @@ ROUNDS = [
     for N in (2, 4, 8)
     # Of all exchanges these look at how much is heard together.
     for together in (all_gather.RING_ABOVE, 0)
-    if together or isinstance(exchange, (tw.Gather, tw.Ring, tw.Marsit))
+    if together or isinstance(exchange, (tw.Gather, tw.Ring, tw.Sharded, tw.Marsit))
     if not (isinstance(exchange, tw.Server) and exchange.root >= N)
 ]
 

@@ -133,7 +133,8 @@ class Layout:
 
     def words(self, key: Key) -> kernels.Key:
         """Returns the key under which its codes draw what they would in the whole message."""
-        return kernels.uniforms_from(self.skipped, key.words)
+        # Two entries share a random word.
+        return kernels.words_from(self.skipped // 2, key.words)
 
     def per_block(self, fact: Callable[[int], float]) -> Tensor:
         """Returns `fact` of each block's length, (B,) float32."""

@@ -11,7 +11,10 @@ from thinwire import host, kernels
 from thinwire.flat import Difference, Spans, Vector
 from thinwire.kernels import Entries, PendingUpdate
 from thinwire.kernels.conventions import PARAM_DTYPES
+from thinwire.keys import Key
 
+RESIDUAL_PART = 1 << 33
+"""A part of the key that no other random draw uses, for the rounding of residuals."""
 CHECKED = 1 << 22
 """Entries that are computed at a time to look for a NaN."""
 
@@ -22,7 +25,7 @@ class Pending:
 
     Args:
         delta: (d,) float32.
-        residual: (d,) float32; None without feedback.
+        residual: (d,) float32; None without feedback. If it is bfloat16, read u by its pieces.
         decay: the factor of the residual.
 
     Example:
@@ -37,13 +40,23 @@ class Pending:
     def __len__(self) -> int:
         return len(self.delta)
 
+    @property
+    def is_halved(self) -> bool:
+        """Whether the residual is kept in bfloat16, so that that of a piece is a copy."""
+        return self.residual is not None and self.residual.dtype != torch.float32
+
+    @property
+    def takes_memory(self) -> bool:
+        """Whether a piece of u must be computed as a vector before its entries can be selected."""
+        return self.is_halved or (isinstance(self.delta, Difference) and self.for_kernels() is None)
+
     def piece(self, low: int, high: int) -> Pending:
-        """Returns the entries low:high, without computing them."""
-        if high - low == len(self):
-            return self
+        """Returns the entries low:high, without computing them; the residual is float32."""
         delta, residual = self.delta, self.residual
+        if high - low == len(self) and not self.is_halved:
+            return self
         own = delta.piece(low, high) if isinstance(delta, Difference) else delta[low:high]
-        return Pending(own, None if residual is None else residual[low:high], self.decay)
+        return Pending(own, None if residual is None else residual[low:high].float(), self.decay)
 
     def for_kernels(self) -> PendingUpdate | None:
         """Returns u in the form that kernels read in place; None if they cannot."""
@@ -91,3 +104,22 @@ class Pending:
             nothing = host.empty(0, torch.int64, self.residual.device)
             table.update_residual(lazy, nothing, sent.values[:0])
         table.add_entries(self.residual, sent, -1.0)
+
+
+def rounded(vector: Tensor, key: Key, first: int = 0) -> Tensor:
+    """Returns float32 values that bfloat16 can hold, rounded up or down at random without bias.
+
+    Args:
+        vector: (n,) float32.
+        key: the key of the random draw.
+        first: where the vector begins, if it is a piece of a longer one.
+
+    Example:
+        >>> rounded(torch.tensor([1.0, -0.5]), Key(0)).tolist()
+        [1.0, -0.5]
+    """
+    words = kernels.active(vector.device).words(len(vector), kernels.words_from(first, key.words))
+    # bfloat16 keeps the high half of a float32's bits.
+    up = vector.view(torch.int32) + (words & 0xFFFF).to(torch.int32)
+    kept = (up & ~0xFFFF).view(torch.float32)
+    return torch.where(kept.isfinite(), kept, vector.to(torch.bfloat16).float())

@@ -98,7 +98,7 @@ def slice_bytes(d: int, device: torch.device) -> int:
 
 @lru_cache(maxsize=4096)
 def slices_of(
-    C: Compressor, spans: Spans, most: int | None, N: int
+    C: Compressor, spans: Spans, most: int | None, N: int, vectors: bool = False
 ) -> tuple[tuple[Slice, ...], ...]:
     """Returns the slices of each run of tensors with one compressor.
 
@@ -107,6 +107,7 @@ def slices_of(
         spans: the tensors.
         most: bytes for the temporaries of a slice, unless it is one tensor; None for no limit.
         N: the updates that are decoded together.
+        vectors: whether each slice is computed as a vector, even if few entries are kept.
 
     Example:
         >>> from thinwire import TopK
@@ -115,16 +116,16 @@ def slices_of(
         [(0, 900, 0), (900, 1000, 90)]
     """
     runs = C.runs(spans) if isinstance(C, ByTensor) else (Run(0, C, 0, slice(0, spans.d), spans),)
-    return tuple(_slices(run, most, N) for run in runs)
+    return tuple(_slices(run, most, N, vectors) for run in runs)
 
 
-def _slices(run: Run, most: int | None, N: int) -> tuple[Slice, ...]:
+def _slices(run: Run, most: int | None, N: int, vectors: bool) -> tuple[Slice, ...]:
     C, spans = run.compressor, run.spans
     whole = C.layout(spans)
     if most is None or not is_sliceable(C):
         return (Slice(run, run.entries.start, run.first, whole, 0),)
     # Of dense slices less is allowed than memory would hold, so that they stay in a cache.
-    dense = SPARSE * whole.kept > whole.d
+    dense = vectors or SPARSE * whole.kept > whole.d
     costs = 16 * spans.starts.diff() if dense else 12 * max(N, 2) * whole.domain_counts
     cuts, held = [0], 0
     for t, cost in enumerate(costs.tolist()):

@@ -18,7 +18,7 @@ from itertools import pairwise
 from torch import Tensor
 
 from thinwire import host, kernels
-from thinwire.compress.pending import Pending
+from thinwire.compress.pending import RESIDUAL_PART, Pending, rounded
 from thinwire.exchange.base import (
     Exchange,
     ExchangeState,
@@ -147,6 +147,9 @@ class Tile:
             add(own.residual, self.sent, -float(result.times))
         if result.share != 1:
             own.residual.mul_(host.float_(result.share))
+        if u.residual is not None and u.is_halved:
+            key = self.ctx.key.of_part(RESIDUAL_PART)
+            u.residual[self.low : self.high] = rounded(own.residual, key, self.low)
 
 
 @dataclass(frozen=True, eq=False)

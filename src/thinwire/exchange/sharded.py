@@ -58,9 +58,6 @@ class Sharded(Streaming):
         >>> from thinwire import Sign, TopK
         >>> Sharded().way_back(TopK(density=0.05) >> Sign())
         TopK(density=0.2) >> Sign()
-
-    Source: a reduce-scatter and an all-gather, with error feedback on both ways as in DoubleSqueeze
-        (arXiv 1905.05957).
     """
 
     sits_out: ClassVar[bool] = True

@@ -33,12 +33,11 @@ class Codec:
     held: int
     sliced: bool = True
 
-    @property
-    def slices(self) -> tuple[tuple[Slice, ...], ...]:
-        """The slices of each run of tensors with one compressor."""
+    def slices(self, vectors: bool = False) -> tuple[tuple[Slice, ...], ...]:
+        """Returns the slices of each run of tensors with one compressor; see `slices_of`."""
         ctx = self.ctx
         most = slice_bytes(ctx.spans.d, ctx.device) if self.sliced else None
-        return slices_of(ctx.compressor, ctx.spans, most, self.held)
+        return slices_of(ctx.compressor, ctx.spans, most, self.held, vectors)
 
     def message(self, u: Pending) -> tuple[Bytes, Update | None]:
         """Returns the frame that sends C(u), and its content; or an alarm, and None."""
@@ -55,7 +54,7 @@ class Codec:
         ctx, runs = self.ctx, []
         body: list[Bytes] = []
         kept: list[tuple[Slice, Places]] = []
-        for parts in self.slices:
+        for parts in self.slices(u.takes_memory):
             at_once = len(parts) == 1 and not parts[0].is_dense
             made = (self._at_once if at_once else self._in_slices)(u, parts, body, kept)
             if isinstance(made, int):
@@ -67,7 +66,7 @@ class Codec:
         """Returns that rank's update, whose body comes next; see `read_update`."""
         ctx = self.ctx
         what = ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device
-        return read_update(reader, *what, self.slices, self.held)
+        return read_update(reader, *what, self.slices(), self.held)
 
     def _at_once(
         self, u: Pending, parts: tuple[Slice, ...], body: list[Bytes],

@@ -35,12 +35,12 @@ from thinwire.kernels.conventions import (
     packed_bytes,
 )
 from thinwire.kernels.reference.index import index_bytes_bound
-from thinwire.kernels.reference.vectors import Key, uniforms_from
+from thinwire.kernels.reference.vectors import Key, words_from
 
 __all__ = [
     "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Entries", "Kernels", "Key", "MarkedVector",
-    "PendingUpdate", "active", "index_bytes_bound", "mask_bytes", "packed_bytes", "uniforms_from",
-    "use",
+    "PendingUpdate", "active", "index_bytes_bound", "mask_bytes", "packed_bytes", "use",
+    "words_from",
 ]  # fmt: skip
 
 NAMES = ("reference", "cpu", "gpu")

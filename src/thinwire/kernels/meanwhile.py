@@ -6,9 +6,9 @@ compiles: a thread would delay training, since compilers hold the interpreter's 
 that start on one machine, only one has such a process. Each rank switches to the compiled kernels
 when it finds them on disk, in whatever round that is.
 
-Plain torch is too slow for a billion entries, or for many millions of entropy codes, which it reads
-one by one. If an operation takes longer in plain torch than compiling it does, this process
-compiles it. It compiles every operation if it cannot start a second process.
+Plain torch takes too much memory for a long vector, and too much time for many millions of entropy
+codes, which it reads one by one. This process compiles such an operation itself, and any that takes
+longer in plain torch than compiling it does. It compiles all if it cannot start a second process.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ SECONDS_PER_CODE = 5e-7
 """Seconds that plain Python takes to write or read one entropy code."""
 SECONDS_PER_ENTRY = 3e-8
 """Seconds that other operations take in plain torch for one entry of a vector."""
+MOST_ENTRIES = 1 << 22
+"""A longer vector waits for the compiler: in plain torch it would take ten times its memory."""
 
 PROGRAM = """
 import os, sys, threading, time
@@ -192,10 +194,12 @@ def first_calls(
         _compiler.attend()
         if _compiler.done:
             return fast(*given)
-        if waited > PATIENCE or spent + expected_seconds(operation, given) > PATIENCE:
-            _explain()
         # In processor time, since on a busy machine compiling takes longer, too.
-        if spent + expected_seconds(operation, given) > PATIENCE:
+        too_slow = spent + expected_seconds(operation, given) > PATIENCE
+        too_long = max(map(_entries, given), default=0) > MOST_ENTRIES
+        if waited > PATIENCE or too_slow or too_long:
+            _explain()
+        if too_slow or too_long:
             return fast(*given)
         clocks = time.thread_time(), time.perf_counter()
         try:

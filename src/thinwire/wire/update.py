@@ -236,7 +236,7 @@ def read_places(reader: Reader, part: Slice, device: torch.device) -> Tensor | N
             continue
         bitmap = _valid_bitmap(rest, own)
         if bitmap is None:
-            # Another code, or broken bytes, whose problem this names. On the host, also for a device.
+            # Another code, or broken bytes: this names the problem. On the host, also for a device.
             bitmap = masks.mask_of(Reader.index(reader, *own.cut, own.most), length)
         else:
             reader.take(own.bitmap_bytes, "index section")

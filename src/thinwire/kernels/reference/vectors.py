@@ -229,19 +229,14 @@ def uniforms(n: int, key: Key) -> torch.Tensor:
     return (half.to(torch.float32) + 0.5) / 65536.0
 
 
-def uniforms_from(first: int, key: Key) -> Key:
-    """Returns the key whose `uniforms` are those of this key from index `first` on.
-
-    Args:
-        first: a multiple of 128.
-        key: two ints in [0, 2**32).
+def words_from(first: int, key: Key) -> Key:
+    """Returns the key whose `words` are those of this key from index `first` on.
 
     Examples:
-        >>> torch.equal(uniforms(5, uniforms_from(256, (1, 2))), uniforms(261, (1, 2))[256:])
+        >>> torch.equal(words(5, words_from(3, (1, 2))), words(8, (1, 2))[3:])
         True
     """
-    # A word begins as index * 0x9E3779B1 + key[0], and two entries share one.
-    return (key[0] + first // 2 * 0x9E3779B1) & MASK32, key[1]
+    return (key[0] + first * 0x9E3779B1) & MASK32, key[1]
 
 
 def _butterflies(x: torch.Tensor) -> torch.Tensor:
