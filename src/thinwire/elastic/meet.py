@@ -103,7 +103,7 @@ def on_subgroup(
                     )
                     for some in (ask.recvs, ask.upcoming)
                 )
-                ask = CommStep(sends, recvs, upcoming, shares=ask.shares, flush=ask.frees)
+                ask = CommStep(sends, recvs, upcoming, shares=ask.shares, flush=ask.flush)
             try:
                 answer = yield ask
             except (TransportError, FrameError) as error:

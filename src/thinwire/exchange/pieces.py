@@ -145,11 +145,11 @@ class RecvQueue:
         self._left = deque(all)
 
     def sendrecv(
-        self, count: int = 0, sends: tuple[Send, ...] = (), frees: bool = False
+        self, count: int = 0, sends: tuple[Send, ...] = (), flush: bool = False
     ) -> CommCoroutine[list[Bytes]]:
         """Yields a step with these sends and the next `count` receives; returns their frames."""
         now = tuple(self._left.popleft() for _ in range(count))
-        frames = yield CommStep(sends, now, tuple(islice(self._left, AHEAD)), flush=frees)
+        frames = yield CommStep(sends, now, tuple(islice(self._left, AHEAD)), flush=flush)
         assert isinstance(frames, list)
         return frames
 

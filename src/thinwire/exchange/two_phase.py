@@ -155,11 +155,11 @@ def two_phase(
         if len(received) == N - 1 and j < last:
             means.append(mean(j))
     # The last mean is computed while the others are on the wire. A rank alone has computed none.
-    frees = is_heavy(sum(piece.max_bytes for piece in up[r]), ctx.spans.d // N)
+    flush = is_heavy(sum(piece.max_bytes for piece in up[r]), ctx.spans.d // N)
     for j in range(last + 1):
         posts = means[j] if j < len(means) else mean(j)
         if posts:
-            yield from recvs.sendrecv(0, posts, flush=frees and not j)
+            yield from recvs.sendrecv(0, posts, flush=flush and not j)
     for owner, j in order.means:
         piece, (frame,) = down[owner][j], (yield from recvs.sendrecv(1))
         if (to := order.forward_to(owner)) is not None:
