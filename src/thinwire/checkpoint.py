@@ -15,7 +15,7 @@ from thinwire import host, model, piecewise
 from thinwire.between_rounds import take_change
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
-from thinwire.exchange.agree import mismatch_with_saved
+from thinwire.exchange.agree import mismatch_with_saved, newer_defaults, show
 from thinwire.round import RoundState
 from thinwire.worker import Worker
 
@@ -87,8 +87,16 @@ def load(worker: Worker, saved: dict[str, Any]) -> int | None:
         )  # fmt: skip
         return None
     with _laid_out_as(worker, saved):
-        check(saved, save(worker, 0, copies=False), exchange)
+        check(saved, own := save(worker, 0, copies=False), exchange)
         load_inner(worker.inner, copy.deepcopy(saved["inner"]))
+    settings = own["settings"]
+    del own  # It would keep the old vectors alive.
+    if worker.members.rank == 0:
+        for name, new in newer_defaults(settings, saved["settings"]).items():
+            LOG.info(
+                "this state was saved with %s %s; the run continues with the default, %s",
+                name, show(saved["settings"][name]), show(new),
+            )  # fmt: skip
     local: int = saved["local"]
     if elastic is None:
         # This frees the old vectors, so that the new ones can take their memory.

@@ -637,8 +637,10 @@ def check_entries(update: Entries, n: int) -> None:
         check_typed(index, torch.int64)
         if not index.is_contiguous():
             raise ValueError("the index must be contiguous")
-        ends = index.numpy() if index.device.type == "cpu" else ()
-        if len(ends) and not update.first <= ends[0] <= ends[-1] < update.first + n:
+        # Reading a device's index would wait for the device.
+        if index.device.type != "cpu" or not len(places := index.numpy()):
+            return
+        if not update.first <= places[0] <= places[-1] < update.first + n:
             raise IndexError(f"index outside {n} entries from {update.first} on")
 
 

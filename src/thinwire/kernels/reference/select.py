@@ -140,7 +140,7 @@ def apply_updates(
     for update in updates:
         add_entries(total, update, 1.0)
     pending.anchor.sub_((total / count + 0.0) * host.float_(lr))
-    parts = pending.anchor.split([p.numel() for p in pending.params])
+    parts = torch.split(pending.anchor, [p.numel() for p in pending.params])
     for p, part in zip(pending.params, parts, strict=True):
         p.view(-1).copy_(part)
 
