@@ -68,7 +68,7 @@ def agreed_by_all(worker: Worker) -> CommCoroutine[Tensor]:
 
     That is the anchor, or the mean of all workers' models where each has its own.
     """
-    if worker.settings.exchange.replicates or worker.members.N == 1:
+    if worker.settings.exchange.replicates or worker.members.N <= 1:
         return worker.agreed
     return (yield from mean_of(worker, worker.agreed.clone()))
 

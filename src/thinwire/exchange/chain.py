@@ -12,7 +12,7 @@ Pieces are frames of the kind VECTOR, with the piece's number in place of the ro
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import torch
@@ -48,7 +48,7 @@ def broadcast(
         run: the run's fingerprint.
         part: which conversation.
         rank: this worker.
-        N: workers in all.
+        N: workers in all; 0 for a worker of a hub, which receives `frames_of` the hub's model.
         root: the rank whose values count; the chain leads from there to the right.
 
     Raises:
@@ -57,10 +57,9 @@ def broadcast(
     """
     if N == 1:
         return vector
-    pieces, place = _pieces(vector), (rank - root) % N
+    pieces = _pieces(vector)
     fan = N if vector.nbytes <= TINY else 2 if max(LONGEST, len(pieces)) < N else 1
-    source = ((place - 1) // fan + root) % N if place else None
-    targets = [(p + root) % N for p in range(fan * place + 1, min(fan * (place + 1) + 1, N))]
+    source, targets = _neighbours(rank, N, root, fan)
     errors: list[FrameError] = []
 
     def take(number: int, frame: Bytes | None) -> Bytes:
@@ -77,6 +76,12 @@ def broadcast(
     if errors:
         raise errors[0]
     return vector
+
+
+def frames_of(vector: memoryview, run: int) -> Iterator[Bytes]:
+    """Yields the frames in which rank 0 broadcasts the first model, given as its bytes."""
+    for number, low in enumerate(range(0, len(vector), PIECE)):
+        yield seal_pooled(Kind.VECTOR, Address(run, number, ROOT), vector[low : low + PIECE])
 
 
 def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
@@ -132,6 +137,15 @@ def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
     if "tensor" in found:
         raise NonFiniteError([(ALL_RANKS, found["tensor"])], ctx.round)
     return (yield from broadcast(vector, ctx.run, BUFFER_PART, rank, ctx.N, root=last))
+
+
+def _neighbours(rank: int, N: int, root: int, fan: int) -> tuple[int | None, list[int]]:
+    """Returns the rank from which this one receives, and the up to `fan` to which it sends."""
+    if N == 0:
+        return root, []
+    place = (rank - root) % N
+    after = range(fan * place + 1, min(fan * (place + 1) + 1, N))
+    return ((place - 1) // fan + root) % N if place else None, [(p + root) % N for p in after]
 
 
 def _pieces(vector: Tensor) -> list[Tensor]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from queue import SimpleQueue
 from weakref import ref
 
@@ -13,6 +14,7 @@ import grpc
 from torch import Tensor
 
 from thinwire.errors import FrameError, TransportError
+from thinwire.exchange.chain import frames_of
 from thinwire.exchange.hub import HEAD, Head
 from thinwire.host import Bytes
 from thinwire.hub import protocol
@@ -66,7 +68,7 @@ class HubTransport:
         self._call: Call | None = None
         self._closed = self._joined = False
         self._beat: Heartbeat | None = None
-        self._asked: list[Bytes] = []
+        self._asked: Iterator[Bytes] = iter(())
         self._description = json.dumps(description)
         try:
             self._first = self._through(self._frame)
@@ -95,8 +97,8 @@ class HubTransport:
             elif kind == Kind.ALARM:
                 self._alarm(bytes(post.frame))
             else:
-                self._asked = [self._update(bytes(post.frame))]
-        return [self._asked.pop(0) for _ in step.recvs]
+                self._asked = iter([self._update(bytes(post.frame))])
+        return [next(self._asked) for _ in step.recvs]
 
     def reduce(self, vector: Tensor) -> Tensor:
         """Raises a TransportError: a hub adds up nothing but updates."""
@@ -122,14 +124,14 @@ class HubTransport:
     def _forked(self) -> bool:
         return os.getpid() != self._process
 
-    def _judged(self) -> list[Bytes]:
+    def _judged(self) -> Iterator[Bytes]:
         """Answers the handshake: the hub compared settings and sent its model on joining."""
         verdict = json.dumps({"error": None, "run": self.run, "equal": False}).encode()
-        model, self._first = self._first[HEADER + HEAD :], b""
-        return [
-            seal(Kind.VERDICT, Address(0, 0, 0), verdict),
-            seal(Kind.VECTOR, Address(self.run, 0, 0), model),
-        ]
+        model, self._first = memoryview(self._first)[HEADER + HEAD :], b""
+        # One list would hold the model twice.
+        return itertools.chain(
+            [seal(Kind.VERDICT, Address(0, 0, 0), verdict)], frames_of(model, self.run)
+        )
 
     def _update(self, frame: bytes) -> bytes:
         sequence, tries = address_of(frame).round, 0
