@@ -323,7 +323,7 @@ class Round:
         if worker.change is not None:
             # The program may train other tensors now, so this rank sends no update of them.
             ctx, params = replace(ctx, changed=True), [began.anchor]
-        if self._may_overwrite and in_place.fits(exchange, outer):
+        if _may_overwrite(worker) and in_place.fits(exchange, outer):
             apply = yield from in_place.receive(began, params, exchange, outer, ctx, self.is_late)
             pending = PendingRound(replace(began, round=began.round + 1), apply=apply)
         else:
@@ -337,15 +337,6 @@ class Round:
             if verdict["problem"] is not None:
                 raise FrameError(verdict["problem"])
         return pending
-
-    @property
-    def _may_overwrite(self) -> bool:
-        """Whether nobody needs the state and the parameters as they were before this round."""
-        worker = self.worker
-        kept = worker.settings.ledger or worker.members.elastic
-        return (
-            not kept and worker.change is None and kernels.active(worker.device).name != "reference"
-        )
 
     def _without_nonfinite(
         self, error: NonFiniteError, began: RoundState, exchange: Exchange, can_exclude: bool
@@ -497,6 +488,12 @@ class Round:
             if came is not begun:
                 flat.carry(local(p), came, begun, mend)
         worker.tracked.written()
+
+
+def _may_overwrite(worker: Worker) -> bool:
+    """Returns whether nobody needs the state and the parameters as they were before a round."""
+    kept = worker.settings.ledger or worker.members.elastic
+    return not kept and worker.change is None and kernels.active(worker.device).name != "reference"
 
 
 def with_residual(state: RoundState, residual: Tensor) -> RoundState:

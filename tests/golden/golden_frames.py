@@ -72,8 +72,13 @@ def vector() -> torch.Tensor:
     return ((i * 37 + 11) % 97 - 48) / 32
 
 
-def said(C: Compressor) -> bytes:
-    return seal(Kind.SAID, HERE, pack(C.compress(vector(), KEY, SPANS), C))
+def vector_for(C: Compressor) -> torch.Tensor:
+    """TwoLevel gives an exact zero a level of its own; `two_level_of_a_zero` holds that case."""
+    return torch.where(vector() == 0, 1e-30, vector()) if isinstance(C, TwoLevel) else vector()
+
+
+def said(C: Compressor, u: torch.Tensor | None = None, kind: Kind = Kind.SAID) -> bytes:
+    return seal(kind, HERE, pack(C.compress(vector_for(C) if u is None else u, KEY, SPANS), C))
 
 
 def _index(body: bytes) -> bytes:
@@ -111,6 +116,8 @@ def frames() -> dict[str, bytes]:
     out |= {
         "hello": seal(Kind.HELLO, timeless, _json({"thinwire": "0", "tensors": tensors})),
         "verdict": seal(Kind.VERDICT, timeless, _json({"error": None, "run": 1, "equal": True})),
+        "two_level_of_a_zero": said(TwoLevel(), vector()),
+        "mean": said(OPERATORS["topk_two_level"], kind=Kind.MEAN),
         "vector": seal(Kind.VECTOR, HERE, as_bytes(vector())),
         "alarm": seal(Kind.ALARM, HERE, (4).to_bytes(4, "little")),
         "alarm_of_none": seal(Kind.ALARM, HERE, b"\xff" * 4),

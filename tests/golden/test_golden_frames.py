@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from golden.golden_frames import HERE, KEY, OPERATORS, SPANS, frames, vector
+from golden.golden_frames import HERE, KEY, OPERATORS, SPANS, frames, vector_for
 
 from thinwire import kernels
 from thinwire.kernels import reference
@@ -61,7 +61,7 @@ def test_a_golden_message_is_read_and_written_again(name: str) -> None:
     payload = unpack(reader, C, SPANS, KEY)
     reader.end()
     assert pack(payload, C) == bytes(body)
-    said = C.decompress(C.compress(vector(), KEY, SPANS))
+    said = C.decompress(C.compress(vector_for(C), KEY, SPANS))
     assert torch.equal(C.decompress(payload), said)
 
 

@@ -28,7 +28,10 @@ def test_the_next_vector_of_the_size_lies_where_the_last_one_lay() -> None:
     assert place % host.LINE == 0
     del vector
     assert host.empty(N - N // 20).data_ptr() == place
-    assert host.empty(N // 2).data_ptr() != place, "too large for it"
+    half = host.empty(N // 2)
+    free = host.free_bytes()
+    del half
+    assert host.free_bytes() - free < 3 * N, "a vector of half the size gets a piece of its own"
 
 
 def test_whatever_refers_to_it_keeps_it() -> None:

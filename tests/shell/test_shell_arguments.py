@@ -20,7 +20,7 @@ def made() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
     [
         ({"exchange": "gather"}, r"exchange is 'gather'; write Gather\(\)"),
         ({"exchange": tw.Ring}, r"write Ring\(\)"),
-        ({"exchange": "bus"}, "give one of AllReduce, Asynchronous, Choco"),
+        ({"exchange": "bus"}, "give one of AllReduce, Asynchronous, Auto, Choco"),
         ({"compressor": "top_k"}, r"write TopK\(\)"),
         ({"outer": "nesterov"}, r"write Nesterov\(\)"),
         ({"group": "gloo"}, "group is 'gloo'; give a process group"),

@@ -39,7 +39,7 @@ def test_a_form_that_was_asked_for_is_said_so(caplog) -> None:
 
 
 def test_an_exchange_that_decides_nothing_says_nothing(caplog) -> None:
-    assert join(caplog, **tw.qsparse_local_sgd()) == []
+    assert join(caplog, **tw.qsparse_local_sgd(exchange=tw.Gather())) == []
 
 
 def test_a_run_that_could_not_learn_says_so_when_it_ends(caplog) -> None:

@@ -321,11 +321,11 @@ HEARD_BY_ALL = [
 
 @pytest.mark.parametrize("preset", HEARD_BY_ALL, ids=lambda p: repr(p["exchange"]))
 def test_a_frame_is_decoded_once_however_many_hear_it(preset, monkeypatch) -> None:
-    N, rounds, unpack, decoded = 5, 3, body._unpack, []
+    N, rounds, read_values, decoded = 5, 3, body.read_values, []
 
     def counted(reader, *asked):
         decoded.append(reader.where)
-        return unpack(reader, *asked)
+        return read_values(reader, *asked)
 
     def decodes() -> int:
         decoded.clear()
@@ -333,7 +333,8 @@ def test_a_frame_is_decoded_once_however_many_hear_it(preset, monkeypatch) -> No
         run_training(workers, closures, [LINK] * N, rounds, Compute(0.01))
         return len(decoded)
 
-    monkeypatch.setattr(body, "_unpack", counted)
+    monkeypatch.setattr(body, "read_values", counted)
+    monkeypatch.setattr("thinwire.wire.update.read_values", counted)
     assert decodes() == N * rounds
     monkeypatch.setattr(run, "decoded_once", nullcontext)
     assert decodes() >= N * (N - 1) * rounds

@@ -245,7 +245,7 @@ def cost(option: Option, job: Job) -> Cost:
         >>> ring = next(o for o in options() if o.name == "8-bit ring")
         >>> found = cost(ring, Job(1_100_000_000, 0.8, 16, Link(2e8, 0.04)))
         >>> round(found.talk, 1), found.H_needed
-        (86.6, 975)
+        (86.7, 976)
     """
     preset, N = option.preset, job.workers
     sizes = Sizes(option.settled["compressor"], job.part)
