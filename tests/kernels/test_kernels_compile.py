@@ -63,6 +63,7 @@ def test_kernels_compile_to_instructions_that_round_as_the_definition_does() -> 
     for text in compiled:
         assert inexact(text) == set(), text[:100]
     assert any("div.rn.f32" in text for text in compiled)
+    assert any("div.rn.f64" in text for text in compiled)
 
 
 @pytest.mark.parametrize("target", ["70", "80", "100", "120", "gfx942", "gfx1100"])
@@ -177,8 +178,13 @@ def _compile_all(target: str = "90") -> dict[str, str]:
         for cut in (starts, torch.arange(0, n + 1, 1000)):
             gpu.topk_pending(pending, cut, torch.full((len(cut) - 1,), 5))
     gpu.update_residual(pending, index, v)
-    gpu.scatter((v,), index, v)
-    gpu.apply_mean(v, (v,), 2, 1.0)
+    for cut in (starts, torch.tensor([0, 100]), torch.tensor([0, 2 * n])):
+        mask = gpu.keep_largest(host.zeros(int(cut[-1])), cut, torch.full((len(cut) - 1,), 5))
+    updates = kernels.Entries(v), kernels.Entries(v, index), kernels.Entries(v, mask=mask)
+    for update in updates:
+        gpu.add_entries(v, update, 1.0)
+    gpu.apply_updates(kernels.PendingUpdate(v, (v,)), updates[0], updates, 2, 1.0)
+    gpu.look_up(gpu.two_levels(v, starts)[0], 2, starts, torch.ones(2, 4))
     few, section = torch.tensor([5, 5]), torch.tensor([2, 0, 0, 0, 0, 0, 0, 0, 0, 0] * 2)
     gpu.encode_index(torch.cat([index[:5], index[-5:]]), few, starts)
     assert gpu.decode_index(section.to(torch.uint8), few, starts)[0] is not None

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import nullcontext
 
 import pytest
 import torch
 from comparisons import COMPARISONS, Compared, rotations
-from kernel_cases import KEY, NAMED, same, vector
+from kernel_cases import KEY, NAMED, same, some_counts, vector
 
 from thinwire import host, kernels
 from thinwire.errors import ConfigError
-from thinwire.kernels import Kernels, cpu, reference
+from thinwire.kernels import Entries, Kernels, PendingUpdate, cpu, masks, reference
 
 pytestmark = [
     # The interpreter computes with numpy, which warns where the definition overflows, too.
@@ -364,36 +365,141 @@ def test_a_device_chooses_its_table_and_use_overrides_it(gpu: Kernels) -> None:
     assert issubclass(ConfigError, ValueError)
 
 
-def test_what_falls_back_to_the_cpu_agrees_and_changes_what_it_is_given(gpu: Kernels) -> None:
-    def given(device: torch.device) -> kernels.PendingUpdate:
-        v = [vector("normal", n).to(device) for n in (300, 300, 300)]
-        return kernels.PendingUpdate(v[0] * 2, (v[1][:100], v[1][100:] + 1), v[2] * 0.1, 0.9)
+def test_the_residual_keeps_what_was_not_sent(gpu: Kernels) -> None:
+    mine, defined = (pending_update("normal", 300, to) for to in (there, torch.clone))
+    index, sent = torch.tensor([0, 99, 100, 299]), vector("normal", 4)
+    gpu.update_residual(mine, there(index), there(sent))
+    reference.update_residual(defined, index, sent)
+    agree(mine.residual, defined.residual)
 
-    mine, defined = given(DEVICE), given(host.CPU)
-    starts, counts = torch.tensor([0, 100, 300]), torch.tensor([3, 7])
-    agree(gpu.materialize(mine), reference.materialize(defined))
-    picked, chosen = (
-        gpu.topk_pending(mine, starts, counts),
-        reference.topk_pending(defined, starts, counts),
+
+def pending_update(name: str, n: int, to: Callable, residual: bool = True) -> PendingUpdate:
+    """Returns a pending update of four tensors, of which two are empty."""
+    v = vector(name, n)
+    params = tuple(map(to, (v.flip(0) * 0.7).split([n // 3, 0, n - n // 3, 0])))
+    return PendingUpdate(to(v), params, to(v * 0.1) if residual else None, 0.9)
+
+
+fewer_cases = pytest.mark.parametrize(("v", "starts"), QUICK + SLOW[::4])
+
+
+@fewer_cases
+def test_two_levels_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
+    agreed = Compared(gpu, DEVICE)
+    packed, levels = agreed("two_levels", [v], starts)
+    agreed("look_up", [packed], 2, starts, torch.cat([-levels, levels], 1))
+
+
+def test_two_levels_agree_over_chunks_and_batches_and_after_the_last_round(
+    gpu: Kernels, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from thinwire.kernels import conventions
+    from thinwire.kernels.gpu import vectors
+
+    monkeypatch.setattr(vectors, "BATCH", 4)
+    monkeypatch.setattr(conventions, "CHUNK", 128)
+    monkeypatch.setattr(reference.vectors, "CHUNK", 128)
+    for module in (conventions, reference.quantization):
+        monkeypatch.setattr(module, "LLOYD_ROUNDS", 3)
+    v = vector("normal", 500).pow(3)
+    v[400] = -0.0
+    Compared(gpu, DEVICE)("two_levels", [v], torch.tensor([0, 70, 70, 390, 500]))
+
+
+@pytest.mark.slow
+def test_two_levels_agree_for_more_groups_than_one_program_moves(gpu: Kernels) -> None:
+    Compared(gpu, DEVICE)(
+        "two_levels", [vector("normal", 390)], torch.tensor([0, 200, *[200] * 130, 390])
     )
-    for part, meant in zip(picked, chosen, strict=True):
-        assert part.device == DEVICE
-        agree(part, meant)
-    gpu.update_residual(mine, picked[0], picked[1] * 0.5)
-    reference.update_residual(defined, chosen[0], chosen[1] * 0.5)
-    gpu.scatter(mine.params, *picked)
-    reference.scatter(defined.params, *chosen)
-    gpu.apply_mean(mine.anchor, mine.params, 3, 0.7)
-    reference.apply_mean(defined.anchor, defined.params, 3, 0.7)
-    assert mine.residual is not None
-    assert defined.residual is not None
-    for part, meant in (
-        (mine.residual, defined.residual),
-        (mine.anchor, defined.anchor),
-        *zip(mine.params, defined.params, strict=True),
-    ):
-        agree(part, meant)
-    packed, levels = gpu.two_levels(mine.anchor, starts)
-    assert packed.device == DEVICE
-    agree(packed, reference.two_levels(defined.anchor, starts)[0])
-    agree(levels, reference.two_levels(defined.anchor, starts)[1])
+
+
+def test_what_is_not_finite_shows_in_the_magnitudes_also_beside_a_zero(gpu: Kernels) -> None:
+    v = torch.tensor([[1.0, other, bad] for bad in (torch.nan, -torch.inf) for other in (0, 2)])
+    _, levels = gpu.two_levels(there(v.view(-1)), torch.arange(0, 13, 3))
+    assert not levels[:, 1].isfinite().any()
+
+
+@pytest.mark.parametrize("width", [1, 3, 8])
+def test_codes_are_looked_up_over_the_edge_of_a_block(width: int, gpu: Kernels) -> None:
+    starts = torch.tensor([0, 0, 1000, 4097, 4097, 4200, 4200])
+    packed = reference.pack(reference.words(4200, KEY).int() % (1 << width), width)
+    books = vector("negative_zero", 6 << width).view(-1, 6).T
+    Compared(gpu, DEVICE)("look_up", [packed], width, starts, books)
+
+
+def kept_alike(gpu: Kernels, v: torch.Tensor, starts: torch.Tensor, counts: torch.Tensor) -> None:
+    mine, defined, k = there(v), v.clone(), int(counts.sum())
+    agree(gpu.keep_largest(mine, starts, counts), reference.keep_largest(defined, starts, counts))
+    agree(mine[:k], defined[:k])
+
+
+@fewer_cases
+def test_masks_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
+    for counts in (some_counts(starts, 3), starts.diff()):
+        kept_alike(gpu, v, starts, counts)
+
+
+def test_masks_of_long_groups_give_ties_to_the_lower_index(gpu: Kernels) -> None:
+    v = (reference.words(8500, KEY) % 5 - 2).float()
+    v[[5, 4096]] = torch.tensor([torch.nan, -torch.inf])
+    starts = torch.tensor([0, 3, 3, 8230, 8301, 8500])
+    kept_alike(gpu, v, starts, torch.tensor([3, 0, 5500, 0, 190]))
+
+
+def updates_of(name: str, n: int, first: int, to: Callable) -> list[Entries]:
+    """Returns updates for n entries: with an index, a mask, dense, and without any entry."""
+    v, drawn = vector(name, n).roll(1), reference.words(first + n + 9, KEY) % 3 == 0
+    index = drawn[first : first + n].nonzero().view(-1)
+    mask = to(masks.packed(drawn.numpy()))  # It has bits before and after these entries, too.
+    return [
+        Entries(to(v[index]), to(index + first), first=first),
+        Entries(to(-v[index].flip(0)), mask=mask, first=first),
+        Entries(to(v)),
+        Entries(to(v[:0]), to(index[:0])),
+    ]
+
+
+update_cases = pytest.mark.parametrize(
+    ("name", "n", "first"),
+    [
+        ("normal", 0, 0),
+        ("normal", 1, 7),
+        ("wide", 1100, 64),
+        ("subnormal", 300, 3),
+        ("negative_zero", 300, 13),
+        pytest.param("normal", 17_000, 5, marks=pytest.mark.slow),
+    ],
+)
+
+
+@update_cases
+def test_entries_are_added_alike(name: str, n: int, first: int, gpu: Kernels) -> None:
+    both = (updates_of(name, n, first, to) for to in (there, torch.clone))
+    for far, near in zip(*both, strict=True):
+        mine, defined = there(vector(name, n)), vector(name, n)
+        gpu.add_entries(mine, far, -0.3)
+        reference.add_entries(defined, near, -0.3)
+        agree(mine, defined)
+
+
+@update_cases
+@pytest.mark.parametrize("sent", [0, 1, 2, None])
+def test_rounds_end_alike(name: str, n: int, first: int, sent: int | None, gpu: Kernels) -> None:
+    ends = []
+    for table, to in ((gpu, there), (reference, torch.clone)):
+        given, updates = (
+            pending_update(name, n, to, sent is not None),
+            updates_of(name, n, first, to),
+        )
+        table.apply_updates(given, updates[sent or 0], updates[sent:], 3, 0.7)
+        ends.append([t for t in (given.anchor, *given.params, given.residual) if t is not None])
+    for mine, defined in zip(*ends, strict=True):
+        agree(mine, defined)
+
+
+def test_broken_places_reach_nothing_beyond_the_vector_and_the_values(gpu: Kernels) -> None:
+    room, values = there(torch.zeros(30)), there(torch.ones(30))
+    index, mask = there(torch.tensor([5, 4, 15, 14])), there(torch.full((16,), 255).byte())
+    gpu.add_entries(room[10:20], Entries(values[:4], index, first=5), 1.0)
+    gpu.add_entries(room[10:20], Entries(values[:3], mask=mask), 1.0)
+    assert room.tolist() == [0] * 10 + [2, 1, 1, 0, 0, 0, 0, 0, 0, 1] + [0] * 10

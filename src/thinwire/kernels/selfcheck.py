@@ -22,8 +22,9 @@ from torch import Tensor
 from thinwire import host, kernels
 from thinwire.errors import ConfigError
 from thinwire.flat import starts_of
-from thinwire.kernels import PendingUpdate, reference
+from thinwire.kernels import Entries, PendingUpdate, reference
 from thinwire.kernels.conventions import PARAM_DTYPES
+from thinwire.kernels.masks import mask_of
 
 Send = Callable[[Tensor], Tensor]
 """Copies a tensor from the host to the device of a table's vectors."""
@@ -66,6 +67,8 @@ def trials(
     packed = defined.quantize_levels(v, starts, low, step, LEVELS, KEY)
     coded = BITS, starts, low.double(), step.double()
     signs, means = defined.signs(v, starts)
+    pairs = defined.pack(torch.arange(n, dtype=torch.int32, device=host.CPU) // 3 % 4, 2)
+    books = torch.stack([low, step, -means, high], 1)
     # A whole block of codes and some more: the host checks what is not a whole block.
     block = defined.pack(torch.arange(4100, dtype=torch.int32, device=host.CPU) % 15, 4)
 
@@ -104,6 +107,28 @@ def trials(
         table.update_residual(given, to(index), to(v[index]))
         return given.residual
 
+    def keep_largest(table: Any, to: Send) -> Any:
+        x = to(v)
+        return table.keep_largest(x, starts, counts), x[: len(index)]
+
+    def updates(to: Send) -> list[Entries]:
+        """Returns updates with an index, with a mask that begins inside a byte, and dense."""
+        at, mask = to(index + 5), to(mask_of(index + 5, n + 5))
+        values, dense = to(v[index]), Entries(to(v.flip(0)))
+        return [Entries(values, at, first=5), Entries(values, mask=mask, first=5), dense]
+
+    def add_entries(table: Any, to: Send) -> Any:
+        x = to(v)
+        for update in updates(to):
+            table.add_entries(x, update, 0.3)
+        return x
+
+    def apply_updates(table: Any, to: Send) -> Any:
+        params = tuple(to(part) for part in torch.split(v * 0.7, [n // 3, n - n // 3]))
+        given, received = PendingUpdate(to(v), params, to(v * 0.1), 0.9), updates(to)
+        table.apply_updates(given, received[1], received, 3, 0.7)
+        return given.anchor, given.params, given.residual
+
     return {
         "words": lambda table, to: table.words(n, KEY),
         "first_nonfinite": lambda table, to: table.first_nonfinite(to(v / 0.0), starts),
@@ -119,6 +144,8 @@ def trials(
             to(v), starts, low, step, LEVELS, KEY
         ),
         "signs": lambda table, to: table.signs(to(v), starts),
+        "two_levels": lambda table, to: table.two_levels(to(v), starts),
+        "look_up": lambda table, to: table.look_up(to(pairs), 2, starts, books),
         "fit": lambda table, to: table.fit(
             to(v), to(signs), 1, starts, -means.double(), means.double()
         ),
@@ -138,6 +165,9 @@ def trials(
         "materialize": lambda table, to: table.materialize(pending(to)),
         "topk_pending": lambda table, to: table.topk_pending(pending(to), starts, counts),
         "update_residual": update_residual,
+        "keep_largest": keep_largest,
+        "add_entries": add_entries,
+        "apply_updates": apply_updates,
     }
 
 

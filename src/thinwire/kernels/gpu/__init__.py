@@ -20,6 +20,7 @@ import torch
 from thinwire.kernels import cpu, cpu_fallback
 from thinwire.kernels.cpu import decode_codes, encode_codes
 from thinwire.kernels.gpu.index import decode_index, encode_index
+from thinwire.kernels.gpu.lloyd import look_up, two_levels
 from thinwire.kernels.gpu.pending import materialize, update_residual
 from thinwire.kernels.gpu.quantization import (
     accumulate,
@@ -33,8 +34,9 @@ from thinwire.kernels.gpu.quantization import (
     signs,
     unpack,
 )
-from thinwire.kernels.gpu.select import gather, randk, topk, topk_pending
+from thinwire.kernels.gpu.select import gather, keep_largest, randk, topk, topk_pending
 from thinwire.kernels.gpu.support import interpreted
+from thinwire.kernels.gpu.updates import add_entries, apply_updates
 from thinwire.kernels.gpu.vectors import (
     checksums,
     divide,
@@ -45,13 +47,8 @@ from thinwire.kernels.gpu.vectors import (
     words,
 )
 
-CPU_FALLBACK = (
-    "two_levels", "look_up", "keep_largest", "add_entries", "apply_updates", "subtract_bodies",
-    "topk_marked",
-)  # fmt: skip
-"""Operations that rounds on a device do not need for a whole vector: hubs run on the host, and two
-levels are fitted to the few values that a sparsifier keeps (a dense `TwoLevel` copies every entry).
-"""
+CPU_FALLBACK = ("subtract_bodies", "topk_marked")
+"""Operations that only a hub calls, which runs on the host."""
 
 
 def bound(operation: str, device: torch.device) -> Callable[..., Any]:

@@ -1,7 +1,7 @@
-"""Pending updates in Triton: u is computed where it is read; other vectors are changed in place.
+"""Pending updates in Triton: u is computed where it is read.
 
 Parameters are read in place, through their addresses and in their own dtypes, so they are not
-copied into one vector. Neither are sums that are kept in one tensor for each parameter.
+copied into one vector.
 """
 
 from __future__ import annotations
@@ -22,11 +22,9 @@ from thinwire.kernels.gpu.support import (
     TILE,
     Number,
     Pointer,
-    group_of,
     kernel,
     launch,
     pieces,
-    programs,
 )
 
 KINDS = {dtype: kind for kind, dtype in enumerate(conventions.PARAM_DTYPES)}
@@ -158,9 +156,8 @@ def pending_source(
     return pending.anchor, places.table, len(places.held), left, decay
 
 
-def _write_u(pending: PendingUpdate, out: torch.Tensor) -> None:
-    conventions.check_pending(pending)
-    places = Places.of(pending.params, out.device)
+def write_pending(pending: PendingUpdate, places: Places, out: torch.Tensor) -> None:
+    """Writes u to `out`, which may be the residual: one thread reads and writes an entry."""
     cut = whole_pieces(places)
     left = pending.residual is not None
     launch(
@@ -170,70 +167,15 @@ def _write_u(pending: PendingUpdate, out: torch.Tensor) -> None:
 
 def materialize(pending: PendingUpdate) -> torch.Tensor:
     """Agrees bit for bit with `reference.materialize`."""
+    conventions.check_pending(pending)
     out = host.like(pending.anchor)
-    _write_u(pending, out)
+    write_pending(pending, Places.of(pending.params, out.device), out)
     return out
 
 
 def update_residual(pending: PendingUpdate, index: torch.Tensor, sent: torch.Tensor) -> None:
     """Agrees bit for bit with `reference.update_residual`."""
     assert pending.residual is not None
-    # An entry is read and written by one thread.
-    _write_u(pending, pending.residual)
+    conventions.check_pending(pending)
+    write_pending(pending, Places.of(pending.params, pending.anchor.device), pending.residual)
     accumulate(pending.residual, index, sent, -1.0)
-
-
-@kernel
-def _scatter(
-    tensors: Pointer, T: Number, starts: Pointer, index: Pointer, values: Pointer, n: Number
-) -> None:
-    j = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    inside = j < n
-    i = tl.load(index + j, mask=inside, other=0)
-    t = group_of(starts, tl.program_id(0) * 0, T - 1, i)
-    address = tl.load(tensors + t, mask=inside, other=0)
-    to = address.to(tl.pointer_type(tl.float32)) + (i - tl.load(starts + t))
-    x = tl.load(to, mask=inside, other=0.0) + tl.load(values + j, mask=inside, other=0.0)
-    tl.store(to, x, mask=inside)
-
-
-def scatter(tensors: tuple[torch.Tensor, ...], index: torch.Tensor, values: torch.Tensor) -> None:
-    """Agrees bit for bit with `reference.scatter`."""
-    conventions.check_plain(tensors)
-    if not tensors:
-        return
-    places = Places.of(tensors, tensors[0].device)
-    conventions.check_inside(index, int(places.starts[-1]))
-    launch(
-        _scatter, programs(index.numel(), TILE.value), places.table, len(tensors),
-        host.constant(places.starts, index.device), index, values, index.numel(),
-    )  # fmt: skip
-
-
-@kernel
-def _apply(
-    anchor: Pointer, tensors: Pointer, T: Number, cut: Pointer, count: Number, N: Number,
-    lr: Number,
-) -> None:  # fmt: skip
-    piece = tl.program_id(0)
-    high = tl.load(cut + count + piece)
-    t = tl.load(cut + 3 * count + piece)
-    sums = tl.load(tensors + t).to(tl.pointer_type(tl.float32))
-    begin = tl.load(tensors + T + t)
-    for at in range(tl.load(cut + piece), high, TILE):
-        i = at + tl.arange(0, TILE)
-        total = tl.load(sums + (i - begin), mask=i < high, other=0.0)
-        # Adding +0.0 turns -0.0 into +0.0.
-        mean = tl.div_rn(total, N) + 0.0
-        a = tl.load(anchor + i, mask=i < high, other=0.0) - mean * lr
-        tl.store(anchor + i, a, mask=i < high)
-        tl.store(sums + (i - begin), a, mask=i < high)
-
-
-def apply_mean(anchor: torch.Tensor, sums: tuple[torch.Tensor, ...], count: int, lr: float) -> None:
-    """Agrees bit for bit with `reference.apply_mean`."""
-    conventions.check_plain(sums)
-    places = Places.of(sums, anchor.device)
-    cut = whole_pieces(places)
-    numbers = float(count), float(host.float_(lr))
-    launch(_apply, cut.shape[1], anchor, places.table, len(sums), cut, cut.shape[1], *numbers)

@@ -32,10 +32,12 @@ from thinwire.kernels.gpu.vectors import ROWS, halves, norms, summed, uniform
 from thinwire.kernels.reference.vectors import Key
 
 GIVEN: tl.constexpr = tl.constexpr(0)
-"""Where a code comes from: given as int32, the sign, rounded around zero, rounded upwards."""
+"""Where a code comes from: given as int32, the sign, rounded around zero, rounded upwards, or
+the sign and the side of a threshold."""
 SIGN: tl.constexpr = tl.constexpr(1)
 SIGNED: tl.constexpr = tl.constexpr(2)
 UPWARDS: tl.constexpr = tl.constexpr(3)
+SPLIT: tl.constexpr = tl.constexpr(4)
 
 
 @kernel
@@ -49,6 +51,11 @@ def _code(
         code = x
     elif KIND == SIGN:
         code = (x >= 0).to(tl.int32)
+    elif KIND == SPLIT:
+        g = group_of(starts, low, high, position)
+        above = tl.abs(x).to(tl.float64) > tl.load(scales + g)
+        positive = (x >= 0) | (~above & (tl.load(scales + groups + g) != 0))
+        code = 2 * positive.to(tl.int32) + above.to(tl.int32)
     else:
         g = group_of(starts, low, high, position)
         r = uniform(position, k0, k1)
@@ -140,7 +147,7 @@ def put(
     Args:
         v: (n,) float32, or int32 where the codes are given.
         starts: (G + 1,) int64, on the host.
-        scales: (c, G) float32, on the host: what `kind` needs of each group.
+        scales: (c, G) on the host or the device: what `kind` needs of each group.
         top: the largest level.
         width: bits per code.
         keys: the key of the rounding, from `halves`.
@@ -299,13 +306,24 @@ def signs(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, torch.Te
 
 
 @kernel
-def _values(
-    packed: Pointer, first: Number, i: Number, m: Number, g: Number, steps: Pointer,
-    groups: Number, WIDTH: tl.constexpr,
-) -> Number:  # fmt: skip
-    """Returns float32(low + code step) of codes of one block, g their groups."""
-    code = get(packed, first, i, m, WIDTH).to(tl.float64)
-    return (tl.load(steps + g) + code * tl.load(steps + groups + g)).to(tl.float32)
+def _values(code: Number, g: Number, steps: Pointer, groups: Number) -> Number:
+    """Returns float32(low + code step), g the groups of the codes."""
+    return (tl.load(steps + g) + code.to(tl.float64) * tl.load(steps + groups + g)).to(tl.float32)
+
+
+@kernel
+def codes_of_tile(
+    packed: Pointer, n: Number, starts: Pointer, bounds: Pointer, WIDTH: tl.constexpr
+) -> Number:
+    """Returns this program's positions, their codes and groups; from n on, 0 and the last one's."""
+    part = tl.program_id(0).to(tl.int64) * TILE
+    first = part // BLOCK * BLOCK
+    m = tl.minimum(n - first, BLOCK).to(tl.int32)
+    i = (part - first).to(tl.int32) + tl.arange(0, TILE)
+    low = tl.load(bounds + first // BLOCK)
+    high = tl.load(bounds + first // BLOCK + 1)
+    g = group_of(starts, low, high, first + tl.minimum(i, m - 1))
+    return first + i, get(packed, first, i, m, WIDTH), g
 
 
 @kernel
@@ -314,20 +332,13 @@ def _decode(
     to: Pointer, index: Pointer, weight: Number,
     WIDTH: tl.constexpr, ADD: tl.constexpr, INDEXED: tl.constexpr,
 ) -> None:  # fmt: skip
-    part = tl.program_id(0).to(tl.int64) * TILE
-    first = part // BLOCK * BLOCK
-    m = tl.minimum(n - first, BLOCK).to(tl.int32)
-    i = (part - first).to(tl.int32) + tl.arange(0, TILE)
-    low = tl.load(bounds + first // BLOCK)
-    high = tl.load(bounds + first // BLOCK + 1)
-    g = group_of(starts, low, high, first + tl.minimum(i, m - 1))
-    x = _values(packed, first, i, m, g, steps, groups, WIDTH)
-    place = first + i
+    place, code, g = codes_of_tile(packed, n, starts, bounds, WIDTH)
+    x, inside = _values(code, g, steps, groups), place < n
     if INDEXED:
-        place = tl.load(index + place, mask=i < m, other=0)
+        place = tl.load(index + place, mask=inside, other=0)
     if ADD:
-        x = tl.load(to + place, mask=i < m, other=0.0) + x * weight
-    tl.store(to + place, x, mask=i < m)
+        x = tl.load(to + place, mask=inside, other=0.0) + x * weight
+    tl.store(to + place, x, mask=inside)
 
 
 def _decode_to(
@@ -424,7 +435,7 @@ def _products(
             m = tl.maximum(tl.minimum(n - first, BLOCK), 1).to(tl.int32)
             # A row beyond the piece reads nothing: it may lie beyond the codes.
             i = tl.where(row < high, (row - first).to(tl.int32) + lane, BLOCK)
-            x = _values(packed, first, i, m, g, steps, groups, WIDTH)
+            x = _values(get(packed, first, i, m, WIDTH), g, steps, groups)
             x = tl.where(inside, x, 0.0).to(tl.float64)
             a = tl.load(v + row + lane, mask=inside, other=0.0).to(tl.float64)
             vx += a * x

@@ -1,4 +1,4 @@
-"""Exact selection in Triton: first the threshold, then the indices in order.
+"""Exact selection in Triton: first the threshold, then the indices in order, or a mask.
 
 It selects from a vector, random words, or a pending update, which is computed as it is read. If one
 program can hold the longest group, it selects from a group in one step. If not, `sift` leaves few
@@ -32,6 +32,12 @@ _MAGNITUDE: tl.constexpr = tl.constexpr(conventions.MAGNITUDE)
 
 
 @kernel
+def _magnitudes(x: Number) -> Number:
+    """Returns the bits below the sign, uint32."""
+    return x.to(tl.uint32, bitcast=True) & tl.full([], _MAGNITUDE, tl.uint32)
+
+
+@kernel
 def _range(cut: Pointer, count: Number, piece: Number, fine: Pointer, spans: Pointer) -> Number:
     """Returns whether a piece was sifted, the range to compare, its group and its tensor."""
     g = tl.load(cut + 2 * count + piece)
@@ -54,7 +60,7 @@ def _compared(
     """Returns keys and values; for a sifted piece, those of the entries that are left."""
     if sifted:
         x = tl.load(rest + i, mask=inside, other=0.0)
-        key = x.to(tl.uint32, bitcast=True) & tl.full([], _MAGNITUDE, tl.uint32)
+        key = _magnitudes(x)
     else:
         key, x = entries(v, k0, k1, tensors, T, residual, decay, t, i, inside, SOURCE, RESIDUAL)
     return key, x
@@ -227,27 +233,51 @@ def _select_held(
         return torch.stack([first, starts[1:], counts, offsets, torch.zeros_like(first) + owners])
 
     table = host.constant(host.made_of(counts, (starts, tensors), groups), to[0].device)
-    size = max(64, 1 << (longest - 1).bit_length()) if longest else 64
-    warps = max(1, min(16, size // 256))
-    launch(
-        _select_group, len(counts), *given, table, len(counts), *to, SIZE=size, warps=warps,
-        **source,
-    )  # fmt: skip
+    launch(_select_group, len(counts), *given, table, len(counts), *to, **_held(longest), **source)
+
+
+def _held(longest: int) -> dict[str, int]:
+    """Returns the size and the warps of a program that holds a group of so many entries."""
+    size = max(64, 1 << (longest - 1).bit_length())
+    return {"SIZE": size, "warps": max(1, min(16, size // 256))}
+
+
+def _pieces(
+    starts: torch.Tensor, tensors: torch.Tensor | None, device: torch.device
+) -> torch.Tensor:
+    """Returns (4, P) int64 on the device: pieces of up to 4096 entries, their group and tensor."""
+    make = partial(tensor_pieces, tensors, starts, SIFTED.value)
+    return host.constant(host.made_of(starts, ("pieces", tensors), make), device)
 
 
 def _select_by_digits(
     given: Source, starts: torch.Tensor, counts: torch.Tensor, tensors: torch.Tensor | None,
     to: tuple[torch.Tensor, torch.Tensor], source: dict[str, Any],
 ) -> None:  # fmt: skip
-    device, G = to[0].device, len(counts)
-    make_cut = partial(tensor_pieces, tensors, starts, SIFTED.value)
-    cut = host.constant(host.made_of(starts, ("pieces", tensors), make_cut), device)
+    device = to[0].device
+    cut = _pieces(starts, tensors, device)
     rest = sift(given, cut, starts, counts, tensors, source)
     P = cut.shape[1]
+    found = _thresholds(given, cut, rest, host.constant(counts, device), int(starts[-1]), source)
     compared = *given, cut, P, rest.fine, rest.spans, rest.values
-    asked = host.constant(counts, device).clone()
+    launch(_write, P, *compared, *found, rest.index, host.constant(starts, device), *to, **source)
+
+
+def _thresholds(
+    given: Source, cut: torch.Tensor, rest: Sifted, counts: torch.Tensor, n: int,
+    source: dict[str, Any],
+) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:  # fmt: skip
+    """Finds the thresholds of n entries digit by digit; the counts are on the device.
+
+    Returns:
+        Each group's threshold; for each piece, how many ties it may keep, and how many entries all
+        pieces before it keep. All are int64, on the device.
+    """
+    device, G, P = cut.device, len(counts), cut.shape[1]
+    compared = *given, cut, P, rest.fine, rest.spans, rest.values
+    asked = counts.clone()
     thresholds = torch.zeros(G, dtype=torch.int64, device=device)
-    wide = torch.int32 if int(starts[-1]) < 1 << 31 else torch.int64
+    wide = torch.int32 if n < 1 << 31 else torch.int64
     found = torch.zeros(G, 256, dtype=wide, device=device)
     for shift in (24, 16, 8, 0):
         launch(_count_digits, P, *compared, thresholds, found, SHIFT=shift, **source)
@@ -260,9 +290,7 @@ def _select_by_digits(
     first = torch.searchsorted(groups, groups)
     take = (asked[groups] - (earlier - earlier[first])).clamp(min=0)
     taken = over + torch.minimum(take, ties)
-    offsets = taken.cumsum(0) - taken
-    where = thresholds, take, offsets, rest.index, host.constant(starts, device)
-    launch(_write, P, *compared, *where, *to, **source)
+    return thresholds, take, taken.cumsum(0) - taken
 
 
 def topk(u: torch.Tensor, starts: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
@@ -284,6 +312,80 @@ def topk_pending(
     anchor, table, T, residual, decay = pending_source(pending, places)
     given, left = (anchor, 0, 0, table, T, residual, decay), pending.residual is not None
     return _select(given, starts, counts, places.starts, SOURCE=PENDING.value, RESIDUAL=left)
+
+
+@kernel
+def _threshold_of_group(
+    u: Pointer, starts: Pointer, counts: Pointer, thresholds: Pointer, ties_taken: Pointer,
+    SIZE: tl.constexpr,
+) -> None:  # fmt: skip
+    """Writes the threshold of a group that the program holds, and how many ties it keeps."""
+    g = tl.program_id(0)
+    i = tl.load(starts + g) + tl.arange(0, SIZE)
+    inside = i < tl.load(starts + g + 1)
+    key = _magnitudes(tl.load(u + i, mask=inside, other=0.0))
+    k = tl.load(counts + g)
+    threshold = reached_by(key, inside, k)
+    tl.store(thresholds + g, threshold.to(tl.int64))
+    tl.store(ties_taken + g, k - tl.sum((inside & (key > threshold)).to(tl.int32), 0))
+
+
+@kernel
+def _write_mask(
+    u: Pointer, lows: Pointer, highs: Pointer, thresholds: Pointer, ties_taken: Pointer,
+    offsets: Pointer, mask: Pointer, values: Pointer,
+) -> None:  # fmt: skip
+    """Sets the bits of a piece's kept entries in words of 32 bits, and writes their values."""
+    piece = tl.program_id(0)
+    low = tl.load(lows + piece)
+    high = tl.load(highs + piece)
+    threshold = tl.load(thresholds + piece).to(tl.uint32)
+    take = tl.load(ties_taken + piece)
+    to = tl.load(offsets + piece)
+    for at in range(low // 32 * 32, high, TILE):
+        i = at + tl.arange(0, TILE).to(tl.int64)
+        inside = (i >= low) & (i < high)
+        x = tl.load(u + i, mask=inside, other=0.0)
+        key = _magnitudes(x)
+        tie = ((key == threshold) & inside).to(tl.int32)
+        kept = ((key > threshold) & inside) | ((tie > 0) & (tl.cumsum(tie, 0) <= take))
+        ones = kept.to(tl.int32)
+        tl.store(values + to + tl.cumsum(ones, 0) - 1, x, mask=kept)
+        words = tl.sum(tl.reshape(ones << (i & 31).to(tl.int32), [TILE // 32, 32]), 1)
+        # The first and the last word may hold bits of other pieces.
+        tl.atomic_or(mask + at // 32 + tl.arange(0, TILE // 32), words, words != 0, sem="relaxed")
+        take -= tl.sum(tie, 0)
+        to += tl.sum(ones, 0)
+
+
+def keep_largest(u: torch.Tensor, starts: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
+    """Agrees bit for bit with `reference.keep_largest`."""
+    conventions.check_plain((u,))
+    conventions.check_vector(u, starts)
+    conventions.check_counts(counts, starts)
+    device, n, k, G = u.device, len(u), int(counts.sum()), len(counts)
+    mask = torch.zeros(conventions.mask_bytes(n), dtype=torch.uint8, device=device)
+    if k == n:
+        mask[: n // 8].fill_(255)
+        mask[n // 8 : n // 8 + 1].fill_((1 << n % 8) - 1)
+        return mask
+    # Not a constant, whose copy is waited for: while the density falls, each round has new counts.
+    asked = host.to_device(counts.contiguous(), device)
+    if (longest := int(starts.diff().max())) <= LONGEST_HELD:
+        cuts = host.constant(starts, device)
+        thresholds, take = torch.empty(2, G, dtype=torch.int64, device=device)
+        launch(_threshold_of_group, G, u, cuts, asked, thresholds, take, **_held(longest))
+        where = cuts[:-1], cuts[1:], thresholds, take, asked.cumsum(0) - asked
+    else:
+        cut, source = _pieces(starts, None, device), {"SOURCE": VECTOR.value, "RESIDUAL": False}
+        given, rest = (u, 0, 0, u, 0, u, 0.0), Sifted.nothing(G, cut)
+        thresholds, take, offsets = _thresholds(given, cut, rest, asked, n, source)
+        where = cut[0], cut[1], thresholds[cut[2]], take, offsets
+    # Programs run in any order, so one could overwrite entries of u that another has yet to read.
+    values = host.empty(k, device=device)
+    launch(_write_mask, len(take), u, *where, mask.view(torch.int32), values)
+    u[:k].copy_(values)
+    return mask
 
 
 def randk(
@@ -344,7 +446,7 @@ def entries(
             x = formed(v, tensors, T, residual, decay, t, i, inside, RESIDUAL)
         else:
             x = tl.load(v + i, mask=inside, other=0.0)
-        key = x.to(tl.uint32, bitcast=True) & tl.full([], _MAGNITUDE, tl.uint32)
+        key = _magnitudes(x)
     return key, x
 
 
@@ -433,6 +535,13 @@ class Sifted:
     index: torch.Tensor
     values: torch.Tensor
 
+    @staticmethod
+    def nothing(G: int, cut: torch.Tensor) -> Sifted:
+        """Returns that none of G groups with these pieces is sifted."""
+        fine = torch.zeros(G, dtype=torch.bool, device=cut.device)
+        index, values = (host.empty(0, t, cut.device) for t in (torch.int32, torch.float32))
+        return Sifted(fine, cut, index, values)
+
 
 def _plan(
     starts: torch.Tensor, counts: torch.Tensor, tensors: torch.Tensor | None
@@ -487,10 +596,7 @@ def sift(
     """
     device, G, P = cut.device, len(counts), cut.shape[1]
     if source["SOURCE"] == RANDOM.value:
-        nothing = torch.zeros(G, dtype=torch.bool, device=device)
-        return Sifted(
-            nothing, cut, host.empty(0, torch.int32, device), host.empty(0, device=device)
-        )
+        return Sifted.nothing(G, cut)
     made, room = host.made_of(
         counts, ("sifted", starts, tensors), partial(_plan, starts, counts, tensors)
     )

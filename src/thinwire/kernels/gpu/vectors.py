@@ -112,14 +112,21 @@ def _lanes(
 
 
 @kernel
+def lane_sums(lanes: Pointer, count: Number, column: Number) -> Number:
+    """Adds the rows of (64, count) float64 in order; a column past the end counts as the last."""
+    at = lanes + tl.minimum(column, count - 1)
+    row = tl.full(column.shape, count, tl.int64)
+    total = tl.full(column.shape, 0, tl.float64)
+    for _ in range(LANES):
+        total += tl.load(at)
+        at += row
+    return total
+
+
+@kernel
 def _add_lanes(lanes: Pointer, count: Number, out: Pointer) -> None:
     piece = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    total = tl.zeros([TILE], tl.float64)
-    at = lanes + piece
-    for _ in range(LANES):
-        total += tl.load(at, mask=piece < count, other=0.0)
-        at += count
-    tl.store(out + piece, total, mask=piece < count)
+    tl.store(out + piece, lane_sums(lanes, count, piece), mask=piece < count)
 
 
 BATCH = 1 << 15
