@@ -6,11 +6,14 @@ fails, and so does reading its memory from the host. All that leaves it is writt
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import gc
+import itertools
 import sys
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from weakref import finalize
 
@@ -19,9 +22,12 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten, tree_map
 
+import thinwire as tw
 from thinwire import kernels
-from thinwire.kernels import selfcheck
-from thinwire.kernels.gpu import pending, support
+from thinwire.kernels import cpu, selfcheck
+from thinwire.kernels.gpu import index, pending, support
+from thinwire.simulate import lockstep
+from thinwire.wire import device as bodies
 
 CUDA = torch.device("cuda", 0)
 
@@ -32,7 +38,8 @@ class Far(torch.Tensor):
     near: torch.Tensor
     left: list[tuple[int, ...]] = []  # noqa: RUF012
     counts: Counter[str] = Counter()  # noqa: RUF012
-    """Kernels launched, tensors brought there, and waits of the host for what lies there."""
+    """Kernels launched, tensors copied there, and waits of the host for what lies there; bytes
+    "to_device" and "to_host"; and "blocking" copies, for which the host waits, too."""
     storages: Counter[int] = Counter()  # noqa: RUF012
     """Tensors of each piece of its memory, by address."""
     held = peak = 0
@@ -77,6 +84,8 @@ class Far(torch.Tensor):
             return bring(args[0])
         if name == "copy_" and not isinstance(args[0], Far):
             return args[0].copy_(bring(args[1]))
+        if name == "copy_" and not isinstance(args[1], Far):
+            count_copy(args[1], blocking=True)
         if kwargs.get("device") is not None:
             kwargs["device"] = torch.device("cpu")
         mixed = [
@@ -106,8 +115,13 @@ WAITS = ("_local_scalar_dense", "nonzero", "equal", "is_nonzero", "_unique2", "u
 
 def bring(far: Far) -> torch.Tensor:
     Far.left.append(tuple(far.shape))
-    Far.counts["waits"] += 1
+    Far.counts.update(waits=1, to_host=far.near.nbytes)
     return far.near.clone()
+
+
+def count_copy(tensor: torch.Tensor, blocking: bool) -> None:
+    # Torch does nothing for an empty tensor.
+    Far.counts.update(copies=1, to_device=tensor.nbytes, blocking=blocking and tensor.numel() > 0)
 
 
 class Impostor(TorchFunctionMode):
@@ -119,21 +133,28 @@ class Impostor(TorchFunctionMode):
             given = [*args[1:], *kwargs.values()]
             device = next((x for x in given if isinstance(x, torch.device)), None)
             if device is not None and not isinstance(args[0], Far) and device.type == "cuda":
-                Far.counts["copies"] += 1
+                count_copy(args[0], blocking=not kwargs.get("non_blocking"))
                 return Far(args[0].clone())
             if device is not None and isinstance(args[0], Far):
                 if device.type == "cpu":
                     return bring(args[0])
                 return Far(args[0].near.clone()) if kwargs.get("copy") else args[0]
+        elif func is torch.Tensor.__setitem__ and isinstance(args[0], Far):
+            if isinstance(args[1], slice) and isinstance(args[2], int | float):
+                return args[0][args[1]].fill_(args[2])  # Torch would make a "meta" number of it.
         elif kwargs.get("device") == CUDA:
             return Far(func(*args, **{**kwargs, "device": torch.device("cpu")}))
         return func(*args, **kwargs)
 
 
-def launched(function: Any, programs: int, *given: Any, **constants: Any) -> None:
+def count_launch(function: Any, programs: int, *given: Any, **constants: Any) -> None:
     assert all(isinstance(x, Far) for x in given if isinstance(x, torch.Tensor)), function
     Far.counts["kernels"] += programs > 0
     Far.counts[function.fn.__name__] += programs > 0
+
+
+def launched(function: Any, programs: int, *given: Any, **constants: Any) -> None:
+    count_launch(function, programs, *given)
     support.launch(function, programs, *map(near, given), **constants)
 
 
@@ -142,16 +163,110 @@ failure = functools.cache(selfcheck.failure.__wrapped__)
 
 
 @contextmanager
-def impostor() -> Iterator[list[tuple[int, ...]]]:
-    """Puts the impostor in place; what leaves it is added to the list, by shape."""
+def impostor(interpreted: bool = True) -> Iterator[list[tuple[int, ...]]]:
+    """Puts the impostor in place; what leaves it is added to the list, by shape.
+
+    Args:
+        interpreted: if False, kernels are only counted, and the CPU's give their results. All else
+            happens as before, so copies, waits and memory can be counted for millions of entries.
+    """
     with pytest.MonkeyPatch.context() as patch, Impostor():
         for name, module in list(sys.modules.items()):
             if name.startswith("thinwire.kernels.gpu.") and name != support.__name__:
-                patch.setattr(module, "launch", launched, raising=False)
+                patch.setattr(
+                    module, "launch", launched if interpreted else count_launch, raising=False
+                )
         patch.setattr(pending, "address_of", lambda tensor: near(tensor).data_ptr())
         # What was found of a device that is not there holds for no impostor, nor the other way.
-        patch.setattr(selfcheck, "failure", failure)
+        patch.setattr(selfcheck, "failure", failure if interpreted else lambda device: "")
         kernels._default.cache_clear()
+        if not interpreted:
+            take_results_from_the_cpu(patch)
         Far.left = []
         yield Far.left
     kernels._default.cache_clear()
+
+
+def take_results_from_the_cpu(patch: pytest.MonkeyPatch) -> None:
+    table, tables = kernels._table("gpu", CUDA), kernels._table
+    both = {op: functools.partial(operate, op, getattr(table, op)) for op in kernels.OPERATIONS}
+    filled = dataclasses.replace(table, **both)
+    patch.setattr(kernels, "_table", lambda *key: filled if key == ("gpu", CUDA) else tables(*key))
+
+    def write_index(at: Far, *cut: torch.Tensor) -> tuple[Far, Far]:
+        room, size = index.write_index(at, *cut)
+        section = cpu.encode_index(at.near, *cut)
+        room.near[: len(section)], size.near[0] = section, len(section)
+        return room, size
+
+    def read_index(data: torch.Tensor, *given: Any) -> tuple[Far, int]:
+        at, used = index.read_index(data, *given)
+        at.near.copy_(cpu.decode_index(data, *given[2:5])[0])
+        return at, used
+
+    patch.setattr(bodies, "write_index", write_index)
+    patch.setattr(bodies, "read_index", read_index)
+
+
+def operate(name: str, on_device: Any, *given: Any) -> Any:
+    """Runs an operation whose kernels do nothing, and fills in what the CPU computes."""
+    with uncounted():
+        copies = kernels._to_cpu(given)
+    made, right = on_device(*given), getattr(cpu, name)(*copies)
+    if name in kernels._CHANGING:
+        with uncounted():
+            kernels._write_back(given[0], copies[0])
+
+    def fill(mine: Any, meant: Any) -> Any:
+        if isinstance(mine, Far):
+            mine.near.copy_(meant)
+        return mine if isinstance(mine, Far) else meant
+
+    return tree_map(fill, made, right)
+
+
+@contextmanager
+def uncounted() -> Iterator[None]:
+    counts, left = Far.counts.copy(), len(Far.left)
+    yield
+    Far.counts = counts
+    del Far.left[left:]
+
+
+def language_model(width: int, layers: int, words: int) -> list[tuple[int, ...]]:
+    """Returns the shapes of a GPT-2; the real one has 768, 12 and 50,257."""
+    w, norm = width, [(width,), (width,)]
+    attention, dense = (
+        [(w, 3 * w), (3 * w,), (w, w), (w,)],
+        [(w, 4 * w), (4 * w,), (4 * w, w), (w,)],
+    )
+    return [(words, w), (4 * w // 3, w), *layers * (norm + attention + norm + dense), *norm]
+
+
+def rounds_counted(
+    shapes: Sequence[tuple[int, ...]], N: int, rounds: int, settings: dict[str, Any]
+) -> Iterator[Counter[str]]:
+    """Yields the counts of each round of one worker on the impostor, beside others on the host.
+
+    "peak" is the most bytes that it takes there beside parameters, anchor and residual.
+    """
+    every = [[torch.zeros(shape) for shape in shapes] for _ in range(N)]
+    workers, draws = [], torch.Generator().manual_seed(0)
+    for rank, tensors in enumerate(every):
+        params = [torch.nn.Parameter(Far(t) if rank == 1 else t) for t in tensors]
+        inner = torch.optim.SGD(params, lr=0.1)
+        workers.append(tw.LocalSGD(params, inner, group=tw.Seat(rank, N), **settings))
+    cluster = tw.LockStep(workers)
+    gc.collect()
+    before = Far.held
+    for _ in range(rounds):
+        for tensor in itertools.chain(*every):
+            tensor.add_(torch.randn(tensor.shape, generator=draws))
+        Far.counts.clear()
+        Far.peak = Far.held
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(lockstep, "decoded_once", nullcontext)  # As ranks of their own do.
+            cluster.sync()
+        counts = Far.counts + Counter(peak=Far.peak - before)
+        assert torch.equal(workers[1].anchor.near, workers[0].anchor)
+        yield counts
