@@ -148,9 +148,11 @@ def streams() -> Callable[[], AbstractContextManager[Any]]:
 
 
 def constant(tensor: Tensor, device: torch.device) -> Tensor:
-    """Returns a constant tensor on that device; it is copied there only once."""
-    # This copy is waited for, since a later user may be in another stream.
-    return made_of(tensor, device, lambda: tensor.to(device))
+    """Returns a constant tensor on that device; it is copied there once, without a wait."""
+    # Each stream has its own copy, since it would not wait for that of another stream.
+    used = device.type == "cuda" and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    stream = torch.cuda.current_stream(device).cuda_stream if used else 0
+    return made_of(tensor, (device, stream), lambda: to_device(tensor, device))
 
 
 def made_of(tensor: Tensor, what: object, make: Callable[[], T]) -> T:

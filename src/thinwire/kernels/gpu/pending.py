@@ -52,22 +52,21 @@ class Places:
         held = tuple(t.detach().contiguous() for t in tensors)
         starts = _starts(tuple(t.numel() for t in held))
         where = tuple((address_of(t), KINDS[t.dtype]) for t in held)
-        return Places(starts, _table(starts, where, device), held)
+        return Places(starts, host.constant(_table(starts, where), device), held)
 
 
-@lru_cache(64)
+# A round reads the parameters in some hundred pieces, the same ones in each round.
+@lru_cache(4096)
 def _starts(sizes: tuple[int, ...]) -> torch.Tensor:
     """Returns where tensors of these sizes begin, the same tensor each time."""
     return starts_of(host.ints(sizes))
 
 
-@lru_cache(64)
-def _table(
-    starts: torch.Tensor, where: tuple[tuple[int, int], ...], device: torch.device
-) -> torch.Tensor:
+@lru_cache(4096)
+def _table(starts: torch.Tensor, where: tuple[tuple[int, int], ...]) -> torch.Tensor:
     """Returns the table of tensors at these addresses; parameters keep theirs, so it is cached."""
     columns = [address for address, _ in where], starts[:-1].tolist(), [kind for _, kind in where]
-    return torch.tensor(columns, dtype=torch.int64, device=host.CPU).to(device)
+    return torch.tensor(columns, dtype=torch.int64, device=host.CPU)
 
 
 def address_of(tensor: torch.Tensor) -> int:

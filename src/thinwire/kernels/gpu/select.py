@@ -369,8 +369,7 @@ def keep_largest(u: torch.Tensor, starts: torch.Tensor, counts: torch.Tensor) ->
         mask[: n // 8].fill_(255)
         mask[n // 8 : n // 8 + 1].fill_((1 << n % 8) - 1)
         return mask
-    # Not a constant, whose copy is waited for: while the density falls, each round has new counts.
-    asked = host.to_device(counts.contiguous(), device)
+    asked = host.constant(counts, device).contiguous()
     if (longest := int(starts.diff().max())) <= LONGEST_HELD:
         cuts = host.constant(starts, device)
         thresholds, take = torch.empty(2, G, dtype=torch.int64, device=device)
