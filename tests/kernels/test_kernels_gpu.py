@@ -413,9 +413,9 @@ def test_two_levels_agree_for_more_groups_than_one_program_moves(gpu: Kernels) -
     )
 
 
-def test_what_is_not_finite_shows_in_the_magnitudes_also_beside_a_zero(gpu: Kernels) -> None:
+def test_what_is_not_finite_shows_in_the_magnitudes_also_beside_a_zero(table: Kernels) -> None:
     v = torch.tensor([[1.0, other, bad] for bad in (torch.nan, -torch.inf) for other in (0, 2)])
-    _, levels = gpu.two_levels(there(v.view(-1)), torch.arange(0, 13, 3))
+    _, levels = table.two_levels(v.view(-1), torch.arange(0, 13, 3))
     assert not levels[:, 1].isfinite().any()
 
 

@@ -95,7 +95,6 @@ class TwoLevel(Quantizer):
 
     scales: ClassVar[int] = 2
     by_block: ClassVar[bool] = True
-    scales_show_nonfinite: ClassVar[bool] = False
     top: ClassVar[int] = 3
     width: ClassVar[int] = 2
     scope: Scope = "tensor"

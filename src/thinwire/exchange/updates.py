@@ -94,14 +94,19 @@ class Codec:
         C, key = run.compressor, run.key(self.ctx.key)
         whole = C.layout(run.spans)
         collected = Collected(whole)
+        # Finite scales mean finite values. To check the values would wait for a device once more.
+        Q = C.quantizer
+        by_scales = self.ctx.device != host.CPU and Q.scales and Q.scales_show_nonfinite
         for part in parts:
             places, values = select(u, part, key)
-            if (broken := _first_nonfinite(values, part)) >= 0:
+            if not by_scales and (broken := _first_nonfinite(values, part)) >= 0:
                 return part.tensor + broken
-            sent = Payload(part.padded, None, C.quantizer.encode(values, part.padded, key), key)
+            sent = Payload(part.padded, None, Q.encode(values, part.padded, key), key)
+            unsure = isinstance(sent.values, Codes) and not largest(sent, C) < host.LARGEST
+            if unsure and by_scales and (broken := _first_nonfinite(values, part)) >= 0:
+                return part.tensor + broken
             del values  # Before the index section takes memory, too.
             # Finite values may become infinite when they are rescaled.
-            unsure = isinstance(sent.values, Codes) and largest(sent, C) >= host.LARGEST
             if unsure and (broken := _first_nonfinite(C.values(sent), part)) >= 0:
                 return part.tensor + broken
             collected.add(part, sent.values)

@@ -150,7 +150,7 @@ def two_levels(v: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, tor
         m, zero = v[lo:hi].to(torch.float64).abs(), bool((v[lo:hi] == 0).any())
         t, a, b = 0.0 if zero else math.inf, 0.0, 0.0
         for again in range(LLOYD_ROUNDS - 1, -1, -1):
-            above = m > t
+            above = ~(m <= t)  # With a NaN, which so shows in b even if a is 0.
             many, n = int(above.sum()), hi - lo
             low = lane_sum(m.where(~above, 0.0), lo)
             high = lane_sum(m.where(above, 0.0), lo)
