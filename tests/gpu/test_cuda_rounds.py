@@ -20,11 +20,11 @@ SHAPES = ((300, 70), (70,), (0,), (3,))
 D = sum(torch.Size(shape).numel() for shape in SHAPES)
 
 
-def trained(N: int, device: str, settings: dict, rounds: int = 3) -> tw.LockStep:
+def trained(N: int, device: str, settings: dict, rounds: int = 3, shapes=SHAPES) -> tw.LockStep:
     shells, every = [], []
     for rank in range(N):
         draw = torch.Generator().manual_seed(0)
-        tensors = [torch.randn(shape, generator=draw) for shape in SHAPES]
+        tensors = [torch.randn(shape, generator=draw) for shape in shapes]
         params = [torch.nn.Parameter(t.to(device)) for t in tensors]
         inner = torch.optim.SGD(params, lr=0.125)
         shells.append(tw.LocalSGD(params, inner, group=tw.Seat(rank, N), **settings))
@@ -54,6 +54,16 @@ def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
         ends(trained(4, "cuda", settings)), ends(trained(4, "cpu", settings)), strict=True
     ):
         assert torch.equal(a, b)
+
+
+@pytest.mark.parametrize("settled", [False, True])
+@pytest.mark.parametrize("N", [2, 5])
+def test_the_default_of_a_large_model_ends_in_the_bits_of_the_host(N: int, settled: bool) -> None:
+    settings, shapes = dict(tw.qsparse_local_sgd(H=1)), ((1500, 700), (700,), (0,), (300, 999))
+    if settled:
+        settings["compressor"] = settings["compressor"].settled
+    there, here = (ends(trained(N, device, settings, shapes=shapes)) for device in ("cuda", "cpu"))
+    assert all(map(torch.equal, there, here))
 
 
 @pytest.mark.parametrize("table", kernels.NAMES[:2])

@@ -24,10 +24,13 @@ from torch.utils._pytree import tree_flatten, tree_map
 
 import thinwire as tw
 from thinwire import kernels
+from thinwire.compress import slices
+from thinwire.exchange import outcome, sharded
 from thinwire.kernels import cpu, selfcheck
 from thinwire.kernels.gpu import index, pending, support
 from thinwire.simulate import lockstep
 from thinwire.wire import device as bodies
+from thinwire.wire import update
 
 CUDA = torch.device("cuda", 0)
 
@@ -243,30 +246,68 @@ def language_model(width: int, layers: int, words: int) -> list[tuple[int, ...]]
     return [(words, w), (4 * w // 3, w), *layers * (norm + attention + norm + dense), *norm]
 
 
-def rounds_counted(
-    shapes: Sequence[tuple[int, ...]], N: int, rounds: int, settings: dict[str, Any]
-) -> Iterator[Counter[str]]:
-    """Yields the counts of each round of one worker on the impostor, beside others on the host.
+@contextmanager
+def as_large_models(pieces: int = sharded.PIECES) -> Iterator[None]:
+    """Makes rounds of small models use masks, slices and tiles, and shard in so many pieces."""
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (slices, update):
+            patch.setattr(module, "LONG", 64)
+        patch.setattr(slices, "LEAST_BYTES", 1)
+        patch.setattr(outcome, "LEAST_TILE", 256)
+        patch.setattr(sharded, "LEAST_PIECE", 1)
+        patch.setattr(sharded, "PIECES", pieces)
+        slices.slices_of.cache_clear()
+        yield
+    slices.slices_of.cache_clear()
 
-    "peak" is the most bytes that it takes there beside parameters, anchor and residual.
-    """
-    every = [[torch.zeros(shape) for shape in shapes] for _ in range(N)]
-    workers, draws = [], torch.Generator().manual_seed(0)
-    for rank, tensors in enumerate(every):
-        params = [torch.nn.Parameter(Far(t) if rank == 1 else t) for t in tensors]
-        inner = torch.optim.SGD(params, lr=0.1)
-        workers.append(tw.LocalSGD(params, inner, group=tw.Seat(rank, N), **settings))
-    cluster = tw.LockStep(workers)
-    gc.collect()
-    before = Far.held
-    for _ in range(rounds):
-        for tensor in itertools.chain(*every):
-            tensor.add_(torch.randn(tensor.shape, generator=draws))
+
+class OneOnDevice:
+    """N workers, of which the second is on the impostor: all that is counted there is its own."""
+
+    def __init__(
+        self, shapes: Sequence[tuple[int, ...]], N: int, settings: dict[str, Any], far: bool = True
+    ) -> None:
+        self.every = [[torch.zeros(shape) for shape in shapes] for _ in range(N)]
+        self.workers, self.draws = [], torch.Generator().manual_seed(0)
+        for rank, tensors in enumerate(self.every):
+            params = [torch.nn.Parameter(Far(t) if far and rank == 1 else t) for t in tensors]
+            inner = torch.optim.SGD(params, lr=0.1)
+            self.workers.append(tw.LocalSGD(params, inner, group=tw.Seat(rank, N), **settings))
+        self.cluster = tw.LockStep(self.workers)
+        gc.collect()
+        self.held = Far.held
+
+    def move(self) -> None:
+        """Changes all parameters at random, but for each matrix's first row."""
+        for tensor in itertools.chain(*self.every):
+            rows = tensor[tensor.dim() - 1 :]
+            rows.add_(torch.randn(rows.shape, generator=self.draws))
+
+    def round(self) -> Counter[str]:
+        """Runs a round and returns its counts; "peak" is beside model, anchor and residual."""
+        self.move()
         Far.counts.clear()
         Far.peak = Far.held
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(lockstep, "decoded_once", nullcontext)  # As ranks of their own do.
-            cluster.sync()
-        counts = Far.counts + Counter(peak=Far.peak - before)
-        assert torch.equal(workers[1].anchor.near, workers[0].anchor)
-        yield counts
+            self.cluster.sync()
+        return Far.counts + Counter(peak=Far.peak - self.held)
+
+    def state(self) -> list[torch.Tensor]:
+        """Returns the bits of all parameters, anchors and residuals."""
+        kept = [near(t) for w in self.workers for t in (w.anchor, w.residual)]
+        return [t.view(torch.int32) for t in (*kept, *itertools.chain(*self.every))]
+
+
+def rounds_of_the_default(
+    shapes: Sequence[tuple[int, ...]], N: int
+) -> Iterator[tuple[str, Counter[str]]]:
+    """Yields the counts of the default's first two rounds, and of a settled one."""
+    default = tw.qsparse_local_sgd()
+    group = OneOnDevice(shapes, N, default)
+    yield "round 0", group.round()
+    yield "round 1", group.round()
+    del group
+    group = OneOnDevice(shapes, N, {**default, "compressor": default["compressor"].settled})
+    group.round()  # It leaves on the device what stays there.
+    yield "settled", group.round()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import math
 import threading
 from contextlib import contextmanager, nullcontext, suppress
 
@@ -23,7 +24,16 @@ pytest.importorskip("triton", minversion="3.6")
 if torch.cuda.is_available():
     pytest.skip("here is a real one: tests/gpu", allow_module_level=True)
 
-from impostor import CUDA, Far, impostor, near
+from impostor import (
+    CUDA,
+    Far,
+    OneOnDevice,
+    as_large_models,
+    impostor,
+    language_model,
+    near,
+    rounds_of_the_default,
+)
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:overflow encountered:RuntimeWarning"),
@@ -210,9 +220,9 @@ def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     [
         # The norms, and the fit, of what is kept, or is it finite; what is said; is what was heard
         # sound, and of values that have no scales: is their sum finite.
-        (tw.TopK(density=0.1) >> tw.QSGD(bits=4), {"waits": 4, "copies": 9, "kernels": 23}),
-        (tw.TopK(density=0.1) >> tw.Sign(), {"waits": 3, "copies": 8, "kernels": 18}),
-        (tw.TopK(density=0.1), {"waits": 3, "copies": 4, "kernels": 13}),
+        (tw.TopK(density=0.1) >> tw.QSGD(bits=4), {"waits": 4, "copies": 6, "kernels": 19}),
+        (tw.TopK(density=0.1) >> tw.Sign(), {"waits": 3, "copies": 5, "kernels": 15}),
+        (tw.TopK(density=0.1), {"waits": 3, "copies": 2, "kernels": 11}),
     ],
     ids=repr,
 )
@@ -228,6 +238,80 @@ def test_a_round_waits_for_the_device_four_times_at_most(
         assert {name: Far.counts[name] / 2 for name in most} == most
 
 
+DEFAULT = tw.qsparse_local_sgd()
+RAGGED = ((20, 15), (0,), (7,), (190,))
+
+
+@pytest.mark.parametrize(
+    ("N", "round"),
+    [
+        (2, 1),
+        *(pytest.param(2, round, marks=pytest.mark.slow) for round in (0, 99)),
+        *(pytest.param(5, round, marks=pytest.mark.slow) for round in (1, 99)),
+    ],
+)
+def test_masks_slices_and_tiles_of_the_default_end_in_the_bits_of_the_host(
+    N: int, round: int
+) -> None:
+    settings = {**DEFAULT, "compressor": DEFAULT["compressor"].in_round(round)}
+    with as_large_models(pieces=1), impostor():
+        far, near = (OneOnDevice(RAGGED, N, settings, there) for there in (True, False))
+        counts, _ = far.round(), near.round()
+    assert all(map(torch.equal, far.state(), near.state()))
+    assert (counts["_write_mask"] > 0) == ((N, round) not in ((2, 0), (2, 99)))
+    assert counts["_step"] > 1
+    assert counts["_put"] > 1
+
+
+@pytest.mark.slow
+def test_counts_are_the_same_whether_kernels_are_interpreted_or_not() -> None:
+    found = []
+    for interpreted in (False, False, True):  # The first leaves the constants on the device.
+        with as_large_models(), impostor(interpreted):
+            group = OneOnDevice(RAGGED, 2, DEFAULT)
+            found.append([group.round(), group.round()])
+    for counted, run in zip(*found[1:], strict=True):
+        # Tables of addresses are copied for each new model.
+        for name in ("kernels", "waits", "to_host"):
+            assert counted[name] == run[name]
+        assert counted["peak"] == pytest.approx(run["peak"], rel=0.2)
+
+
+COUNTED = "to_host", "to_device", "peak", "waits", "copies", "launches"
+LIMITS = {
+    (2, "round 0"): (0.26, 0.30, 1.7, 15, 220, 1150),
+    (2, "round 1"): (0.28, 0.46, 2.0, 29, 240, 1600),
+    (2, "settled"): (0.06, 0.08, 1.3, 6, 10, 410),
+    (5, "round 0"): (0.26, 0.45, 1.7, 20, 250, 1100),
+    (5, "round 1"): (0.28, 0.67, 1.4, 28, 220, 1500),
+    (5, "settled"): (0.09, 0.25, 1.7, 38, 140, 2200),
+}
+"""The first three are bytes a parameter. Codes of all entries take 0.25, and a mask 0.125."""
+
+
+@pytest.mark.parametrize("N", [2, pytest.param(5, marks=pytest.mark.slow)])
+def test_the_default_stays_on_the_device_and_only_what_is_sent_crosses(N: int) -> None:
+    shapes = language_model(width=96, layers=2, words=1000)
+    d = sum(map(math.prod, shapes))
+    with as_large_models(pieces=10), impostor(interpreted=False):
+        for name, counts in rounds_of_the_default(shapes, N):
+            counts["launches"] = counts["kernels"] + counts["operations"]
+            for what, most in zip(COUNTED, LIMITS[N, name], strict=True):
+                assert 0 < counts[what] <= most * (d if what in COUNTED[:3] else 1), (name, what)
+            assert not counts["blocking"]
+
+
+@pytest.mark.parametrize(("N", "bad"), [(2, torch.nan), (5, -torch.inf)])
+def test_a_device_names_the_tensor_that_is_not_finite_in_a_later_slice(N: int, bad: float) -> None:
+    with as_large_models(pieces=1), impostor(interpreted=False):
+        group = OneOnDevice(RAGGED, N, DEFAULT)
+        group.every[1][3][100] = bad  # Beside zeros.
+        with pytest.raises(tw.NonFiniteError) as raised:
+            group.cluster.sync()
+    assert list(raised.value.found) == [(1, group.workers[1].worker.spans.names[3])]
+    assert not group.workers[1].residual.near.any()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
@@ -236,7 +320,7 @@ def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
     lengths, N = [40_000] * 8, 8
     settings = {"compressor": tw.TopK(density=0.01) >> tw.QSGD(bits=4), **FEEDBACK}
     vector = 4 * sum(lengths)
-    with impostor():
+    with impostor(interpreted=False):
         workers, every = [], []
         for rank in range(N):  # The first on the device, whose memory is its alone.
             every.append([torch.zeros(n, dtype=dtype) for n in lengths])
