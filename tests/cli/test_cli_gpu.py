@@ -45,7 +45,8 @@ def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -
         if part.name in ("mixed", "rounds"):
             found = gpu.run(part, SMALL, 120)
             assert found["ok"], found
-            assert len(found["rows"]) == (2 if part.name == "mixed" else 1)
+            rounds = [row.get("round") for row in found["rows"]]
+            assert rounds == ([None] * 2 if part.name == "mixed" else ["0", "1", "settled"])
 
 
 def hangs(rank: int, N: int, args: dict[str, Any], say: Any) -> None:

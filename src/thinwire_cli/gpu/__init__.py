@@ -51,7 +51,7 @@ PARTS = (
     Part("operations", "Every operation: the same bits as on the host", 120),
     Part("parameters", "Parameters of each type", 30),
     Part("presets", "Every preset: the same bits as on the host", 90),
-    Part("mixed", "A rank on the device and one on the host", 40, 2),
+    Part("mixed", "A rank on the device and one on the host", 60, 2),
     Part("nccl", "Two cards by NCCL", 60, 2),
     Part("rounds", "Rounds of 100 million parameters, two workers on one card", 150, 2),
     Part("speed", "Speed, compared with a copy and with plain torch", 120),

@@ -7,6 +7,7 @@ interpreter, which shows that a part runs; `args["small"]` then skips the long v
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -34,13 +36,17 @@ LONG = (1 << 31) + 5000
 LAST = 1_000_000
 ROOM = 40 << 30
 """Bytes that `long_vectors` needs, on the device and on the host."""
+DEFAULT = "qsparse_local_sgd"
 PRESETS = {
-    "qsparse_local_sgd": tw.qsparse_local_sgd(H=1, density=0.01),
+    DEFAULT: tw.qsparse_local_sgd(H=1),
+    f"{DEFAULT}, Sharded": tw.qsparse_local_sgd(H=1, exchange=tw.Sharded()),
+    f"{DEFAULT}, density 0.01": tw.qsparse_local_sgd(H=1, density=0.01),
     "sparseloco": tw.sparseloco(H=1),
     "qprsgd_ring": tw.qprsgd_ring(H=1),
     "diloco": tw.diloco(H=1),
 }
-"""A sparse method, one that works in chunks, a dense one with codes, and an exact one."""
+"""The default; the same as it runs with many workers; a sparser method, one that works in chunks,
+a dense one with codes, and an exact one."""
 
 
 @contextmanager
@@ -211,9 +217,19 @@ def _trained(device: torch.device, settings: dict[str, Any]) -> list[Tensor]:
 
 
 def mixed(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs a rank on the device beside one on the host: equal bits after five rounds."""
+    """Runs a rank on the device beside one on the host: equal bits after five rounds.
+
+    The default's first rounds send masks, and its settled ones indices: it tries both.
+    """
+    first = [PRESETS[name] for name in PRESETS if name.startswith(DEFAULT)]
+    d, methods = (500, first[:1]) if args["small"] else (1_000_000, [*first, *map(_settled, first)])
     with on(args) if rank == 0 else nullcontext(host.CPU) as device:
-        _train(rank, device, tw.qsparse_local_sgd(H=1, density=0.01), emit)
+        _train(rank, device, d, methods, emit)
+
+
+def _settled(settings: Any) -> Any:
+    """Returns a preset with the compressor of its last rounds."""
+    return {**settings, "compressor": settings["compressor"].settled}
 
 
 def nccl(rank: int, N: int, args: Args, emit: Emit) -> None:
@@ -223,47 +239,70 @@ def nccl(rank: int, N: int, args: Args, emit: Emit) -> None:
             emit("row", ok=True, skipped="this machine has only one card")
         return
     group = torch.distributed.new_group([0, 1], backend="nccl")
-    _train(rank, torch.device("cuda", rank), tw.local_sgd(H=1), emit, group)
+    _train(rank, torch.device("cuda", rank), 10_000, [tw.local_sgd(H=1)], emit, group)
 
 
-def _train(rank: int, device: torch.device, settings: Any, emit: Emit, group: Any = None) -> None:
-    """Runs five rounds and reports a digest of the parameters."""
-    model, optimizer = _replica(device, 10_000, settings, group)
-    for round in range(5):
-        _gradients(model, 10 * round + rank)
-        optimizer.step()
-    digest = hashlib.sha256(optimizer.anchor.cpu().numpy().tobytes()).hexdigest()
-    emit("end", device=str(device), digest=digest)
+def _train(
+    rank: int, device: torch.device, d: int, methods: list[Any], emit: Emit, group: Any = None
+) -> None:
+    """Runs five rounds of each method and reports one digest of all their parameters."""
+    digest = hashlib.sha256()
+    for settings in methods:
+        model, optimizer = _replica(device, d, settings, group)
+        for round in range(5):
+            _gradients(model, 10 * round + rank)
+            optimizer.step()
+        digest.update(optimizer.anchor.cpu().numpy().tobytes())
+    emit("end", device=str(device), digest=digest.hexdigest())
 
 
 def rounds(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs two workers on one card: a round's seconds, launches, copies and waits, and memory."""
-    d = 10_000 if args["small"] else 100_000_000
-    for name in ("qsparse_local_sgd",) if args["small"] else PRESETS:
-        with on(args) as device:
-            model, optimizer = _replica(device, d, PRESETS[name])
-            cuda = device.type == "cuda"
-            _gradients(model, rank)
-            for _ in range(2):
-                optimizer.step()
-            if cuda:
-                torch.cuda.synchronize(device)
-                torch.cuda.reset_peak_memory_stats(device)
-            before = torch.cuda.memory_allocated(device) if cuda else 0
-            began = time.perf_counter()
-            for _ in range(2):
-                optimizer.step()
-            if cuda:
-                torch.cuda.synchronize(device)
-            seconds = (time.perf_counter() - began) / 2
-            peak = torch.cuda.max_memory_allocated(device) - before if cuda else 0
-            counted = _counted(optimizer.step)
-            if rank == 0:
-                emit(
-                    "row", preset=name, ok=True, ms=round(1e3 * seconds, 1), **counted,
-                    peak_vectors=round(peak / 4 / d, 2),
-                )  # fmt: skip
-            del model, optimizer
+    """Runs two workers on one card: a round's seconds, launches, copies and waits, and memory.
+
+    It measures a settled round of each method, and the default's first two rounds.
+    """
+    d = 500 if args["small"] else 100_000_000
+    runs: list[tuple[str, Any, tuple[str, ...]]] = [(DEFAULT, PRESETS[DEFAULT], ("0", "1"))]
+    for name in (DEFAULT,) if args["small"] else PRESETS:
+        runs.append((name, _settled(PRESETS[name]), ("", "settled")))
+    with on(args) as device:
+        for name, settings, labels in runs:
+            # The profiler slows a round down, so it has a run of its own. That also compiles.
+            counted, timed = (
+                _two_rounds(rank, device, d, settings, measure)
+                for measure in (_counted, partial(_timed, device=device, d=d))
+            )
+            for label, counts, times in zip(labels, counted, timed, strict=True):
+                if rank == 0 and label:
+                    emit("row", preset=name, round=label, ok=True, **times, **counts)
+
+
+def _two_rounds(
+    rank: int, device: torch.device, d: int, settings: Any,
+    measure: Callable[[Callable[[], Any]], dict[str, Any]],
+) -> list[dict[str, Any]]:  # fmt: skip
+    """Returns what `measure` finds of the first two rounds of a new model."""
+    gc.collect()  # Frees the model before.
+    model, optimizer = _replica(device, d, settings)
+    _gradients(model, rank)
+    torch.distributed.barrier()  # So that no round waits for the other rank's start.
+    return [measure(optimizer.step) for _ in range(2)]
+
+
+def _timed(step: Callable[[], Any], device: torch.device, d: int) -> dict[str, Any]:
+    """Returns one step's milliseconds, and the most vectors that it adds to the device's memory."""
+    cuda = device.type == "cuda"
+    if cuda:
+        torch.cuda.synchronize(device)
+        torch.cuda.reset_peak_memory_stats(device)
+    before = torch.cuda.memory_allocated(device) if cuda else 0
+    began = time.perf_counter()
+    step()
+    if cuda:
+        torch.cuda.synchronize(device)
+    seconds = time.perf_counter() - began
+    peak = torch.cuda.max_memory_allocated(device) - before if cuda else 0
+    return {"ms": round(1e3 * seconds, 1), "peak_vectors": round(peak / 4 / d, 2)}
 
 
 def _counted(step: Callable[[], Any]) -> dict[str, Any]:

@@ -118,6 +118,22 @@ def _rotate(table: Kernels, v: Tensor) -> Callable[[], Any]:
     return lambda: table.hadamard(cut, starts, starts, KEY, False)
 
 
+def _mask(table: Kernels, v: Tensor) -> Callable[[], Any]:
+    starts, counts, u = host.ints([0, len(v)]), host.ints([len(v) // 2]), torch.empty_like(v)
+    return lambda: table.keep_largest(u.copy_(v), starts, counts)
+
+
+def _fit(table: Kernels, v: Tensor) -> Callable[[], Any]:
+    starts = host.ints([0, len(v)])
+    return lambda: table.two_levels(v, starts)
+
+
+def _look_up(table: Kernels, v: Tensor) -> Callable[[], Any]:
+    packed = torch.full((kernels.packed_bytes(len(v), 2),), 0x1B, dtype=torch.uint8).to(v.device)
+    starts, books = host.ints([0, len(v)]), torch.tensor([[-1.0, -2.0, 1.0, 2.0]])
+    return lambda: table.look_up(packed, 2, starts, books)
+
+
 def _message(table: Kernels, v: Tensor) -> Callable[[], Any]:
     """A message's whole work: compress, copy to the host and encode, subtract from v."""
 
@@ -136,6 +152,9 @@ CASES = (
     Case("top-k 1 %", _select, 4, 0.5, lambda v: v.abs().topk(round(0.01 * len(v)), sorted=False)),
     Case("top-k 64 of each 4096", _in_chunks, 4, 0.5,
          lambda v: v[: len(v) // 4096 * 4096].view(-1, 4096).abs().topk(64, sorted=False)),
+    Case("copy, and keep the largest half by a mask", _mask, 14.125),
+    Case("fit two levels and pack, 2 bits", _fit, 4.25),
+    Case("look up codes, 2 bits", _look_up, 4.25, 0.8),
     Case("random-k 1 %", _draw, 0.08),
     Case("write the places of 1 %", _write, 0.09),
     Case("read the places of 1 %", _read, 0.09),
