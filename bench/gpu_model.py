@@ -1,9 +1,9 @@
 """What a round takes on a GPU, reckoned: bytes, launches and waits, with no card at hand.
 
-Launches, copies and waits are counted in a small round, on a device of the tests that is none; they
-do not grow with the model. Bytes follow from what each step reads and writes of an entry. A step
-takes as long as memory takes for its bytes, at the share of the bandwidth that copies reach. What
-the host does with frames is measured here, on one thread.
+Launches, copies and waits are counted on the tests' simulated device, for a narrow GPT-2, cut
+into slices, tiles and frames as a large one is. Bytes follow from what each step reads and writes
+of an entry. A step takes as long as memory takes for its bytes, at the share of the bandwidth that
+copies reach. What the host does with frames is measured here, on one thread.
 
     python bench/gpu_model.py
 
@@ -13,11 +13,12 @@ No time in the table was measured on a GPU. `make gpu` measures.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable
-from contextlib import nullcontext
 from datetime import datetime, timezone
 from pathlib import Path
 
@@ -26,16 +27,23 @@ os.environ["PYTHONWARNINGS"] = "ignore::RuntimeWarning"
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "shell"))
 
 import torch
-from impostor import Far, impostor
+from impostor import OneOnDevice, as_large_models, impostor, language_model, rounds_of_the_default
 from isal.isal_zlib import crc32
 
 import thinwire as tw
-from thinwire.kernels.gpu import select
+from thinwire import host, kernels
+from thinwire.compress import slices
+from thinwire.flat import Spans
+from thinwire.kernels import cpu
+from thinwire.kernels.conventions import LLOYD_ROUNDS
 from thinwire.runs import ran_on
-from thinwire.simulate import lockstep
-from thinwire.wire.body import pack
+from thinwire.wire.body import Reader, pack
+from thinwire.wire.update import read_places, write_mask
 
 D, N = 100_000_000, 8
+SHAPES = language_model(width=144, layers=12, words=9423)
+"""GPT-2's tensors in their proportions: the embedding is 31 % of the parameters."""
+SMALL = sum(map(math.prod, SHAPES))
 CARDS = {"H200": 4.8e12, "A100": 2.0e12, "RTX 4090": 1.0e12}
 """Bytes a second of their memory, as their makers give it."""
 REACHED = 0.85
@@ -58,42 +66,31 @@ STEPS = {
         "sums where the parameters lie, the mean, anchor and parameters": 20.0,
     },
     DENSE: {
-        "difference, and u": 32.0,
+        "u, slice by slice": 16.0,
         "norm, quantize and pack, fit": 13.0,
-        "residual less what was said": 8.5,
-        f"{N} updates checked and added": N * 9.0,
-        "mean, outer step, parameters": 36.0,
+        "residual less what was said": 28.0,
+        f"{N} updates checked, decoded and added": N * 17.0,
+        "sums where the parameters lie, the mean, anchor and parameters": 20.0,
     },
 }
 """Bytes that each step reads and writes, for each entry of the model."""
 
 
-def counted(C: tw.Compressor) -> dict[str, float]:
-    """Returns what one of N workers asks of its device in a round, of tensors that are sifted."""
-    # Each rank decodes for itself, and small tensors take the way of large ones.
-    lockstep.decoded_once, select.LONGEST_HELD = nullcontext, 0
-    with impostor():
-        workers = []
-        for rank in range(N):
-            params = [torch.nn.Parameter(Far(torch.randn(n))) for n in (300, 20, 400)]
-            inner = torch.optim.SGD(params, lr=0.1)
-            given = {"group": tw.Seat(rank, N), "exchange": tw.Gather(), "compressor": C}
-            workers.append(tw.LocalSGD(params, inner, **given))
-        cluster = tw.LockStep(workers)
-        cluster.sync()
-        cluster.sync()  # The first one leaves on the device what stays there.
-        Far.counts.clear()
-        cluster.sync()
-        return {name: count / N for name, count in Far.counts.items()}
+def counted(C: tw.Compressor) -> Counter[str]:
+    """Returns what one of N workers asks of its device in a round."""
+    with as_large_models(), impostor(interpreted=False):
+        group = OneOnDevice(SHAPES, N, {"exchange": tw.Gather(), "compressor": C})
+        group.round()  # The first one leaves on the device what stays there.
+        return group.round()
 
 
 def least(work: Callable[[], object]) -> float:
-    """Returns the least seconds of five."""
+    """Returns the least seconds that this thread computes, of five runs."""
     took = []
     for _ in range(5):
-        began = time.perf_counter()
+        began = time.thread_time()
         work()
-        took.append(time.perf_counter() - began)
+        took.append(time.thread_time() - began)
     return min(took)
 
 
@@ -122,7 +119,11 @@ def table(C: tw.Compressor) -> list[str]:
         "the same over PCIe": (N + 1) * frame / PCIE,
         f"{passes:.0f} times the gaps of long streams, 2048 by each thread": passes * 2048 * GAP,
     }
-    lines = [f"## `{C!r}`", "", f"| | bytes an entry | {' | '.join(CARDS)} |"]
+    lines = [
+        f"## `{C!r}`, {N} workers, `Gather`",
+        "",
+        f"| | bytes an entry | {' | '.join(CARDS)} |",
+    ]
     lines.append(f"|---|---|{'---|' * len(CARDS)}")
     totals = dict.fromkeys(CARDS, sum(other.values()))
     for name, moved in steps.items():
@@ -137,21 +138,110 @@ def table(C: tw.Compressor) -> list[str]:
     return [*lines, f"| all of it, one after the other | {sum(steps.values()):.0f} | {cells} |", ""]
 
 
+def encoded(p: float) -> float:
+    """Returns the bytes that a device moves for an entry, to keep a share p in two levels."""
+    fitted = p * (4 * LLOYD_ROUNDS + 4.25)
+    if p <= 1 / slices.SPARSE:
+        return 12 + 1.7 * p * 32 + fitted
+    # u; four digits, a count and the mask; the kept values written, and moved to the front.
+    return 16 + (p < 1) * (24 + 12 * p) + fitted
+
+
+def added(p: float) -> float:
+    """Returns the bytes that a device moves for an entry, to look such an update up and add it."""
+    return 4.25 * p + (p * (12 + 64) if p <= 1 / slices.SPARSE else 4 * p + 8)
+
+
+def masks_on_host(C: tw.Compressor) -> tuple[float, float]:
+    """Returns the seconds in which the host writes, and reads, the places of D entries."""
+    n = 2_000_000
+    ((part,),) = slices.slices_of(C, Spans.of(n), None, 1)
+    if not part.is_dense or part.layout.kept == n:
+        return 0.0, 0.0
+    mask = kernels.active().keep_largest(torch.randn(n), part.layout.groups, part.layout.counts)
+    section = write_mask(mask, part.layout)
+    write = least(lambda: write_mask(mask, part.layout))
+    read = least(lambda: read_places(Reader(section, "here"), part, host.CPU))
+    return write * D / n, read * D / n
+
+
+def default_row(n: int, name: str, asked: Counter[str]) -> tuple[str, str]:
+    """Returns what is counted in a round of the default with n workers, and what is reckoned."""
+    C = tw.qsparse_local_sgd()["compressor"]
+    C = C.settled if name == "settled" else C.in_round(int(name.split()[1]))
+    exchange, _ = tw.Auto().choose(C, n)
+    p, (write, read) = C.sparsifier.density, masks_on_host(C)
+    # 36: the residual's u, zeros for the sum, and the outer step.
+    moved, coding = 36 + encoded(p) + (n + 1) * added(p), write + (n - 1) * read
+    if isinstance(exchange, tw.Sharded):
+        back = exchange.way_back(C)
+        q, (write_back, read_back), others = back.sparsifier.density, masks_on_host(back), 1 - 1 / n
+        # An owner sums u and the updates twice: for the mean, and for its residual.
+        moved = 36 + added(q) + others * (encoded(p) + 3 * added(p))
+        moved += (72 + encoded(q) + added(q)) / n
+        coding = others * (write + read + read_back) + write_back / n
+    down, up, peak = (asked[what] / SMALL for what in ("to_host", "to_device", "peak"))
+    launches = asked["kernels"] + asked["operations"]
+    waits = asked["waits"] + asked["blocking"]
+    first = f"| {n}, `{type(exchange).__name__}` | {name} |"
+    counts = f" {down:.2f} | {up:.2f} | {peak:.2f} | {waits} | {asked['copies']} | {launches} |"
+    seconds = [
+        LAUNCH * (launches + asked["copies"]) + WAIT * waits,
+        (down + up) * D / PCIE,
+        coding,
+        asked["_read_gaps"] * 2048 * GAP,
+        *(moved * D / (REACHED * rate) for rate in CARDS.values()),
+    ]
+    return first + counts, f"{first} {moved:.0f} |" + "".join(f" {1e3 * t:.0f} |" for t in seconds)
+
+
+def default_tables() -> list[str]:
+    rows = []
+    for n in (2, 5):
+        with as_large_models(), impostor(interpreted=False):
+            found = list(rounds_of_the_default(SHAPES, n))
+        rows += [default_row(n, *each) for each in found]
+    return [
+        "## The default, `qsparse_local_sgd()`",
+        "",
+        "Counted for one worker. Bytes are for each parameter; the peak is the device's memory "
+        "beside the model, the anchor and the residual. Launches include torch's operations.",
+        "",
+        "| workers | round | bytes to the host | bytes to the device | peak bytes | waits | copies "
+        "| launches |",
+        "|---" * 8 + "|",
+        *(counts for counts, _ in rows),
+        "",
+        f"Reckoned, in milliseconds, with all {LLOYD_ROUNDS} rounds of Lloyd's iteration. The host "
+        "codes the places where more than an eighth is kept, and the device where less is. A "
+        "card's column is the time of its memory alone.",
+        "",
+        "| workers | round | bytes an entry | launches and waits | PCIe | places on the host "
+        f"| places on the device | {' | '.join(CARDS)} |",
+        "|---" * (7 + len(CARDS)) + "|",
+        *(times for _, times in rows),
+        "",
+    ]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     default = Path(__file__).parent / "RESULTS-gpu_model.md"
     parser.add_argument("--out", type=Path, default=default, help="where the table goes")
     chosen = parser.parse_args()
     torch.set_num_threads(1)
+    cpu.warm()
     lines = [
         "# A round on a GPU, reckoned",
         "",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/gpu_model.py`. **Reckoned, not "
-        "measured: no GPU was at hand.** Launches, copies and waits are counted, what the host "
+        "measured: no GPU was at hand.** Launches, copies and waits are counted for a GPT-2 of "
+        f"{SMALL:,} parameters that is cut as a large one is. What the host "
         f"does with frames is measured on {ran_on()}; the rest follows from bytes and the "
-        f"constants in the script. {D:,} parameters, {N} ranks, `Gather`, without the wire and "
+        f"constants in the script. Times are for {D:,} parameters, without the wire and "
         "without entropy codes, as on a fast line. `make gpu` measures.",
         "",
+        *default_tables(),
         *(line for C in (SPARSE, DENSE) for line in table(C)),
     ]
     chosen.out.write_text("\n".join(lines))
