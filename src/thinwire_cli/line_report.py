@@ -101,21 +101,20 @@ def settings(found: dict[str, Any], ranks: int = 1) -> tuple[str, str, str]:
     import torch
 
     from thinwire import kernels
-    from thinwire.exchange import Gather
     from thinwire.link import Link
-    from thinwire.simulate.plan import MOST_WORKERS, Job, advice, cost, options
+    from thinwire.simulate.plan import DEFAULT, MOST_WORKERS, Job, advice, cost, options
     from thinwire_cli.plan import code
 
     bandwidth = min(min(line["to"], line["from"]) for line in found["lines"])
     latency = max(line["round_trip_ms"] for line in found["lines"]) / 2000
     workers = min(len(found["machines"]), MOST_WORKERS)
     job = Job(PARAMS, STEP, workers, Link(bandwidth, latency), shards=ranks)
-    # Plain averaging and one compressed method: to compare all is the work of `thinwire plan`. The
+    # Plain averaging and the default: to compare all is the work of `thinwire plan`. The
     # fast kernels may have to be compiled first, which takes a minute.
     plain, *others = options()
-    sparse = [o for o in others if o.chooses_H and isinstance(o.preset["exchange"], Gather)]
+    default = next(option for option in others if option.name == DEFAULT)
     with kernels.use("reference"):
-        best, H, _ = advice(job, [cost(option, job) for option in (plain, sparse[0])])
+        best, H, _ = advice(job, [cost(option, job) for option in (plain, default)])
     if best.option.chooses_H:
         H = max(H, best.H)  # A fast line would allow H = 1, but compressing takes time, too.
     often = "at every step" if H == 1 else f"every {H} steps"

@@ -48,6 +48,24 @@ def test_a_masters_link_is_compared_with_ddps(more, tmp_path, capsys, monkeypatc
     assert "times more bytes than DDP" in out
 
 
+def test_the_default_of_many_workers_spares_the_link_of_a_master(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    job, found = ["--workers", "16", "--rounds", "2", "--params", "2e5", "--json", "r.json"], []
+    for more in ([], ["--exchange", "server"]):
+        code, out, _ = run([*job, *more], capsys)
+        assert code == 0
+        assert ("the exchange is Sharded" in out) == (not more)
+        found += json.loads((tmp_path / "r.json").read_text())["results"]
+    assert found[0]["fewer_than_ddp"] > 100 > 2 > found[1]["fewer_than_ddp"]
+    for wrong, said in (
+        (["--exchange", "ring"], "choose from gather, sharded, server"),
+        (["--exchange", "server", "--preset", "diloco"], "diloco takes no --exchange"),
+    ):
+        code, _, error = run([*job, *wrong], capsys)
+        assert code == 2
+        assert said in error
+
+
 def test_sizes_only_says_so_and_is_the_same_again(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     said = "--workers 8 --params 7B --preset qprsgd_gossip --rounds 3 --straggle 5%"

@@ -122,6 +122,8 @@ def test_memory_is_the_anchor_and_what_the_exchange_keeps() -> None:
     kept = {found.option.name: found.kept / 4e7 for found in costs(JOB)}
     assert kept["vanilla, all-reduce"] == 1
     assert kept["Qsparse 1 %, gather"] == 2
+    assert kept[DEFAULT] == 2
+    assert kept["DiLoCo, ring"] == 2  # Its outer momentum, and no residual.
     assert kept["8-bit ring"] == 1
     assert kept["8-bit gossip, ring"] == 2
     assert kept["CHOCO TopK 10 %"] == 3

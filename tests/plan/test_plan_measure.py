@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import subprocess
 import sys
 
 import pytest
 
+import thinwire as tw
+from thinwire.simulate.plan import memory
 from thinwire_cli import main
 from thinwire_cli.local_group import LocalGroup
 from thinwire_cli.plan.measure import step_seconds
@@ -51,6 +54,25 @@ def test_a_job_of_two_processes_plans_for_itself(tmp_path) -> None:
     coding = job["coding"]
     assert all(0 < each["own"] < 1e-6 for each in coding.values())
     assert all((each["hear"] > 0) == ("all-reduce" not in name) for name, each in coding.items())
+
+
+@pytest.mark.network
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="reads Linux's peak, trims by glibc")
+@pytest.mark.parametrize(
+    ("N", "presets"),
+    [(2, ["qsparse_local_sgd", "sparseloco", "qprsgd_ring", "diloco"]), (5, ["qsparse_local_sgd"])],
+)
+def test_a_plans_memory_is_within_a_fifth_of_the_peak(N, presets, jobs) -> None:
+    tensors, rounds = 30, 4
+    runs = [(preset, tensors, rounds) for preset in presets]
+    with LocalGroup(N, jobs("peak_memory"), {"runs": runs}, timeout=600) as group:
+        found = list(group.messages())
+    for preset in presets:
+        peak = max(m["bytes"] for m in found if m["preset"] == preset)
+        planned = sum(memory(tw.PRESETS[preset](), tensors << 20, N, received=0))
+        print(f"{preset}, {N} workers: planned {planned:,} bytes, measured {peak:,}")
+        assert planned == pytest.approx(peak, rel=0.2), preset
 
 
 @pytest.mark.parametrize(

@@ -63,6 +63,7 @@ def run_compiled(
     N = len(links)
     if any(link.jitter or link.loss or link.drop for link in links):
         return None
+    # A downlink thins out by a rule of its own. `Sharded`'s way back follows from the updates'.
     operators = [sizes.compressor, getattr(exchange, "downlink", None)]
     thinning = [C for C in operators if isinstance(C, Compressor) and C.thins]
     names = [

@@ -23,11 +23,23 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
 
+from thinwire import host, in_place
+from thinwire.advice import expected_bytes
 from thinwire.busiest import ddp_link, ring_bytes
 from thinwire.compress import QSGD, Compressor, Identity, TopK, TwoLevel
 from thinwire.errors import ConfigError
-from thinwire.exchange import AllReduce, Exchange, Feedback, Gather, RoundContext, Server
-from thinwire.exchange.traffic import Sizes
+from thinwire.exchange import (
+    AllReduce,
+    Auto,
+    Exchange,
+    Feedback,
+    Gather,
+    Ring,
+    RoundContext,
+    Server,
+    Sharded,
+)
+from thinwire.exchange.traffic import TENSOR, Sizes
 from thinwire.flat import Spans
 from thinwire.keys import Key
 from thinwire.link import Link
@@ -46,6 +58,7 @@ from thinwire.presets import (
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
 from thinwire.value import whole
+from thinwire.wire.update import ROOM
 
 MOST_WORKERS = 1024
 MOST_SHARDS = 4096
@@ -58,8 +71,11 @@ MOST_H = 512
 """The largest H that was measured here, so no larger one is recommended."""
 VECTORS_OF_A_ROUND = 5
 """Vectors beside anchor and state: parameters, delta, u, direction and the new anchor."""
-LEAN = 0.1
-"""Memory of a round in place, in vectors; see `exchange.in_place`."""
+SLICE = 1 / 3
+"""Bytes for each parameter that the temporaries of a round in place take; see `slice_bytes`."""
+BUFFERS = 32 << 20
+"""Bytes of such a round that do not grow with the model: pieces of 2^20 entries as float32, free
+memory that is kept for reuse, and the transport's windows. Measured."""
 
 MLP = "bench/RESULTS-mnist_mlp.md"
 SHORT = "bench/RESULTS-short_runs.md"
@@ -191,7 +207,7 @@ class Cost:
         H_needed: the smallest H that reaches the job's utilisation, even if the method cannot have
             it; see `possible`.
         kept: bytes that a rank keeps from round to round beside the model.
-        peak: further bytes while a round runs.
+        peak: further bytes while its densest round runs.
         exact: whether sizes are exact, not expected.
     """
 
@@ -263,7 +279,7 @@ def cost(option: Option, job: Job) -> Cost:
         code = max(0.0, _settled(method, links, coded)[0] - seconds)
     asked = job.utilisation / (1 - job.utilisation)
     needed = max(1, math.ceil(asked * (talk + code) / job.step - 1e-9))
-    kept, peak = memory(preset, job.part, N, max(received) // job.shards, alone=job.shards == 1)
+    kept, peak = memory(preset, job.part, N, max(received) // job.shards)
     return Cost(option, max(sent), max(received), talk, code, H, needed, kept, peak, sizes.exact)
 
 
@@ -334,26 +350,52 @@ def _settled(
     return (both.now - first.now) / (many - few), sent, received
 
 
-def memory(preset: Preset, d: int, N: int, received: int, alone: bool = True) -> tuple[int, int]:
-    """Returns the bytes that the busiest rank keeps, and those that a round needs in addition.
+def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
+    """Returns the bytes that the busiest rank keeps, and those that its densest round adds.
+
+    A round in place holds all its frames until it applies them. Other rounds make whole vectors.
 
     Args:
         preset: the method.
         d: parameters that the rank holds.
         N: workers.
-        received: bytes that it receives in a round, all at once at worst.
-        alone: whether it holds a whole replica; only then a round can run in place.
+        received: bytes that it receives in a settled round; only other rounds need it.
+
+    Example:
+        >>> kept, peak = memory(qsparse_local_sgd(), 1_000_000_000, 8, 0)
+        >>> kept, round(peak / 1e9, 1)
+        (8000000000, 1.9)
     """
     spans, C, exchange = Spans.of(1024), preset["compressor"], preset["exchange"]
-    held = 0
-    for rank in (0, 1):
-        ctx = RoundContext(rank, N, 0, Key(0, 0, rank), C, spans, 0)
-        state = exchange.init(ctx)
-        held = max(held, sum(t.numel() // spans.d for t in state.values()))
-    lean = alone and isinstance(exchange, Gather)
-    lean = lean and C.sparsifier.drops and not C.thins and preset["outer"] == Average()
-    vectors = LEAN if lean else VECTORS_OF_A_ROUND
-    return 4 * d * (1 + held), int(4 * d * vectors) + received
+    states = [exchange.init(RoundContext(r, N, 0, Key(0, 0, r), C, spans, 0)) for r in (0, 1)]
+    outer = preset["outer"].init(host.zeros(spans.d))
+    held = max(sum(t.numel() // spans.d for t in (*s.values(), *outer.values())) for s in states)
+    kept, vectors = 4 * d * (1 + held), 4 * d * VECTORS_OF_A_ROUND
+    frame = max(_bytes_an_entry(C.in_round(round)) for round in C.changes)
+    if not in_place.fits(exchange, preset["outer"]):
+        return kept, vectors + round(received * frame / _bytes_an_entry(C.settled))
+    places = ROOM if C.sends_index else 0.0
+    frames = _frames_held(exchange, C, N, frame, feedback="residual" in states[0])
+    return kept, round(d * (frames + places + SLICE)) + min(BUFFERS, vectors)
+
+
+def _bytes_an_entry(C: Compressor) -> float:
+    """Returns the bytes of one round's frame for each entry of the model."""
+    return expected_bytes(C, Spans.of(TENSOR)) / TENSOR
+
+
+def _frames_held(exchange: Exchange, C: Compressor, N: int, frame: float, feedback: bool) -> float:
+    """Returns the bytes of the frames that a rank holds, given those of a whole update."""
+    if isinstance(exchange, Auto):
+        exchange, _ = exchange.choose(C, N)
+    gathers = isinstance(exchange, Ring) and exchange.choose(C)[0] == "gather"
+    if gathers or isinstance(exchange, Gather):
+        return N * frame
+    means = frame
+    if isinstance(exchange, Sharded):
+        means = max(_bytes_an_entry(exchange.way_back(C.in_round(r))) for r in C.changes)
+    # The residual is computed from what the rank has sent, and what it has received as an owner.
+    return means + (2 * (N - 1) / N * frame if feedback else 0.0)
 
 
 def advice(job: Job, found: list[Cost]) -> tuple[Cost, int, str]:

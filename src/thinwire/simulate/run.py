@@ -222,8 +222,8 @@ def check_frames(method: Method, N: int, seed: int, each: int = 1) -> None:
     if sent * N * each > MOST_FRAMES:
         raise ConfigError(
             f"{N} workers with {method.exchange!r} would send more than {MOST_FRAMES:,} frames in "
-            "each round, which is too many for one process; take fewer workers, or gossip on a "
-            "sparse graph"
+            "each round, which is too many for one process; take fewer workers, gossip on a "
+            "sparse graph, or a master (--exchange server)"
         )
 
 

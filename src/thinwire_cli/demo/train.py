@@ -60,8 +60,8 @@ class Method:
         """Local steps per round."""
         return 1 if self.preset is None else H_at(self.preset["H"], 0)
 
-    def as_dict(self) -> dict[str, Any]:
-        """Returns the method as plain data."""
+    def as_dict(self, N: int) -> dict[str, Any]:
+        """Returns the method of N workers as plain data."""
         preset = self.preset
         return {
             "method": self.name,
@@ -69,7 +69,9 @@ class Method:
             "H": self.H,
             "compressor": None if preset is None else repr(preset["compressor"]),
             "exchange": "ring all-reduce" if preset is None else repr(preset["exchange"]),
-            "notes": [] if preset is None else preset["exchange"].notes(preset["compressor"]),
+            "notes": []
+            if preset is None
+            else preset["exchange"].notes_for(preset["compressor"], N),
         }
 
 
@@ -159,7 +161,7 @@ def work(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
     line = None if args["link"] is None else Paced(Link.parse(args["link"]), seed=args["seed"])
     if rank == 0:
         facts = {"epochs": args["epochs"], "test_images": n_test}
-        emit("plan", methods=[{**method.as_dict(), **facts} for method in methods])
+        emit("plan", methods=[{**method.as_dict(N), **facts} for method in methods])
     for method in methods:
         dist.barrier()  # so that the seconds are the method's own
         train = _with_ddp if method.preset is None else _with_local_sgd

@@ -315,7 +315,8 @@ round: time of a whole round with the method's usual H: local steps, wire and
 codec. busy: what part of that time the machines compute.
 H for {asked}: the fewest local steps between two rounds that keep machines
 {asked} busy. never: the method averages at every step, and that is too often.
-memory: what {busiest} needs beside the model during a round."""
+memory: what {busiest} needs beside model, gradients and inner
+optimizer, at the peak of its densest round."""
 EARLY = """
 The first rounds of Qsparse and TopK 1 % 4 bit send more than the table shows."""
 SHARED = """

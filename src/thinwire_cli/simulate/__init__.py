@@ -53,6 +53,14 @@ def simulate(
     preset: Annotated[
         str, typer.Option(help="Name of the preset whose method is simulated.")
     ] = "qsparse_local_sgd",
+    exchange: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="The exchange of qsparse_local_sgd: gather, sharded or server. Without it the "
+            "number of workers decides, as in training.",
+        ),
+    ] = None,
     H: Annotated[
         int | None,
         typer.Option("--H", min=1, help="Local steps in each round; by default the preset's."),
@@ -183,7 +191,7 @@ def simulate(
     from thinwire.simulate.virtual_time import Compute, Timeline
 
     check_shards(shards, d or 7850)
-    method = chosen(preset, by_clock(H, seconds), topology)
+    method = chosen(preset, by_clock(H, seconds), topology, exchange)
     check_overlap(method["H"], method["exchange"], late, fragments)
     compute = Compute(
         units.seconds(step_time),
@@ -215,6 +223,7 @@ def simulate(
         "rounds": rounds,
         "link": line.to_json()["Link"],
         "compute": compute.to_json()["Compute"],
+        "notes": method["exchange"].notes_for(method["compressor"], N),
         **learning,
     }
     with logged("simulate", seed, settings, log) as run, bars() as drawn:
@@ -290,22 +299,29 @@ def by_clock(H: int | None, seconds: str | None) -> HSchedule | None:
     return Timed(seconds=units.seconds(seconds), at_most=1 << 20)
 
 
-def chosen(name: str, H: HSchedule | None, topology: str | None) -> Preset:
-    """Returns the preset of that name with the graph and the local steps asked for.
+def chosen(
+    name: str, H: HSchedule | None, topology: str | None, exchange: str | None = None
+) -> Preset:
+    """Returns the preset of that name with the local steps, graph and exchange asked for.
 
     Raises:
-        ConfigError: there is no such preset or graph, or the preset takes none.
+        ConfigError: there is no such preset, graph or exchange, or the preset takes none.
     """
     import inspect
 
+    from thinwire.exchange import Gather, Server, Sharded
     from thinwire.presets import PRESETS
     from thinwire_cli.topology import named
 
     if name not in PRESETS:
         raise ConfigError(f"no preset {name!r}; choose from {', '.join(PRESETS)}")
+    exchanges = {"gather": Gather(), "sharded": Sharded(), "server": Server()}
+    if exchange is not None and exchange not in exchanges:
+        raise ConfigError(f"no exchange {exchange!r}; choose from {', '.join(exchanges)}")
     make: Any = PRESETS[name]
     accepted = inspect.signature(make).parameters
     asked: dict[str, Any] = {"H": H, "topology": topology and named(topology, None)}
+    asked["exchange"] = exchange and exchanges[exchange]
     asked = {key: value for key, value in asked.items() if value is not None}
     for key in asked:
         if key not in accepted:
@@ -340,6 +356,8 @@ def show(result: dict[str, Any], line: Link) -> None:
         f"{result['workers']:,} workers{of_ranks(result.get('shards', 1))}, {result['preset']}, "
         f"H = {result['H']}{overlap_of(result)}, d = {result['params']:,}: {what}"
     )
+    for note in result["notes"]:
+        typer.echo(textwrap.fill(note, 76))
     typer.echo(f"links: {line.say()}, between the network and each worker")
     busiest = max(result["sent_by_the_busiest_and_round"], result["heard_by_the_busiest_and_round"])
     computes = f"{result['utilisation']:.1%}"
