@@ -134,7 +134,7 @@ def one_rank(size: int, method: str) -> dict[str, Any]:
     peak = status("VmHWM") - before
     dist.barrier()
     # Into the anchor, which the model equals now: no further vector is needed.
-    copy = copy_seconds(list(own.model.parameters()), optimizer.anchor)
+    copy = copy_seconds(list(own.model.parameters()), optimizer.worker.state.anchor)
     dist.barrier()
     return {"times": times, "copy": copy, "peak": peak / own.d, "d": own.d, "fixed": fixed}
 

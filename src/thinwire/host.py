@@ -179,6 +179,8 @@ SHELF = 4
 """A round that makes vectors of a large model's size needs about so many of them again."""
 SPARE = 1 << 23
 """Bytes of free pieces that may stay while memory of another size is taken from the system."""
+TRIM = 1 << 25
+"""Bytes of pieces, given up at once, that the C library must not keep either."""
 RETURNS = 1024
 """A free piece returns to the system if nobody has used it while so many others were freed."""
 
@@ -245,9 +247,18 @@ def _taken(size: int) -> Memory:
         with suppress(KeyError, IndexError):
             return _shelf[there].pop()[1]
     # Sizes change while the density falls. Pieces of the old ones must not add to the peak.
-    _shrink_to(max(SPARE, free_bytes() - rounded))
+    before = free_bytes()
+    _shrink_to(max(SPARE, before - rounded))
+    if before - free_bytes() > TRIM:
+        _trim()
     # NumPy asks for huge pages and torch does not: that is 512 times fewer faults on first touch.
     return np.empty(rounded, np.uint8)
+
+
+def _trim() -> None:
+    """Makes glibc return freed memory to the system: it keeps pieces of up to 32 MiB otherwise."""
+    with suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def keep_freed() -> bool:

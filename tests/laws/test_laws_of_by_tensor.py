@@ -12,8 +12,9 @@ from thinwire.compress import ByTensor, Compressor
 from thinwire.exchange.traffic import Sizes
 from thinwire.flat import Spans
 from thinwire.simulate import LockStep
-from thinwire.wire.body import CLASSES, pack, sections
+from thinwire.wire.body import CLASSES, pack
 from thinwire.wire.frame import Address, Kind, seal
+from thinwire.wire.sections import sections
 
 KEY = Key(seed=5, round=3, rank=2)
 RULES = {"*.bias": Identity(), "0.*": TopK(density=0.2) >> Sign(), "*": QSGD(bits=4)}

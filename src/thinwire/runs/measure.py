@@ -15,8 +15,9 @@ from thinwire.host import Bytes
 from thinwire.optimizer import LocalSGD
 from thinwire.runs.log import RunLog
 from thinwire.stats import UP, RoundReport, category_of
-from thinwire.wire.body import CLASSES, Reader, sections
+from thinwire.wire.body import CLASSES, Reader
 from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, address_of, part_of
+from thinwire.wire.sections import sections
 
 PAYLOADS = (Kind.SAID.name, Kind.PLEA.name)
 
@@ -37,7 +38,7 @@ class Measured:
 
     Classes cost time only for messages with both an index and entropy-coded codes, whose index is
     decoded once more. Norms cost a pass over the parameters before a round and one over the
-    residual after it: each about as long as copying d float32, and a vector of memory.
+    residual after it, each about as long as copying d float32, and one vector of memory.
 
     Args:
         optimizer: the worker's; its `on_round` is called as before.
@@ -116,7 +117,7 @@ class Measured:
             self.line["staleness"] = self._staleness
         if self._norms:
             self.line["delta_norm"] = self._delta
-            residual = self._optimizer.residual
+            residual = self._optimizer.worker.residual
             if residual is not None:
                 self.line["residual_norm"] = norm(residual)
         if self._log is not None:

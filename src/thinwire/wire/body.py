@@ -20,7 +20,6 @@ from thinwire.errors import FrameError
 from thinwire.flat import Spans
 from thinwire.host import Bytes
 from thinwire.keys import Key
-from thinwire.wire.frame import HEADER, address_of
 
 T = TypeVar("T")
 
@@ -353,63 +352,6 @@ def unpack_entries(reader: Reader, d: int) -> tuple[Tensor, Tensor]:
     most = kernels.index_bytes_bound(counts, domain)
     index = reader.index(counts, domain, domain, most)
     return index, reader.floats(n, "values")
-
-
-def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, int]:
-    """Returns how many bytes of a SAID frame belong to each class; they add up to its length.
-
-    It decodes the index section if values may be entropy-coded, and the whole body if tensors have
-    different compressors; otherwise it costs nothing.
-
-    Args:
-        frame: the frame as it was sent.
-        compressor: the operator that made its payload.
-        spans: the tensors that the payload covers.
-
-    Raises:
-        FrameError: the frame holds no such payload.
-
-    Example:
-        >>> import torch
-        >>> from thinwire import Key, Sign, TopK
-        >>> from thinwire.wire.body import pack
-        >>> from thinwire.wire.frame import Address, Kind, seal
-        >>> C, spans = TopK(k=40) >> Sign(), Spans.of(7850)
-        >>> body = pack(C.compress(torch.randn(7850), Key(0)), C)
-        >>> found = sections(seal(Kind.SAID, Address(0, 0, 0), body), C, spans)
-        >>> found["header"], found["scale"], found["value"]
-        (26, 4, 5)
-    """
-    reader = Reader(memoryview(frame)[HEADER:], "frame")
-    if compressor.thins:
-        compressor = compressor.in_round(address_of(frame).round)
-    if isinstance(compressor, ByTensor):
-        found = dict.fromkeys(CLASSES, 0) | {"header": HEADER}
-        for run in compressor.runs(spans):
-            before = memoryview(frame)[len(frame) - len(reader) :]
-            _unpack(reader, run.compressor, run.spans, Key(0), host.CPU)
-            own = before[: len(before) - len(reader)]
-            for name, nbytes in _sections(Reader(own, "frame"), run.compressor, run.spans).items():
-                found[name] += nbytes
-        return found
-    return {"header": HEADER} | _sections(reader, compressor, spans)
-
-
-def _sections(reader: Reader, compressor: Compressor, spans: Spans) -> dict[str, int]:
-    at, quantizer = compressor.layout(spans), compressor.quantizer
-    body, scale = len(reader), 4 * quantizer.scales * at.n_blocks
-    if not compressor.sparsifier.sends_index:
-        index = 0
-    elif quantizer.scales and quantizer.coding == "smallest":
-        reader.index(at.counts, at.groups, at.domains, at.index_bytes)
-        index = body - len(reader)
-    else:
-        packed = kernels.packed_bytes(at.n_codes, quantizer.width) if quantizer.scales else 0
-        index = body - scale - (packed or 4 * at.kept)
-    value = body - index - scale
-    if min(index, value) < 0:
-        reader.fail(f"{body} bytes cannot be a payload of {compressor!r}")
-    return {"index": index, "scale": scale, "value": value}
 
 
 def once(

@@ -28,9 +28,9 @@ from thinwire.wire.body import Reader, once, read_values, reader_of
 
 ROOM = 0.85
 """Bytes for each entry of a vector that the decoded places of all its updates may take."""
-BITMAP_FROM = 3
-"""A mask is sent as it is if at least one entry in so many is kept. Gaps could save a twenty-fifth
-at most, and take ten times as long to write and read."""
+BITMAP_FROM = 4
+"""A mask is sent as it is if at least one entry in so many is kept. Gaps could save an eighth of
+the update at most, and take ten times as long to write and read."""
 
 Places = Tensor | Bytes | None
 """Which entries of a slice are kept: an index of int64, a mask of uint8 on the host, the index
