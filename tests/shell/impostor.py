@@ -253,7 +253,7 @@ def as_large_models(pieces: int = sharded.PIECES) -> Iterator[None]:
         for module in (slices, update):
             patch.setattr(module, "LONG", 64)
         patch.setattr(slices, "LEAST_BYTES", 1)
-        patch.setattr(outcome, "LEAST_TILE", 256)
+        patch.setattr(outcome, "LEAST_TILE", 1024)
         patch.setattr(sharded, "LEAST_PIECE", 1)
         patch.setattr(sharded, "PIECES", pieces)
         slices.slices_of.cache_clear()

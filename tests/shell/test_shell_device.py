@@ -334,12 +334,13 @@ def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
             gc.collect()
             before = Far.peak = Far.held
             cluster.sync()
+        peak = Far.peak  # Before `anchor` and `residual` make their copies.
         # More entries than one rank alone could have moved in two rounds.
         assert workers[0].anchor.near.count_nonzero() > 0.02 * sum(lengths)
         assert workers[0].residual.device == CUDA
         assert torch.equal(workers[0].anchor.near, workers[1].anchor)
-        assert Far.peak - before < 0.3 * vector
-        assert Far.peak < 3.3 * vector  # Parameters, anchor, residual.
+        assert peak - before < 0.3 * vector
+        assert peak < 3.3 * vector  # Parameters, anchor, residual.
 
 
 def test_a_refused_round_has_written_nothing_on_a_device() -> None:

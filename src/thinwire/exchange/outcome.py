@@ -35,7 +35,7 @@ from thinwire.transport.base import CommCoroutine
 from thinwire.wire.update import Update
 
 LEAST_TILE = 1 << 18
-"""A tile may always have so many entries; on a device, where memory is scarcer, half as many."""
+"""A tile may always have so many entries; on a device, where memory is scarcer, an eighth."""
 TILES = 64
 """A larger model is applied in about so many tiles; on a device in a quarter as many."""
 
@@ -176,7 +176,7 @@ class Outcome:
         ctx = self.ctx
         most = max(LEAST_TILE, ctx.spans.d // TILES)
         if ctx.device != host.CPU:
-            most = max(LEAST_TILE // 2, ctx.spans.d // TILES * 4)
+            most = max(LEAST_TILE // 8, ctx.spans.d // TILES * 4)
         for result in self.results:
             cuts = _cuts(result, ctx.spans, most, summed or not result.is_plain)
             decoding = [update.entries(cuts) for update in result.all]
