@@ -66,6 +66,16 @@ def test_the_default_of_many_workers_spares_the_link_of_a_master(tmp_path, capsy
         assert said in error
 
 
+def test_too_many_workers_for_the_default_get_a_master_and_are_told(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("thinwire.simulate.run.MOST_FRAMES", 100)
+    job = ["--workers", "16", "--rounds", "1", "--params", "2e5"]
+    code, out, _ = run(job, capsys)
+    assert code == 0
+    assert "the exchange is Server, since" in out
+    assert run([*job, "--exchange", "sharded"], capsys)[0] == 2
+
+
 def test_sizes_only_says_so_and_is_the_same_again(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     said = "--workers 8 --params 7B --preset qprsgd_gossip --rounds 3 --straggle 5%"

@@ -208,8 +208,18 @@ def check_frames(method: Method, N: int, seed: int, each: int = 1) -> None:
             f"H={method.H!r} can be simulated for workers of one rank that wait for their rounds: "
             "leave out late, fragments and shards, or give a number for H"
         )
+    if too_many_frames(method, N, seed, each):
+        raise ConfigError(
+            f"{N} workers with {method.exchange!r} would send more than {MOST_FRAMES:,} frames in "
+            "each round, which is too many for one process; take fewer workers, gossip on a "
+            "sparse graph, or a master (--exchange server)"
+        )
+
+
+def too_many_frames(method: Method, N: int, seed: int, each: int = 1) -> bool:
+    """Returns whether a round has more frames than one process can simulate."""
     if type(method.exchange).traffic is Exchange.traffic:
-        return  # It sends a frame or two a worker, or is refused elsewhere.
+        return False  # It sends a frame or two a worker, or is refused elsewhere.
     # The last rank stands for all, since it is no master by default.
     coroutine = method.exchange.traffic(TrafficContext(N - 1, N, 0, seed, method.sizes))
     sent = 0
@@ -219,12 +229,7 @@ def check_frames(method: Method, N: int, seed: int, each: int = 1) -> None:
             sent += len(getattr(ask, "sends", ()))
             ask = coroutine.send([])
     coroutine.close()
-    if sent * N * each > MOST_FRAMES:
-        raise ConfigError(
-            f"{N} workers with {method.exchange!r} would send more than {MOST_FRAMES:,} frames in "
-            "each round, which is too many for one process; take fewer workers, gossip on a "
-            "sparse graph, or a master (--exchange server)"
-        )
+    return sent * N * each > MOST_FRAMES
 
 
 class _All:

@@ -35,6 +35,8 @@ from thinwire_cli.output import (
 from thinwire_cli.plan.speeds import parsed
 
 if TYPE_CHECKING:
+    from thinwire.exchange import Exchange
+    from thinwire.exchange.traffic import Sizes
     from thinwire.presets import Preset
     from thinwire.simulate.run import Method
     from thinwire.simulate.virtual_time import Compute, Outcome, Span, Timeline
@@ -202,6 +204,7 @@ def simulate(
         speeds=parsed(speeds),
     )
     sizes = Sizes(method["compressor"], math.ceil((d or 7850) / shards))
+    method["exchange"], notes = simulable(method["exchange"], sizes, N, 1 if d else shards)
     if coding:
         from thinwire_cli.plan.measure import coding_of
 
@@ -223,7 +226,7 @@ def simulate(
         "rounds": rounds,
         "link": line.to_json()["Link"],
         "compute": compute.to_json()["Compute"],
-        "notes": method["exchange"].notes_for(method["compressor"], N),
+        "notes": notes,
         **learning,
     }
     with logged("simulate", seed, settings, log) as run, bars() as drawn:
@@ -250,6 +253,19 @@ def simulate(
         draw(timeline, N, result, line, picture)
         echo(f"Picture: {picture}")
     echo(f"Log: {run.file}")
+
+
+def simulable(exchange: Exchange, sizes: Sizes, N: int, each: int) -> tuple[Exchange, list[str]]:
+    """Returns the exchange, or a master if the default has too many frames; and why."""
+    from thinwire.exchange import Auto, Server
+    from thinwire.simulate.run import Method, too_many_frames
+
+    if isinstance(exchange, Auto) and too_many_frames(Method(exchange, sizes, 1), N, 0, each):
+        return Server(), [
+            f"the exchange is Server, since the default's frames among {N:,} workers are too many "
+            "to simulate; the master's link carries far more than a link of the default would"
+        ]
+    return exchange, exchange.notes_for(sizes.compressor, N)
 
 
 def counted(workers: str) -> int:
