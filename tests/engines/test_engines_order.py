@@ -45,10 +45,12 @@ def close(ranks: list[dict[str, Any]], name: str, steps: int, **method: Any) -> 
 @pytest.mark.parametrize("method", METHODS)
 def test_runs_stepped_in_another_order_end_in_one_error_and_the_group_is_whole(ranks, method):
     told = case(ranks, f"another order, {method}")
+    # A rank that gathers first reads the frame of the rank before it.
+    other = N - 1 if method == "frames" else 1
     one_error(
         told,
-        "rank 0 is in a round of LocalSGD number 2 and waits for rank 1",
-        "rank 1 is in a round of LocalSGD number 1 and waits for rank 0",
+        f"rank 0 is in a round of LocalSGD number 2 and waits for rank {other}",
+        f"rank {other} is in a round of LocalSGD number 1 and waits for rank 0",
     )
     assert all(r["kept"] for r in told)
     close(told, "again", 1, **METHODS[method])
