@@ -182,7 +182,7 @@ def test_an_update_that_is_lost_would_be_noticed(monkeypatch) -> None:
 
 def test_an_anchor_with_one_other_bit_would_be_noticed() -> None:
     group = told(SETTINGS["gather"], 2, [])
-    anchor = group.lives[1].optimizer.anchor
+    anchor = group.lives[1].optimizer.worker.anchor
     anchor.view(torch.int32)[3] ^= 1
     with pytest.raises(AssertionError):
         group.check()

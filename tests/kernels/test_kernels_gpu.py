@@ -450,7 +450,8 @@ def updates_of(name: str, n: int, first: int, to: Callable) -> list[Entries]:
     """Returns updates for n entries: with an index, a mask, dense, and without any entry."""
     v, drawn = vector(name, n).roll(1), reference.words(first + n + 9, KEY) % 3 == 0
     index = drawn[first : first + n].nonzero().view(-1)
-    mask = to(masks.packed(drawn.numpy()))  # It has bits before and after these entries, too.
+    # It has bits before and after these entries, too.
+    mask = to(masks.mask_of(drawn.nonzero().view(-1), len(drawn)))
     return [
         Entries(to(v[index]), to(index + first), first=first),
         Entries(to(-v[index].flip(0)), mask=mask, first=first),
