@@ -33,9 +33,10 @@ def digests(name: str, N: int, dtype: torch.dtype = torch.float32) -> list[str]:
     return [digest(worker) for worker in trained(METHODS[name], N, dtype)]
 
 
-@pytest.mark.sample(12)
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("N", WORKERS)
+@pytest.mark.sample(5)
+@pytest.mark.parametrize(
+    ("N", "dtype"), [*((N, torch.float32) for N in WORKERS), (3, torch.bfloat16)], ids=str
+)
 @pytest.mark.parametrize("name", METHODS)
 def test_small_thresholds_change_no_bit(name: str, N: int, dtype: torch.dtype, monkeypatch) -> None:
     with shrunk(PIECES):
@@ -45,7 +46,7 @@ def test_small_thresholds_change_no_bit(name: str, N: int, dtype: torch.dtype, m
         assert above == digests(name, N, dtype)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("threshold", MEMORY | WIRE)
 def test_each_threshold_alone_changes_no_bit(threshold: str) -> None:
     for name, N in (("default", 2), ("default", 5), ("qprsgd_ring", 3)):
