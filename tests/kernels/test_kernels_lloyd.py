@@ -55,7 +55,8 @@ def test_no_other_pair_is_much_better_on_smooth_values(table: Kernels, seed: int
 
 
 def test_a_pair_is_never_worse_than_one_magnitude(table: Kernels) -> None:
-    for v, starts in ((p.values[0], p.values[1]) for p in CASES):
+    # Triton's interpreter takes a second for each case; other tests compare its bits with these.
+    for v, starts in (p.values[:2] for p in CASES[:: 8 if table.name == "gpu" else 1]):
         if len(starts) == 2 and len(v) and float(v.abs().max()) < 1e18:
             one = float(((v.double().abs() - v.double().abs().mean()) ** 2).sum())
             assert lost(v, table) <= one * (1 + 1e-5) + 1e-90
