@@ -70,10 +70,10 @@ def trained(method: dict, N: int, dtype: torch.dtype = torch.float32) -> list[tw
 
 
 def over_gloo(rank, N, args, emit) -> None:
-    """Trains with each method, with all thresholds small, plain and encrypted."""
+    """Trains with each method, with all thresholds small: plain, and encrypted by each key."""
     with shrunk(MEMORY | WIRE | PIECES):
         for name, method in METHODS.items():
-            for key in (None, args["key"]):
+            for key in (None, *args["keys"]):
                 worker = worker_of(model_of(), method, group=key and tw.Private(None, key))
                 for round in ROUNDS:
                     learn(worker, rank, round)

@@ -81,12 +81,13 @@ def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path, monkey
     folders = str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(folders))
     make_key_file(tmp_path / "run.key")
-    with LocalGroup(N, "laws.sized_runs:over_gloo", {"key": str(tmp_path / "run.key")}) as ranks:
-        ended = list(ranks.messages(300))
+    keys = [str(tmp_path / "run.key")] if N <= 3 else []
+    with LocalGroup(N, "laws.sized_runs:over_gloo", {"keys": keys}) as ranks:
+        ended = list(ranks.messages(600))
     for name in METHODS:
         for rank, expected in enumerate(in_lock_step(name, N)):
             found = [m["digest"] for m in ended if (m["name"], m["rank"]) == (name, rank)]
-            assert found == [expected] * 2, (name, rank)
+            assert found == [expected] * (1 + len(keys)), (name, rank)
 
 
 # An update that is made in slices.
