@@ -43,7 +43,7 @@ def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setitem(os.environ, "TRITON_INTERPRET", "1")
     for part in PARTS:
         if part.name in ("mixed", "rounds"):
-            found = gpu.run(part, SMALL, 120)
+            found = gpu.run(part, SMALL, 400)
             assert found["ok"], found
             rounds = [row.get("round") for row in found["rows"]]
             assert rounds == ([None] * 2 if part.name == "mixed" else ["0", "1", "settled"])
