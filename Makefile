@@ -29,7 +29,7 @@ test-all: test ## then the long ones: whole enumerations, training, chaos, load,
 fast: .venv/ready ## the tests of `make test` alone
 	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
 
-exhaustive: .venv/ready ## every fault at every yield of every exchange, N of 3 and 4: about a quarter of an hour
+exhaustive: .venv/ready ## every fault at every yield of every exchange, N of 3 and 4; kernels without AVX-512: over half an hour
 	$(BIN)/python -m pytest -n 2 -m exhaustive
 
 # About 3 GB, once: PyPI's old torch for Linux brings CUDA. What warns here are old versions, of each other.

@@ -120,7 +120,7 @@ def test_long_streams_of_two_bits_agree(shares: tuple[int, ...]) -> None:
         assert cpu.decode_codes(broken, n, 2, 3)[1:] == reference.decode_codes(broken, n, 2, 3)[1:]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive  # It compiles the kernels anew.
 def test_the_kernels_for_processors_without_avx512_agree(tmp_path: Path) -> None:
     here = Path(__file__)
     chosen = "(long_groups and normal) or applied_updates or two_bits"

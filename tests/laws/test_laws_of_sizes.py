@@ -76,7 +76,7 @@ def test_many_pieces_balance_the_books(N: int, small: dict) -> None:
 
 
 @pytest.mark.network
-@pytest.mark.parametrize("N", WORKERS)
+@pytest.mark.parametrize("N", [2, 3, pytest.param(5, marks=pytest.mark.exhaustive)])
 def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path, monkeypatch) -> None:
     folders = str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(folders))
