@@ -1,6 +1,6 @@
 """What a round costs at real sizes: time, peak memory, and bytes on the busiest link.
 
-    python bench/real_size.py                       # all of it: ten minutes, 2 cores, 20 GB
+    python bench/real_size.py                       # all of it: half an hour, 2 cores, 20 GB
     python bench/real_size.py --parts rounds --sizes 124 --methods default --out here.md
 
 Models have the tensors of GPT-2, at three widths. Local steps are left out: each round follows a
