@@ -26,12 +26,12 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.flat import Spans
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.hub.core import Core, UpdateRequest, UpdateResult
 from thinwire.hub.influence import Influence
 from thinwire.hub.settings import HubSettings
 from thinwire.hub.state import first_state
-from thinwire.keys import Key
 from thinwire.runs import ran_on
 from thinwire.wire.body import pack
 from thinwire.wire.frame import Address, Kind, seal
@@ -217,7 +217,7 @@ def cost_of_update(bound: float | None, d: int = 1_000_000, workers: int = 16) -
             payload = C.compress(
                 torch.randn(d, generator=draws), Key(seed, sequence, number), spans
             )
-            frame = seal(Kind.SAID, Address(run, sequence, number), pack(payload, C))
+            frame = seal(Kind.UPDATE, Address(run, sequence, number), pack(payload, C))
             batch.append(UpdateRequest(f"w{n}", core.state.version, frame, 10.0 * sequence))
         began = time.process_time()
         answers = core.updates(batch)

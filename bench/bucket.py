@@ -31,10 +31,10 @@ from torch import nn
 from torch.multiprocessing import get_context
 
 import thinwire as tw
-from thinwire.elastic.published import newest_model, progress
-from thinwire.files import write_atomically
+from thinwire.base.files import write_atomically
+from thinwire.base.store import Store, open_store
+from thinwire.bucket.reader import newest_model, progress
 from thinwire.runs import ran_on
-from thinwire.store import Store, open_store
 from thinwire_cli.train.mnist import Digits, load_mnist
 
 WORKERS, ENTRIES, TIMED_ROUNDS = 8, 1 << 18, 6

@@ -101,7 +101,7 @@ def chunk_row(each: int, d: int) -> str:
 
 def frame_row(C: Compressor, u: Tensor) -> str:
     payload = C.compress(u, Key(SEED))
-    size = len(seal(Kind.SAID, Address(1, 2, 3), pack(payload, C)))
+    size = len(seal(Kind.UPDATE, Address(1, 2, 3), pack(payload, C)))
     left = float(((u - C.decompress(payload)).double() ** 2).sum() / (u.double() ** 2).sum())
     return f"| `{C}` | {size:,} | {4 * len(u) / size:.1f}x | {left:.3f} |"
 

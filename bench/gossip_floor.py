@@ -26,11 +26,11 @@ import torch
 from published import publish
 from torch import Tensor
 
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Compressor, Identity
 from thinwire.errors import NonFiniteError
 from thinwire.exchange import DPSGD, Exchange, Gossip, RoundContext
-from thinwire.flat import Spans
-from thinwire.keys import Key
 from thinwire.runs import ran_on
 from thinwire.topology import Graph, Hypercube, RingGraph, Star, Topology
 from thinwire.transport.base import CommOp, CommResult

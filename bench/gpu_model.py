@@ -24,16 +24,17 @@ from pathlib import Path
 
 os.environ["TRITON_INTERPRET"] = "1"
 os.environ["PYTHONWARNINGS"] = "ignore::RuntimeWarning"
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "shell"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "runtime"))
 
 import torch
 from impostor import OneOnDevice, as_large_models, impostor, language_model, rounds_of_the_default
 from isal.isal_zlib import crc32
 
 import thinwire as tw
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
 from thinwire.compress import slices
-from thinwire.flat import Spans
 from thinwire.kernels import cpu
 from thinwire.kernels.conventions import LLOYD_ROUNDS
 from thinwire.runs import ran_on

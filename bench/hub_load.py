@@ -35,8 +35,8 @@ import torch
 from published import publish
 
 import thinwire as tw
-from thinwire.flat import Spans
-from thinwire.host import keep_freed, set_aside
+from thinwire.base.flat import Spans
+from thinwire.base.host import keep_freed, set_aside
 from thinwire.hub import protocol
 from thinwire.hub.hub_pb2 import Down, Hello, Piece, Up
 from thinwire.hub.server import HubServer, Limits
@@ -175,7 +175,7 @@ class Client:
                 return b"".join(parts)
 
     async def update(self) -> None:
-        frame = seal(Kind.SAID, Address(self.run, self.sequence, self.rank), self.body)
+        frame = seal(Kind.UPDATE, Address(self.run, self.sequence, self.rank), self.body)
         began = time.perf_counter()
         # One piece: an update of 0.1 % is short.
         await self.call.write(Up(piece=Piece(data=frame, last=True, base=self.version)))

@@ -34,12 +34,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.busiest import ddp_link
+from thinwire.base.busiest import ddp_link
 from thinwire.compress import QSGD
 from thinwire.errors import NonFiniteError
 from thinwire.exchange import DPSGD, Exchange, Gossip, Ring
-from thinwire.membership import Seat
 from thinwire.optimizer import LocalSGD
+from thinwire.replica.membership import Seat
 from thinwire.runs import ran_on
 from thinwire.simulate import LockStep
 from thinwire.topology import Hypercube, RingGraph, Topology, Torus

@@ -24,9 +24,9 @@ import torch
 import torch.distributed as dist
 
 import thinwire as tw
-from thinwire.encryption import SharedKey, encrypted_size, make_key_file
-from thinwire.link import Link
+from thinwire.base.encryption import SharedKey, encrypted_size, make_key_file
 from thinwire.runs import ran_on
+from thinwire.transport.link import Link
 from thinwire.transport.private import HEAD, RECEIVER
 from thinwire_cli.local_group import LocalGroup
 

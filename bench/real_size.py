@@ -29,7 +29,7 @@ from published import publish
 from torch import Tensor, nn
 
 import thinwire as tw
-from thinwire import flat
+from thinwire.base import flat
 from thinwire.exchange.traffic import Sizes
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on

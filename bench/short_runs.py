@@ -2,7 +2,7 @@
 
 Four workers in lock-step, H = 8 local steps a round, feedback on, each its own quarter of the data.
 DDP is one model with the mean gradient of all four; its bytes are those of a ring all-reduce.
-Other bytes are the frames on the busiest link (`thinwire.busiest`).
+Other bytes are the frames on the busiest link (`thinwire.base.busiest`).
 
     python bench/short_runs.py --data DIR                    # DIR holds MNIST's four files
     python bench/short_runs.py --data DIR --tasks digits --rounds 3 30 --out digits.md
@@ -30,8 +30,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import thinwire as tw
-from thinwire import flat
-from thinwire.busiest import ddp_link, times_fewer
+from thinwire.base import flat
+from thinwire.base.busiest import ddp_link, times_fewer
 from thinwire.runs import ran_on
 from thinwire.wire.body import pack
 from thinwire.wire.frame import HEADER

@@ -31,10 +31,10 @@ import torch
 from published import publish
 from torch import Tensor
 
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.compress import QSGD
 from thinwire.exchange import Exchange, Gossip, Ring, RoundContext
-from thinwire.flat import Spans
-from thinwire.keys import Key
 from thinwire.runs import ran_on
 from thinwire.transport.base import CommOp, CommResult
 from thinwire.transport.network import Network

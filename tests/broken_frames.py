@@ -41,7 +41,9 @@ FAULTS = {
     "another part": lambda f: reseal(f, part=field(f, "part") ^ 1),
     "kind HELLO": lambda f: reseal(f, kind=Kind.HELLO),
     "kind VECTOR": lambda f: reseal(f, kind=Kind.VECTOR),
-    "kind SAID or REPLY": lambda f: reseal(f, kind=Kind.REPLY if f[3] == Kind.SAID else Kind.SAID),
+    "kind SAID or REPLY": lambda f: reseal(
+        f, kind=Kind.REPLY if f[3] == Kind.UPDATE else Kind.UPDATE
+    ),
     "kind ALARM": lambda f: reseal(f, kind=Kind.ALARM),
     "kind 99": lambda f: reseal(f, kind=99),
     "a bit flipped": lambda f: flip(f, 8 * len(f) - 4),

@@ -19,17 +19,17 @@ MEMORY = {
     "thinwire.compress.slices.LEAST_BYTES": 0,
     "thinwire.compress.slices.LONG": 8,
     "thinwire.exchange.outcome.LEAST_TILE": 40,
-    "thinwire.flat.TOGETHER": 30,
-    "thinwire.host._LARGE": 1,
+    "thinwire.base.flat.TOGETHER": 30,
+    "thinwire.base.host._LARGE": 1,
     "thinwire.kernels.cpu.support.ALONE": 1,
-    "thinwire.site.BLOCK": 20,
+    "thinwire.replica.site.BLOCK": 20,
     "thinwire.wire.frame.LARGE": 1,
     "thinwire.wire.update.LONG": 8,
     "thinwire.wire.update.ROOM": 0.0,
 }
 """How a rank cuts its work, and where it keeps things."""
 WIRE = {
-    "thinwire.encryption.PIECE": 100,
+    "thinwire.base.encryption.PIECE": 100,
     "thinwire.exchange.all_gather.RING_ABOVE": 0,
     "thinwire.exchange.pieces.AHEAD": 2,
     "thinwire.exchange.pieces.LARGE": 1,

@@ -29,9 +29,9 @@ from typing import Any
 
 import jobs
 
-from thinwire import units
+from thinwire.base import units
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.link import Link
+from thinwire.transport.link import Link
 from thinwire_cli.signals import run_program, signals_deferred
 
 PREFIX = "twlab"

@@ -20,7 +20,7 @@ import jobs
 from lab import Lab
 from rounds import ALL_REDUCE
 
-from thinwire import units
+from thinwire.base import units
 from thinwire_cli.output import write_atomically
 from thinwire_cli.signals import run_program
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from peer_methods import PEERS
 
-from thinwire import units
+from thinwire.base import units
 
 RATES = ("50mbit", "100mbit", "1gbit")
 D = 1_863_690

@@ -29,7 +29,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
-from thinwire.fragments import cut
+from thinwire.algorithm.fragments import cut
 
 Inner = Callable[[nn.Module], torch.optim.Optimizer]
 Made = tuple[nn.Module, torch.optim.Optimizer, Callable[[], None]]

@@ -34,7 +34,7 @@ from peer_results import write
 from tasks import task
 from tune import stem, trained
 
-from thinwire import units
+from thinwire.base import units
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire_cli.output import machine, write_atomically
 from thinwire_cli.signals import run_program

@@ -24,9 +24,9 @@ from lab import line, own_counters, report
 from torch import nn
 
 import thinwire as tw
+from thinwire.algorithm.stats import Stats
 from thinwire.compress import QSGD
 from thinwire.exchange.traffic import Sizes
-from thinwire.stats import Stats
 from thinwire_cli.plan.measure import Work, agreed_coding, measured_link
 
 EIGHT = QSGD(bits=8, norm="max", bucket=1024, coding="fixed")

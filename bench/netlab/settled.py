@@ -23,9 +23,9 @@ from lab import ABOUT, Lab
 from lines import Results, in_lab
 from rounds import DILOCO, METHODS, POWERSGD
 
-from thinwire import units
+from thinwire.base import units
+from thinwire.base.files import check_writable, write_atomically
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable, write_atomically
 from thinwire.runs import ran_on
 from thinwire_cli.signals import run_program
 

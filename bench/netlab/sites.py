@@ -31,7 +31,7 @@ from tasks import Mlp
 from torch import Tensor
 from tune import MOST, count, stem, table
 
-from thinwire import units
+from thinwire.base import units
 from thinwire.errors import ConfigError
 from thinwire.runs import ran_on
 from thinwire_cli.output import machine, write_atomically

@@ -27,7 +27,7 @@ from transformers import (
 )
 
 import thinwire as tw
-from thinwire.busiest import ddp_link
+from thinwire.base.busiest import ddp_link
 from thinwire.compress import compressor_of
 from thinwire.huggingface import ThinwireCallback
 

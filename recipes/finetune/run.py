@@ -22,9 +22,9 @@ from typing import Any
 from finetune import METHOD, MODEL
 
 import thinwire as tw
-from thinwire.busiest import times_fewer
+from thinwire.base.busiest import times_fewer
+from thinwire.base.flat import Spans
 from thinwire.exchange.traffic import Sizes
-from thinwire.flat import Spans
 from thinwire.runs import ran_on
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute

@@ -19,8 +19,8 @@ from gpt_model import GPT, Shape
 from torch import nn
 
 import thinwire as tw
-from thinwire import flat
-from thinwire.busiest import ddp_link, ring_bytes, times_fewer
+from thinwire.base import flat
+from thinwire.base.busiest import ddp_link, ring_bytes, times_fewer
 from thinwire_cli.train.snapshots import LockstepSnapshots
 
 BETAS, WEIGHT_DECAY, CLIP = (0.9, 0.95), 0.1, 1.0

@@ -29,7 +29,7 @@ from gpt_data import Text, load
 from gpt_methods import METHODS, Method, grid, variants
 
 import thinwire as tw
-from thinwire.busiest import fewer_or_more
+from thinwire.base.busiest import fewer_or_more
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on
 from thinwire_cli.output import Board, RunProgress, board

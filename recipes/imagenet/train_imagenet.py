@@ -35,7 +35,7 @@ from torch import Tensor, nn
 from torchvision.models import get_model
 
 import thinwire as tw
-from thinwire import flat
+from thinwire.base import flat
 from thinwire_cli.output import board
 
 AMP = {"off": None, "bf16": torch.bfloat16, "fp16": torch.float16}

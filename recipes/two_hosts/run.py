@@ -21,9 +21,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from thinwire import units
+from thinwire.base import units
+from thinwire.base.files import check_writable, write_atomically
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.files import check_writable, write_atomically
 from thinwire.runs import ran_on
 from thinwire_cli.signals import run_program
 

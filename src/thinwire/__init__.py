@@ -1,6 +1,6 @@
 """thinwire: training over thin wires. H local steps, then what was learned in few bits.
 
-Start with `LocalSGD` and a preset; read `thinwire.round` to see how it works.
+Start with `LocalSGD` and a preset; read `thinwire.algorithm.one_round` to see how it works.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 def __getattr__(name: str) -> Any:
     # Torch takes seconds to import: the command line answers, and stops at Ctrl-C, before that.
-    if name in {module.name for module in iter_modules(__path__)}:  # noqa: F405
+    modules = {module.name for module in iter_modules(__path__)}  # noqa: F405
+    if name in modules or moved.today(f"thinwire.{name}"):
         return import_module(f"thinwire.{name}")
     names = import_module("thinwire.names")
     if name != "__all__" and name not in names.__all__:

@@ -1,40 +1,84 @@
-"""Modules under the names that earlier releases gave them: `import thinwire.shell` still works."""
+"""Modules under the names that earlier releases gave them: `import thinwire.keys` still works.
+
+Type checkers do not run this code. They read the same table in `src/thinwire-stubs`.
+"""
 
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
 from types import CodeType, ModuleType
 
-MOVED = {
-    "thinwire.shell": "thinwire.optimizer",
-    "thinwire.simulate.overlap": "thinwire.simulate.plan",
-    "thinwire.kernels.gpu.sift": "thinwire.kernels.gpu.select",
-    "thinwire.hub.site": "thinwire.hub.join",
-    "thinwire.exchange.edge_gossip": "thinwire.exchange.gossip",
-    "thinwire.topology.graph": "thinwire.topology.static",
-    "thinwire.buffers": "thinwire.model",
-    "thinwire.cli.report_figures": "thinwire_cli.report.figures",
+MOVED: dict[str, tuple[str, ...]] = {
+    "advice": ("replica.summary", "base.log", "base.heap", "replica.unsent"),
+    "agreed": ("runtime.agreed_model", "runtime.modes", "runtime.finish"),
+    "attached": ("trainers.attach",),
+    "between_rounds": ("runtime.consistency",),
+    "buffers": ("replica.buffers",),
+    "busiest": ("base.busiest",),
+    "checkpoint": ("runtime.state_dict",),
+    "elastic.bucket": ("bucket.group",),
+    "elastic.listed": ("bucket.protocol",),
+    "elastic.published": ("bucket.reader",),
+    "elastic.rounds": ("elastic.attempts",),
+    "encryption": ("base.encryption",),
+    "exchange.agree": ("exchange.consensus",),
+    "exchange.edge_gossip": ("exchange.gossip",),
+    "exchange.listed": ("exchange.partial_gather",),
+    "exchange.shares": ("exchange.bound",),
+    "files": ("base.files",),
+    "fragments": ("algorithm.fragments",),
+    "host": ("base.host",),
+    "in_place": ("algorithm.in_place",),
+    "joining": ("runtime.handshake",),
+    "kernels.gpu.sift": ("kernels.gpu.select",),
+    "keys": ("base.rng",),
+    "lightning.averages": ("trainers.lightning.averages",),
+    "lightning.own_files": ("trainers.lightning.own_files",),
+    "lightning.strategy": ("trainers.lightning.strategy",),
+    "link": ("transport.link",),
+    "membership": ("replica.membership", "replica.connect"),
+    "model": ("replica.parameters", "replica.changes", "replica.buffers"),
+    "nonfinite": ("algorithm.nonfinite",),
+    "own_state": ("trainers.rank_state", "trainers.accelerate", "trainers.per_rank"),
+    "piecewise": ("base.piecewise",),
+    "round": ("algorithm.one_round",),
+    "rounds": ("runtime.round",),
+    "runner": ("runtime.runner",),
+    "runs.join": ("runs.merge",),
+    "settings": ("replica.settings",),
+    "shell": ("optimizer",),
+    "simulate.overlap": ("simulate.plan",),
+    "site": ("replica.site",),
+    "stats": ("algorithm.stats",),
+    "store": ("base.store",),
+    "text": ("base.text",),
+    "timed": ("runtime.clock",),
+    "topology.graph": ("topology.static",),
+    "units": ("base.units",),
+    "worker": ("replica.worker",),
 }
-"""Modules that have another name today."""
+"""Modules of thinwire that have another name today; several where one was split."""
 COMMANDS = "thinwire.cli"
 """The package that is `thinwire_cli` today, with all its modules."""
+MOVED_COMMANDS = {"thinwire.cli.report_figures": "thinwire_cli.report.figures"}
 
 
-def today(name: str) -> str | None:
-    """Returns the present name of a module that has moved, or None if it has not.
+def today(name: str) -> tuple[str, ...]:
+    """Returns the modules that hold the names of one that has moved; none if it has not.
 
     Example:
-        >>> today("thinwire.cli.train.mnist"), today("thinwire.flat")
-        ('thinwire_cli.train.mnist', None)
+        >>> today("thinwire.cli.train.mnist"), today("thinwire.keys"), today("thinwire.errors")
+        (('thinwire_cli.train.mnist',), ('thinwire.base.rng',), ())
     """
-    if name in MOVED:
-        return MOVED[name]
-    is_command = name == COMMANDS or name.startswith(f"{COMMANDS}.")
-    return name.replace(COMMANDS, "thinwire_cli", 1) if is_command else None
+    if name == COMMANDS or name.startswith(f"{COMMANDS}."):
+        return (MOVED_COMMANDS.get(name, name.replace(COMMANDS, "thinwire_cli", 1)),)
+    package, _, module = name.partition(".")
+    return tuple(f"thinwire.{now}" for now in MOVED.get(module, ()) if package == "thinwire")
 
 
 class MovedModules:
@@ -53,13 +97,22 @@ class MovedModules:
 
     @staticmethod
     def exec_module(module: ModuleType) -> None:
-        """Puts today's module in place of the empty one."""
-        sys.modules[module.__name__] = import_module(str(today(module.__name__)))
+        """Puts today's module in place of the empty one, or fills it from several."""
+        name, homes = module.__name__, today(module.__name__)
+        if not name.startswith(COMMANDS):
+            # Python leaves the frames of its import system out when it counts.
+            warnings.warn(f"{name} is now {', '.join(homes)}", DeprecationWarning, stacklevel=2)
+        if len(homes) == 1:
+            sys.modules[name] = import_module(homes[0])
+            return
+        for home in reversed(homes):
+            held = vars(import_module(home))
+            vars(module).update({n: value for n, value in held.items() if not n.startswith("__")})
 
     @staticmethod
     def get_code(name: str) -> CodeType:
         """Returns what `python -m` runs under the earlier name."""
-        run = f"from runpy import run_module; run_module({today(name)!r}, run_name='__main__')"
+        run = f"from runpy import run_module; run_module({today(name)[0]!r}, run_name='__main__')"
         return compile(run, name, "exec")
 
 

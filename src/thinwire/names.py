@@ -1,6 +1,11 @@
 """Every public name and its module; `thinwire` imports this when a program first uses one."""
 
-from thinwire.attached import attach
+from thinwire.algorithm.ledger import Ledger
+from thinwire.algorithm.stats import RoundReport
+from thinwire.base.rng import Key
+from thinwire.base.schedules import RandomGaps, Timed
+from thinwire.base.watch import Deadline, Watch
+from thinwire.bucket.group import Bucket
 from thinwire.compress import (
     QSGD,
     ByTensor,
@@ -14,7 +19,6 @@ from thinwire.compress import (
     TopK,
     TwoLevel,
 )
-from thinwire.elastic.bucket import Bucket
 from thinwire.errors import (
     ConfigError,
     DivergedError,
@@ -53,14 +57,10 @@ from thinwire.exchange import (
     Staleness,
     Stream,
 )
+from thinwire.hub.group import HubGroup
 from thinwire.hub.join import join
-from thinwire.keys import Key
-from thinwire.ledger import Ledger
-from thinwire.link import Link
-from thinwire.membership import Seat
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Adopt, Average, DelayedNesterov, Nesterov, Outer
-from thinwire.own_state import PerRank
 from thinwire.presets import (
     PRESETS,
     Preset,
@@ -81,11 +81,11 @@ from thinwire.presets import (
     topk_sgd,
     vanilla,
 )
+from thinwire.replica.membership import Seat
 from thinwire.runs import RunLog, TensorBoard, WeightsAndBiases
 from thinwire.runs.measure import Measured, consensus_distance
 from thinwire.simulate import LockStep
 from thinwire.snapshots import Draws, ResumableLoader, Resumed, Snapshots
-from thinwire.stats import RoundReport
 from thinwire.topology import (
     Complete,
     Exponential,
@@ -98,10 +98,12 @@ from thinwire.topology import (
     Topology,
     Torus,
 )
+from thinwire.trainers.attach import attach
+from thinwire.trainers.per_rank import PerRank
 from thinwire.transport.emulated import Paced
 from thinwire.transport.groups import init_process_group
+from thinwire.transport.link import Link
 from thinwire.transport.private import Private
-from thinwire.value import Deadline, RandomGaps, Timed, Watch
 from thinwire.version import __version__
 
 __all__ = [
@@ -137,6 +139,7 @@ __all__ = [
     "Gossip",
     "Graph",
     "Hub",
+    "HubGroup",
     "Hypercube",
     "Identity",
     "Key",

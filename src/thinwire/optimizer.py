@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, Generic, TypeVar, cast
 from weakref import finalize, ref
@@ -17,24 +16,28 @@ from weakref import finalize, ref
 import torch
 from torch import Tensor
 
-from thinwire import flat
-from thinwire.agreed import AgreedModel, Modes, end_training
-from thinwire.between_rounds import notice_changes
-from thinwire.compress import Compressor, Identity, compressor_of
-from thinwire.errors import ConfigError, known_names
-from thinwire.exchange import Exchange, NoFeedback, Server
-from thinwire.joining import Joining, join
-from thinwire.ledger import Ledger
-from thinwire.membership import ElasticGroup, Group, SiteGroup
-from thinwire.model import Given
-from thinwire.outer import Adopt, Average, Outer
-from thinwire.runner import RoundRunner
-from thinwire.settings import Buffers, Late, OuterOn, ResidualDtype, Settings
-from thinwire.stats import RoundReport, Stats
+from thinwire.algorithm.ledger import Ledger
+from thinwire.algorithm.stats import RoundReport, Stats
+from thinwire.base import flat
+from thinwire.base.arguments import known_names
+from thinwire.base.log import warn
+from thinwire.base.schedules import HSchedule
+from thinwire.base.watch import Watch
+from thinwire.compress import Compressor
+from thinwire.errors import ConfigError
+from thinwire.exchange import Exchange
+from thinwire.outer import Outer
+from thinwire.process.group import as_group
+from thinwire.replica.connect import Ranks, SiteGroup
+from thinwire.replica.parameters import Given
+from thinwire.replica.settings import Buffers, Late, LeftOut, OuterOn, ResidualDtype
+from thinwire.runtime.agreed_model import AgreedModel
+from thinwire.runtime.group import Group
+from thinwire.runtime.handshake import join
+from thinwire.runtime.modes import Modes
+from thinwire.runtime.runner import RoundRunner
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import WorkCoroutine
-from thinwire.value import HSchedule, Watch
-from thinwire.worker import Worker
 
 Closure = Callable[[], Any]
 T = TypeVar("T")
@@ -99,8 +102,7 @@ class _Setting(Generic[T]):
         )
 
     def __set__(self, optimizer: LocalSGD, value: T) -> None:
-        worker = optimizer.worker
-        worker.settings = replace(worker.settings, **{self._name: value})  # type: ignore[arg-type]
+        optimizer.worker.configure(**{self._name: value})
 
 
 class LocalSGD(torch.optim.Optimizer):
@@ -130,8 +132,8 @@ class LocalSGD(torch.optim.Optimizer):
             this worker alone; a process group, or a mesh of one dimension such as `mesh["sites"]`;
             `Private`, a group whose frames are encrypted; `Paced`, one behind a modelled link; a
             `Bucket`, whose workers share only a bucket or a folder; a `thinwire.elastic.Quorum`,
-            whose workers may die, return and join; a `Seat` of a `LockStep`; or a transport, as
-            `join` makes one.
+            whose workers may die, return and join; a `HubGroup`, whose workers each train at their
+            own pace; a `Seat` of a `LockStep`; or a transport.
         site: the ranks that hold one replica together with this one, as a process group or a
             mesh. A model sharded by FSDP2 or tensor parallel names them itself. Give it where each
             of them holds a whole replica, as under `DistributedDataParallel`: each then sends only
@@ -201,6 +203,7 @@ class LocalSGD(torch.optim.Optimizer):
     _step_supports_amp_scaling = True
     _frozen_groups = False
     _steps_inner = False
+    _warned_of_inner = False
 
     @known_names
     def __init__(
@@ -208,13 +211,13 @@ class LocalSGD(torch.optim.Optimizer):
         model_or_params: Given,
         optimizer: torch.optim.Optimizer,
         *,
-        H: HSchedule = 1,
+        H: HSchedule = LeftOut(1),  # noqa: B008
         compressor: Compressor | Mapping[str, Compressor] | None = None,
         exchange: Exchange | None = None,
         outer: Outer | None = None,
-        group: Group | ElasticGroup = None,
+        group: Ranks | Group = None,
         site: SiteGroup = None,
-        seed: int = 0,
+        seed: int = LeftOut(0),
         buffers: Buffers = "local",
         clear_residual_at_drop: float | None = None,
         watch: Watch | None = None,
@@ -231,28 +234,15 @@ class LocalSGD(torch.optim.Optimizer):
                 UNCOMPILED[method] = plain or torch.compiler.disable(method)  # type: ignore[no-untyped-call]
         if isinstance(model_or_params, torch.optim.Optimizer):
             raise ConfigError("the model comes first: write LocalSGD(model, optimizer, ...)")
-        exchange = Server(NoFeedback()) if exchange is None else exchange
-        handed = isinstance(exchange, Exchange) and exchange.hands_anchor
-        settings = Settings(
-            H=H,
-            compressor=Identity() if compressor is None else compressor_of(compressor),
-            exchange=exchange,
-            outer=outer or (Adopt() if handed else Average()),
-            seed=seed,
-            buffers=buffers,
-            clear_residual_at_drop=clear_residual_at_drop,
-            watch=Watch() if watch is None else watch,
-            due=due,
-            ledger=ledger,
-            late=late,
-            fragments=fragments,
-            outer_on=outer_on,
-            residual=residual,
-        )
+        options: dict[str, Any] = {
+            "H": H, "compressor": compressor, "exchange": exchange, "outer": outer, "seed": seed,
+            "buffers": buffers, "clear_residual_at_drop": clear_residual_at_drop, "watch": watch,
+            "due": due, "ledger": ledger, "late": late, "fragments": fragments,
+            "outer_on": outer_on, "residual": residual,
+        }  # fmt: skip
         self.inner = optimizer
-        self.worker = Worker(model_or_params, optimizer, settings)
-        self._joining = Joining(self.worker, group, site)
-        self.runner = RoundRunner(self.worker, on_round)
+        joined, self.worker = as_group(group).enter(model_or_params, optimizer, options, site)
+        self.runner = RoundRunner(self.worker, joined, on_round)
         self._modes = Modes(optimizer, self.worker)
         self._agreed = AgreedModel(self.runner, model_or_params, self._modes)
         self._show_inner()
@@ -273,7 +263,7 @@ class LocalSGD(torch.optim.Optimizer):
     @property
     def round(self) -> int:
         """Rounds whose result is in the model."""
-        return self.runner.taken_up
+        return self.runner.applied
 
     @property
     def anchor(self) -> Tensor:
@@ -314,7 +304,7 @@ class LocalSGD(torch.optim.Optimizer):
         if only_makes_state(self.inner):
             return self._inner_step(closure)
         self._agreed.check_hidden("step()")
-        self._joining.check_group()
+        self.runner.group.before_step(self.worker)
         loss = self._local_step(closure)
         self.runner.local_step_done()
         self._agreed.stepped()
@@ -328,7 +318,7 @@ class LocalSGD(torch.optim.Optimizer):
         evaluate or save the model during training you need no round: see `agreed_model`.
         """
         self._agreed.check_hidden("sync()")
-        self._joining.check_group()
+        self.runner.group.before_step(self.worker)
         with self._modes.training():
             self.runner.sync()
         self._ended_round()
@@ -370,7 +360,8 @@ class LocalSGD(torch.optim.Optimizer):
 
         Runs a last round if local steps are left. If the program itself has put other weights into
         the model since the last step, such as averages of earlier ones or the best checkpoint, all
-        ranks take the exact mean of those instead, without compression.
+        ranks take the exact mean of those instead, without compression. A worker of a hub, which
+        ends at its own time, keeps them as they are.
 
         Args:
             written: True if the program did so in a way that torch does not notice, such as
@@ -381,13 +372,13 @@ class LocalSGD(torch.optim.Optimizer):
         """
         self._agreed.check_hidden("finish()")
         with self._modes.training():
-            end_training(self.runner, written or self._agreed.program_wrote)
+            self.runner.finish(written or self._agreed.program_wrote)
         self._ended_round()
 
     def _ended_round(self) -> None:
         self._agreed.stepped()
-        if self.worker.progress is not None:
-            self.worker.progress.look(self.worker)
+        if self.worker.summary is not None:
+            self.worker.summary.look(self.worker)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clears the gradients of the inner optimizer's parameters."""
@@ -406,12 +397,12 @@ class LocalSGD(torch.optim.Optimizer):
         """Restores this rank from a `state_dict`; load the model's own before or after it.
 
         Raises:
-            ConfigError: it was saved under other settings, for other tensors or by another rank, or
-                this is a worker of a hub; nothing is changed.
+            ConfigError: it was saved under other settings, for other tensors or by another rank;
+                nothing is changed.
         """
         self.runner.load_state_dict(state_dict)
         if "inner" in state_dict:
-            self._agreed.take_up(state_dict)
+            self._agreed.restore(state_dict)
 
     def books(self) -> dict[str, Tensor]:
         """Returns this worker's books so far; see `Ledger`.
@@ -422,7 +413,7 @@ class LocalSGD(torch.optim.Optimizer):
         return self.worker.books()
 
     def leave(self) -> None:
-        """Leaves a hub or an elastic group, which must be notified; else does nothing."""
+        """Tells a hub, a bucket or an elastic group that this worker leaves; else does nothing."""
         self.runner.leave()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
@@ -486,7 +477,7 @@ class LocalSGD(torch.optim.Optimizer):
         return flat.difference(anchor, self.worker.params)
 
     def _local_step(self, closure: Closure | None) -> Any:
-        notice_changes(self.worker)
+        self.runner.notice_changes()
         loss = self._inner_step(closure)
         # Learning-rate schedulers wrap only `step`, and read this flag to see that it was called.
         self._opt_called = True
@@ -496,11 +487,7 @@ class LocalSGD(torch.optim.Optimizer):
         scale, found = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
         if found is not None and bool(found):
             return None
-        if scale is not None:
-            for group in self.param_groups:
-                for p in group["params"]:
-                    if p.grad is not None:
-                        p.grad.div_(scale.to(p.grad.device))
+        unscale(self.inner, scale)
         self._steps_inner = True
         try:
             return self.inner.step() if closure is None else self.inner.step(closure)
@@ -515,6 +502,16 @@ class LocalSGD(torch.optim.Optimizer):
 
 PLUMBING = {"steps", "steps_beside", "join", "settings", "delta"}
 """Kept for `LockStep` and programs of older versions, and left out of tab completion."""
+
+
+def unscale(inner: torch.optim.Optimizer, scale: Tensor | None) -> None:
+    """Divides an optimizer's gradients by the scale of a `GradScaler`, if there is one."""
+    if scale is None:
+        return
+    for group in inner.param_groups:
+        for p in group["params"]:
+            if p.grad is not None:
+                p.grad.div_(scale.to(p.grad.device))
 
 
 def only_makes_state(inner: torch.optim.Optimizer) -> bool:
@@ -539,4 +536,13 @@ def _stepped(shown: ref[LocalSGD], _inner: torch.optim.Optimizer, _args: Any, _k
     optimizer = shown()
     if optimizer is None or optimizer._steps_inner or only_makes_state(optimizer.inner):
         return
-    optimizer._joining.stepped_by_others()
+    # The next round sends what such steps learned; that is not a change by the program.
+    optimizer.worker.tracked.learned()
+    # Every rank that does it warns, since the other ranks may call the right step().
+    members = optimizer.worker.members
+    if members.has_peers and not members.is_simulated and not optimizer._warned_of_inner:
+        optimizer._warned_of_inner = True
+        warn(
+            "the inner optimizer's step() was called: LocalSGD counts no local step, and runs no "
+            "round. Call step() of the optimizer that LocalSGD returned"
+        )

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from thinwire import host
-from thinwire.value import Value, in_range, whole
+from thinwire.base import host
+from thinwire.base.arguments import in_range, whole
+from thinwire.base.value import Value
 
 OuterState = dict[str, Tensor]
 

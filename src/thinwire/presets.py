@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TypedDict
 
+from thinwire.base.arguments import known_names
+from thinwire.base.schedules import HSchedule, RandomGaps
 from thinwire.compress import (
     QSGD,
     SPARSE,
@@ -16,7 +18,7 @@ from thinwire.compress import (
     TwoLevel,
     compressor_of,
 )
-from thinwire.errors import ConfigError, known_names
+from thinwire.errors import ConfigError
 from thinwire.exchange import (
     DPSGD,
     AllReduce,
@@ -37,7 +39,6 @@ from thinwire.exchange.gossip import Trigger
 from thinwire.exchange.ring import Form
 from thinwire.outer import Adopt, Average, Nesterov, Outer
 from thinwire.topology import RingGraph, Topology
-from thinwire.value import HSchedule, RandomGaps
 
 
 class Preset(TypedDict):

@@ -15,8 +15,8 @@ from typing import Annotated
 
 import typer
 
+from thinwire.base.text import one_line
 from thinwire.errors import ThinwireError
-from thinwire.text import one_line
 from thinwire.version import __version__
 from thinwire_cli import bench, chaos, demo, doctor, hub, plan, report, simulate, topology, train
 from thinwire_cli.bucket import bucket_status

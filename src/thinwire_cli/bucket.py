@@ -18,8 +18,8 @@ def bucket_status(
 
     Anybody who can read the bucket can ask; the workers notice nothing.
     """
-    from thinwire.elastic.published import progress
-    from thinwire.store import open_store
+    from thinwire.base.store import open_store
+    from thinwire.bucket.reader import progress
 
     run = progress(open_store(where, key=key))
     own, N = run.settings["settings"], int(run.settings["settings"]["N"])

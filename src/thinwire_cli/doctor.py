@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from thinwire.base.files import check_writable
 from thinwire.errors import ThinwireError
-from thinwire.files import check_writable
 from thinwire.runs import machine
 from thinwire_cli.line import examined_lines
 from thinwire_cli.line_report import check_options, show_lines

@@ -43,10 +43,10 @@ def export(
         raise ConfigError(f"--as {kind}: choose {' or '.join(KINDS)}")
     if "://" not in snapshots and not Path(snapshots).is_dir():
         raise ConfigError(f"{snapshots} is no folder; give the folder of the run's Snapshots")
-    from thinwire.elastic.published import newest_model, settings_in
+    from thinwire.base.store import open_store
+    from thinwire.bucket.reader import newest_model, settings_in
     from thinwire.snapshots.export import export as write
     from thinwire.snapshots.export import write_model
-    from thinwire.store import open_store
 
     if settings_in(store := open_store(snapshots, key=key)) is not None:
         if step is not None:

@@ -18,7 +18,7 @@ def key(
     Whoever has the file can read and change what workers send. A file that
     exists is never overwritten.
     """
-    from thinwire.encryption import make_key_file
+    from thinwire.base.encryption import make_key_file
     from thinwire_cli.output import echo
 
     made = make_key_file(file)

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.errors import ConfigError
-from thinwire.link import PACKET, SEGMENT
+from thinwire.transport.link import PACKET, SEGMENT
 from thinwire.version import __version__
 
 AllGather = Callable[[str, Any], list[Any]]

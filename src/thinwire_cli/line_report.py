@@ -5,8 +5,8 @@ from __future__ import annotations
 import textwrap
 from typing import Any
 
+from thinwire.base.units import format_rate, format_seconds
 from thinwire.errors import ConfigError
-from thinwire.units import format_rate, format_seconds
 
 PARAMS, STEP = 100_000_000, 0.5
 """The doctor does not know your model, so it shows settings for this one: a small language model,
@@ -101,8 +101,8 @@ def settings(found: dict[str, Any], ranks: int = 1) -> tuple[str, str, str]:
     import torch
 
     from thinwire import kernels
-    from thinwire.link import Link
     from thinwire.simulate.plan import DEFAULT, MOST_WORKERS, Job, advice, cost, options
+    from thinwire.transport.link import Link
     from thinwire_cli.plan import code
 
     bandwidth = min(min(line["to"], line["from"]) for line in found["lines"])

@@ -20,12 +20,12 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
-from thinwire.busiest import format_times, times_fewer
+from thinwire.base.busiest import format_times, times_fewer
+from thinwire.base.files import check_writable, write_atomically
+from thinwire.base.text import for_rich, one_line
+from thinwire.base.units import format_size
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable, write_atomically
 from thinwire.runs import RunLog, machine
-from thinwire.text import for_rich, one_line
-from thinwire.units import format_size
 from thinwire.version import __version__
 from thinwire_cli.signals import Interrupted
 

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
+from thinwire.base.text import one_line
 from thinwire.errors import ThinwireError
-from thinwire.text import one_line
 
 STOPS = {signal.SIGINT: "interrupted", signal.SIGTERM: "terminated"}
 AGAIN = 0.02

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from thinwire.base.files import check_writable, write_atomically
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable, write_atomically
 from thinwire_cli.output import check_picture, document, size, write_json
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from launcher_jobs import alive
 
-from thinwire.busiest import format_times
-from thinwire.link import Link
+from thinwire.base.busiest import format_times
+from thinwire.transport.link import Link
 from thinwire_cli.demo import sentence, table
 from thinwire_cli.demo.train import LEARNING_RATES, METHODS, save_digits
 

@@ -16,8 +16,8 @@ import pytest
 from matplotlib.figure import Figure
 from run_cases import own_lines, write_run
 
+from thinwire.base.text import one_line
 from thinwire.runs import Run, RunLog, read_runs
-from thinwire.text import one_line
 from thinwire_cli import main
 from thinwire_cli.report.figures import _label
 from thinwire_cli.report.series import tasks_of

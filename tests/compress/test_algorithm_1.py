@@ -18,9 +18,9 @@ from laws.talks import one_round as talk
 
 import thinwire as tw
 from thinwire import QSGD, Key, Levels, RandK, Rotated, Sign, Ternary, TopK
+from thinwire.base.flat import Spans
 from thinwire.compress import Codes, Compressor
 from thinwire.compress.base import ROTATION
-from thinwire.flat import Spans
 from thinwire.kernels import reference
 from thinwire.wire.body import Reader, unpack
 from thinwire.wire.frame import HEADER

@@ -21,7 +21,7 @@ def drawn(n: int, seed: int = 1) -> torch.Tensor:
 
 
 def framed(C: Compressor, u: torch.Tensor) -> int:
-    return len(seal(Kind.SAID, Address(1, 2, 3), pack(C.compress(u, KEY), C)))
+    return len(seal(Kind.UPDATE, Address(1, 2, 3), pack(C.compress(u, KEY), C)))
 
 
 QUANTIZERS = [

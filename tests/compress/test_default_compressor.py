@@ -79,7 +79,7 @@ def test_ranks_of_two_defaults_do_not_train_together() -> None:
     workers = [worker(**tw.qsparse_local_sgd(2, C)) for C in (OLD, NEW)]
     for rank, made in enumerate(workers):
         assert made.worker.agreed_settings["compressor"] == (OLD, NEW)[rank].to_json()
-    from thinwire.exchange.agree import mismatch
+    from thinwire.exchange.consensus import mismatch
 
     found = mismatch(*({"settings": made.worker.agreed_settings} for made in workers))
     assert found is not None

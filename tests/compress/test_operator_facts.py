@@ -11,8 +11,8 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire import QSGD, Identity, Key, Levels, RandK, Rotated, Sign, Ternary, TopK
+from thinwire.base.flat import Spans
 from thinwire.compress import Chain, Codes
-from thinwire.flat import Spans
 from thinwire.wire.body import pack
 
 KEY = Key(3, 1, 0)

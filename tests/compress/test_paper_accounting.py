@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from thinwire import Identity, Key, Sign, TopK
-from thinwire.flat import Spans
+from thinwire.base.flat import Spans
 from thinwire.wire.body import pack
 from thinwire_cli.bench.kernels import resnet50
 

@@ -16,13 +16,13 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire import LocalSGD
+from thinwire.algorithm.ledger import Ledger, conservation_error, fold
+from thinwire.algorithm.stats import Stats
 from thinwire.elastic import Elastic
 from thinwire.elastic.history import TermId
 from thinwire.elastic.meet import ElasticCoroutine, QuorumRank, QuorumRequest
 from thinwire.errors import RoundTimeout
-from thinwire.ledger import Ledger, conservation_error, fold
-from thinwire.rounds import Round
-from thinwire.stats import Stats
+from thinwire.runtime.round import Round
 from thinwire.transport.base import CommStep
 from thinwire.transport.network import Mail, Network
 
@@ -33,13 +33,7 @@ ROUNDS = 3
 class Simulated(Elastic):
     """Runs nothing by itself: the simulation runs its talks."""
 
-    def join(self, worker: tw.LocalSGD) -> None:
-        """Left to the simulation."""
-
-    def sync(self, worker: tw.LocalSGD, round: Round) -> None:
-        """Left to the simulation."""
-
-    def leave(self, worker: tw.LocalSGD) -> None:
+    def drive(self, coroutine: Any, worker: Any) -> None:
         """Left to the simulation."""
 
 
@@ -138,20 +132,20 @@ class Group:
     def begin(self, life: Life) -> Round:
         """Begins a round that notes with what each try of it begins, for whoever replays it."""
         round = Round.of(life.optimizer.worker, life.optimizer.worker.round, 1, 0, False)
-        run = round.run
+        run = round.attempt
 
-        def noted(*args: Any) -> Any:
+        def noted(place: Any, *args: Any, **named: Any) -> Any:
             state, _ = life.optimizer.worker.capture()
             exchange_state = {name: t.clone() for name, t in state.exchange_state.items()}
             outer = {name: t.clone() for name, t in state.outer.items()}
             kept = type(state)(state.anchor.clone(), exchange_state, outer, state.round)
             key = (life.shard, state.round, life.elastic._generation)
-            seat = life.optimizer.worker.place
+            seat = place[:2]
             params = life.optimizer.worker.site.piece(life.params).detach().clone()
             self.tries[key][life.elastic.name] = (kept, params, *seat)
-            return run(*args)
+            return run(place, *args, **named)
 
-        round.run = noted  # type: ignore[method-assign]
+        round.attempt = noted  # type: ignore[method-assign]
         return round
 
     # What the world does.
@@ -325,9 +319,9 @@ class Group:
 
     def plain(self, state: Any, params: Tensor, rank: int, n: int, like: Life) -> Any:
         s = self.setting
+        from thinwire.algorithm.one_round import one_round
+        from thinwire.base.rng import Key
         from thinwire.exchange import RoundContext
-        from thinwire.keys import Key
-        from thinwire.round import one_round
 
         outer = s.outer
         if s.mean == "configured" and n < self.N:

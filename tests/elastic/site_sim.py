@@ -14,9 +14,9 @@ from elastic.elastic_sim import ROUNDS, D, Fault, Group, Life, Setting, Simulate
 from torch import Tensor
 
 import thinwire as tw
+from thinwire.algorithm.ledger import Ledger
 from thinwire.elastic.meet import QuorumRank, QuorumRequest
 from thinwire.errors import RoundTimeout, TransportError
-from thinwire.ledger import Ledger
 from thinwire.transport.base import CommStep, SiteOp
 from thinwire.transport.network import Mail
 

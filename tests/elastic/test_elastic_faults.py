@@ -15,7 +15,7 @@ import torch
 from elastic.elastic_sim import KINDS, ROUNDS, Fault, Group, Setting, every_fault, told
 
 import thinwire as tw
-from thinwire.elastic import rounds
+from thinwire.elastic import attempts as rounds
 from thinwire.elastic.history import AttemptLog
 
 SPARSE = tw.TopK(k=3)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from thinwire.base.encryption import make_key_file
 from thinwire.elastic import Lighthouse
-from thinwire.encryption import make_key_file
 from thinwire_cli.launcher import environment
 
 PROGRAM = Path(__file__).parent / "elastic_program.py"

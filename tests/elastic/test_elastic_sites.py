@@ -16,13 +16,13 @@ from elastic.test_elastic_faults import SETTINGS
 from elastic.test_elastic_settings import with_torchft
 
 import thinwire as tw
+from thinwire.algorithm.stats import Stats
 from thinwire.elastic import Quorum
 from thinwire.errors import ConfigError, PeerLost, ThinwireError
-from thinwire.site import Site
-from thinwire.stats import Stats
+from thinwire.replica.site import Site
+from thinwire.replica.worker import Worker
 from thinwire.transport.base import CommStep, SiteOp
 from thinwire.transport.network import Network
-from thinwire.worker import Worker
 
 GATHER = SETTINGS["gather"]
 
@@ -79,7 +79,7 @@ def test_a_site_without_one_of_its_ranks_ends_and_returns_whole() -> None:
 
 def test_a_rank_that_took_up_a_round_alone_would_be_noticed(monkeypatch) -> None:
     faults = [f for f in every_fault(GATHER, 3) if f.what == "errs" and f.sends is None]
-    monkeypatch.setattr(Worker, "as_one", lambda _, coroutine: coroutine)
+    monkeypatch.setattr(Worker, "fail_together", lambda _, coroutine: coroutine)
     assert any(breaks(fault) for fault in faults)
 
 

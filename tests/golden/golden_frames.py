@@ -21,9 +21,9 @@ from thinwire import (
     TwoLevel,
     kernels,
 )
+from thinwire.base.flat import Spans
 from thinwire.compress import Compressor
 from thinwire.exchange.hub import ENTRY, PIECE, Form, Head, encode_values
-from thinwire.flat import Spans
 from thinwire.wire.body import as_bytes, pack, pack_sparse
 from thinwire.wire.frame import REPAIR_PART, Address, Kind, seal
 
@@ -77,7 +77,7 @@ def vector_for(C: Compressor) -> torch.Tensor:
     return torch.where(vector() == 0, 1e-30, vector()) if isinstance(C, TwoLevel) else vector()
 
 
-def said(C: Compressor, u: torch.Tensor | None = None, kind: Kind = Kind.SAID) -> bytes:
+def said(C: Compressor, u: torch.Tensor | None = None, kind: Kind = Kind.UPDATE) -> bytes:
     return seal(kind, HERE, pack(C.compress(vector_for(C) if u is None else u, KEY, SPANS), C))
 
 
@@ -91,14 +91,16 @@ def _union(at: list[int], d: int) -> bytes:
 
 def _codes(codes: list[int], width: int) -> bytes:
     packed = kernels.active().pack(torch.tensor(codes, dtype=torch.int32), width)
-    return seal(Kind.SAID, HERE, as_bytes(kernels.active().encode_codes(packed, len(codes), width)))
+    return seal(
+        Kind.UPDATE, HERE, as_bytes(kernels.active().encode_codes(packed, len(codes), width))
+    )
 
 
 def _places(at: list[int], d: int) -> bytes:
     """An index section alone: as many float32 values would make the file four times as long."""
     index, counts = torch.tensor(at), torch.tensor([len(at)])
     section = kernels.active().encode_index(index, counts, torch.tensor([0, d]), None)
-    return seal(Kind.SAID, HERE, as_bytes(section))
+    return seal(Kind.UPDATE, HERE, as_bytes(section))
 
 
 def _json(data: object) -> bytes:
@@ -142,13 +144,13 @@ def frames() -> dict[str, bytes]:
         "places_in_pieces": _places([*range(65_537), 70_000, 80_000], 200_000),
         "silence": seal(Kind.SILENCE, HERE, b""),
         "number": seal(Kind.NUMBER, HERE, struct.pack("<d", 0.0703125)),
-        "plea": seal(Kind.PLEA, HERE, pack(plain.compress(vector(), KEY, SPANS), plain)),
+        "plea": seal(Kind.REPAIR_REQUEST, HERE, pack(plain.compress(vector(), KEY, SPANS), plain)),
         "repair": seal(
-            Kind.SAID,
+            Kind.UPDATE,
             Address(0x1234ABCD, 258, 3, REPAIR_PART),
             as_bytes(vector()) + pack(plain.compress(vector(), KEY, SPANS), plain),
         ),
-        "empty_body_part_1": seal(Kind.SAID, Address(1, 2, 65535, 1), b""),
+        "empty_body_part_1": seal(Kind.UPDATE, Address(1, 2, 65535, 1), b""),
     }
     return out | anchors(bodies)
 
@@ -160,7 +162,7 @@ def anchors(bodies: list[bytes]) -> dict[str, bytes]:
         return seal(Kind.ANCHOR, HERE, head.pack() + rest)
 
     touched = torch.tensor([2, 40, 41], dtype=torch.int64)
-    said = [seal(Kind.SAID, Address(HERE.run, n, 1 + n), body) for n, body in enumerate(bodies)]
+    said = [seal(Kind.UPDATE, Address(HERE.run, n, 1 + n), body) for n, body in enumerate(bodies)]
     updates = b"".join(ENTRY.pack(2.0 * n + 3.0, len(f)) + f for n, f in enumerate(said))
     stream = b"".join(PIECE.pack(len(body)) + body for body in bodies)
     whole = Head(7, 9, True, Form.WHOLE)

@@ -56,7 +56,7 @@ def test_every_kind_and_every_index_code_is_frozen() -> None:
 def test_a_golden_message_is_read_and_written_again(name: str) -> None:
     C = OPERATORS[name]
     held = (FOLDER / f"said_{name}.bin").read_bytes()
-    _, body = unseal(held, HERE, Kind.SAID)
+    _, body = unseal(held, HERE, Kind.UPDATE)
     reader = Reader(body, name)
     payload = unpack(reader, C, SPANS, KEY)
     reader.end()
@@ -68,7 +68,7 @@ def test_a_golden_message_is_read_and_written_again(name: str) -> None:
 @pytest.mark.parametrize("name", ["places_in_pieces", "said_sign", "said_topk_qsgd"])
 def test_a_frame_of_version_3_is_read_as_that_of_today(name: str) -> None:
     old, new = (
-        unseal((folder / f"{name}.bin").read_bytes(), HERE, Kind.SAID)[1]
+        unseal((folder / f"{name}.bin").read_bytes(), HERE, Kind.UPDATE)[1]
         for folder in (FOLDER / "version_3", FOLDER)
     )
     if name != "places_in_pieces":

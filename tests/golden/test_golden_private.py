@@ -6,7 +6,7 @@ from pathlib import Path
 
 from mail import MailTransport, Network, together
 
-from thinwire.encryption import SharedKey
+from thinwire.base.encryption import SharedKey
 from thinwire.transport import CommStep, PrivateTransport, Recv, Send
 
 GOLDEN = Path(__file__).parent / "private" / "frames.bin"

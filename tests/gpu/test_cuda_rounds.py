@@ -9,7 +9,8 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
 
 pytestmark = [
     pytest.mark.gpu,

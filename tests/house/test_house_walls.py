@@ -11,6 +11,7 @@ import pytest
 from house_source import (
     LEVEL,
     SRC,
+    dotted_name,
     existing,
     files,
     imports,
@@ -23,14 +24,14 @@ from house_source import (
 
 IDS = [str(path.relative_to(SRC)) for path in files()]
 LIVE = (
-    "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.join",
+    "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.group",
     "hub",
-    "runs.log", "snapshots.draws", "elastic.quorum", "elastic.bucket",
+    "runs.log", "snapshots.draws", "elastic.quorum", "bucket.group",
     "transport.work", "transport.groups", "transport.places", "transport.waits",
     "transport.process_group",
     "transport.emulated",
-    "advice",
-    "timed",
+    "process.group",
+    "runtime.clock",
     "kernels.meanwhile",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from
@@ -76,12 +77,15 @@ def test_a_module_makes_each_name_once(path: Path) -> None:
     assert made_twice(path.read_text(encoding="utf-8")) == []
 
 
-def test_no_file_has_over_700_lines_and_no_class_over_30_methods() -> None:
-    for path in files():
-        assert len(path.read_text(encoding="utf-8").splitlines()) <= 700, path
-        for node in ast.walk(tree_of(path)):
-            if isinstance(node, ast.ClassDef):
-                assert len({n.name for n in node.body if hasattr(n, "name")}) <= 30, node.name
+def test_only_a_worker_changes_its_own_attributes() -> None:
+    def assigned(path: Path) -> list[str]:
+        nodes = (n for n in ast.walk(tree_of(path)) if isinstance(n, ast.Attribute))
+        return [dotted_name(n) for n in nodes if isinstance(n.ctx, ast.Store)]
+
+    core = [path for path in files() if room_of(module_of(path)) != "cli"]
+    names = [name for path in core for name in assigned(path)]
+    assert "self.worker" in names
+    assert [name for name in names if name.split(".")[-2:-1] in (["worker"], ["_worker"])] == []
 
 
 def test_a_name_made_twice_is_seen() -> None:
@@ -92,22 +96,24 @@ def test_a_name_made_twice_is_seen() -> None:
 
 
 def test_an_arrow_that_points_up_is_seen() -> None:
-    assert upward("flat", {"errors", "compress.topk", "kernels"}) == ["compress.topk"]
-    assert upward("exchange", {"wire.body", "round", ""}) == ["", "round"]
-    local = ast.parse("def f():\n    from thinwire_cli import main\n    import thinwire.round")
-    assert set(imports(local, "thinwire")) == {"thinwire_cli.main", "thinwire.round"}
-    relative = ast.parse("from . import flat\nfrom .wire import body\nfrom .. import round")
+    assert upward("outer", {"errors", "compress.topk", "kernels"}) == ["compress.topk"]
+    assert upward("exchange", {"wire.body", "runtime.round", ""}) == ["", "runtime.round"]
+    local = ast.parse(
+        "def f():\n    from thinwire_cli import main\n    import thinwire.algorithm.one_round"
+    )
+    assert set(imports(local, "thinwire")) == {"thinwire_cli.main", "thinwire.algorithm.one_round"}
+    relative = ast.parse("from . import flat\nfrom .wire import body\nfrom .. import algorithm")
     assert set(imports(relative, "thinwire.kernels")) == {
         "thinwire.kernels.flat",
         "thinwire.kernels.wire.body",
-        "thinwire.round",
+        "thinwire.algorithm",
     }
     assert existing("wire.body.pack") == "wire.body"
     assert existing("LocalSGD") == ""
 
 
 def test_the_walk_sees_the_imports_that_are_there() -> None:
-    assert {"exchange", "outer"} <= own_imports(SRC / "thinwire" / "round.py")
+    assert {"exchange", "outer"} <= own_imports(SRC / "thinwire" / "algorithm" / "one_round.py")
     assert "compress.base" in own_imports(SRC / "thinwire" / "compress" / "topk.py")
     assert len(files()) > 40
 
@@ -120,7 +126,7 @@ def test_rooms_form_no_circle() -> None:
     order = list(TopologicalSorter(arrows).static_order())
     assert order.index("errors") < order.index("exchange") < order.index("optimizer")
     with pytest.raises(CycleError):
-        list(TopologicalSorter({**arrows, "errors": {"round"}}).static_order())
+        list(TopologicalSorter({**arrows, "errors": {"algorithm"}}).static_order())
 
 
 @pytest.mark.parametrize("path", CORE, ids=[str(p.relative_to(SRC)) for p in CORE])

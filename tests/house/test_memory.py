@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from thinwire import host
+from thinwire.base import host
 
 N = 1 << 21
 
@@ -97,7 +97,7 @@ def test_threads_never_share_memory() -> None:
 
 def test_vectors_that_live_until_the_end_end_quietly() -> None:
     code = """
-from thinwire import host
+from thinwire.base import host
 class Ring: pass
 ring = Ring()
 ring.ring, ring.vector = ring, host.zeros(1 << 21)

@@ -8,14 +8,14 @@ from pathlib import Path
 import torch
 
 import thinwire as tw
+from thinwire.algorithm.one_round import RoundState, one_round
+from thinwire.algorithm.stats import Stats
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.exchange import RoundContext
-from thinwire.flat import Spans
 from thinwire.hub.core import Core
 from thinwire.hub.journal import Journal
 from thinwire.hub.state import first_state
-from thinwire.keys import Key
-from thinwire.round import RoundState, one_round
-from thinwire.stats import Stats
 from thinwire.transport.base import CommStep
 from thinwire.transport.run import Observer
 

@@ -15,14 +15,14 @@ from laws.law_cases import same_bits
 from laws.talks import RUN, SEED
 
 import thinwire as tw
+from thinwire.algorithm.one_round import RoundState, one_round
+from thinwire.algorithm.stats import Stats
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
+from thinwire.base.schedules import H_at
 from thinwire.errors import NonFiniteError
 from thinwire.exchange import RoundContext
-from thinwire.flat import Spans
-from thinwire.keys import Key
-from thinwire.round import RoundState, one_round
-from thinwire.stats import Stats
 from thinwire.transport.network import Network
-from thinwire.value import H_at
 
 N, K, TICKS, ETA = 5, 6, 300, 0.05
 SPANS = Spans(("w", "b"), ((3, 8), (9,)))

@@ -82,13 +82,13 @@ def drawn(data, hub: Core, C: tw.Compressor) -> list[UpdateRequest]:
             number + (harm == "number"),
         )
         content = body(C.in_round(at.round), size, data.draw(st.integers(0, 5)) + seed)
-        frame = bytearray(seal(Kind.SAID, at, content))
+        frame = bytearray(seal(Kind.UPDATE, at, content))
         if harm == "bit":
             place = data.draw(st.integers(0, 8 * len(frame) - 1))
             frame[place // 8] ^= 1 << place % 8
         elif harm == "cut":
             # Sealed anew, so that it is the body that is wrong.
-            frame = bytearray(seal(Kind.SAID, at, bytes(frame[26:-1])))
+            frame = bytearray(seal(Kind.UPDATE, at, bytes(frame[26:-1])))
         base = hub.state.version + (1000 if harm == "base" else 0)
         base = base if harm == "base" else data.draw(st.integers(0, hub.state.version))
         batch.append(UpdateRequest(name, base, bytes(frame), 1.0))
@@ -137,7 +137,7 @@ def test_the_table_of_kernels_makes_no_difference() -> None:
                         [
                             UpdateRequest(
                                 name, hub.state.version,
-                                seal(Kind.SAID, Address(RUN, sequence, n + 1),
+                                seal(Kind.UPDATE, Address(RUN, sequence, n + 1),
                                      body(SIGNTOPK, 1.0, sequence + n)),
                                 0.0,
                             )
@@ -166,7 +166,7 @@ def test_a_long_turn_is_taken_in_parts_and_one_bad_body_costs_no_more_than_its_p
     for n in range(TOGETHER + 20):
         number = together.state.members[f"w{n}"].number
         bytes_of = body(SIGNTOPK, 1.0, n) + (b"x" if n % 7 == 3 else b"")
-        frame = seal(Kind.SAID, Address(RUN, 0, number), bytes_of)
+        frame = seal(Kind.UPDATE, Address(RUN, 0, number), bytes_of)
         batch.append(UpdateRequest(f"w{n}", 0, frame, 1.0))
     answers = together.updates(batch)
     assert [plain(a) for a in answers] == [plain(alone.updates([said])[0]) for said in batch]
@@ -180,7 +180,7 @@ def test_a_model_that_would_overflow_is_refused_in_the_middle_of_a_batch() -> No
     at = lambda n: Address(RUN, 0, n + 1)
     sizes = (1.0, 2e38, 1.0, 1.0)
     batch = [
-        UpdateRequest(name, 0, seal(Kind.SAID, at(n), body(SIGNTOPK, sizes[n], n)), 0.0)
+        UpdateRequest(name, 0, seal(Kind.UPDATE, at(n), body(SIGNTOPK, sizes[n], n)), 0.0)
         for n, name in enumerate(NAMES)
     ]
     answers = hub.updates(batch)
@@ -207,7 +207,7 @@ def test_turns_are_taken_in_order_and_answered_when_the_disk_has_them(
         turns = CoreExecutor(hub, GroupCommit(journal, 0.0, lambda error: None), aside)
 
         async def say(n: int, sequence: int) -> None:
-            frame = seal(Kind.SAID, Address(RUN, sequence, n + 1), body(SIGNTOPK, 1.0, n))
+            frame = seal(Kind.UPDATE, Address(RUN, sequence, n + 1), body(SIGNTOPK, 1.0, n))
             taken = await turns.update(UpdateRequest(NAMES[n], 0, frame, 0.0))
             # What is told is in the file.
             file = (tmp_path / f"journal-{0:016d}.twj").read_bytes()

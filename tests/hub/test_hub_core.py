@@ -26,8 +26,8 @@ from hypothesis import strategies as st
 from laws.law_cases import same_bits
 
 import thinwire as tw
+from thinwire.base.flat import Spans
 from thinwire.errors import ConfigError
-from thinwire.flat import Spans
 from thinwire.hub.core import Core, UpdateRequest
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.hub.state import Ring, Stretch, first_state
@@ -238,20 +238,20 @@ def refusals(hub: Core, w: Worker):
     good = next(coroutine).sends[0].frame
     body, n, number = good[26:], w.state.round, w.number
     at = lambda run=RUN, round=n, rank=number: Address(run, round, rank)
-    old = seal(Kind.SAID, at(round=n - 1), body)
+    old = seal(Kind.UPDATE, at(round=n - 1), body)
     broken = bytearray(good)
     broken[-1] ^= 1
-    yield RejectCode.RUN, "belongs to run", "w", 0, seal(Kind.SAID, at(run=1), body)
-    yield RejectCode.ORDER, "marked as from", "w", 0, seal(Kind.SAID, at(rank=number + 1), body)
+    yield RejectCode.RUN, "belongs to run", "w", 0, seal(Kind.UPDATE, at(run=1), body)
+    yield RejectCode.ORDER, "marked as from", "w", 0, seal(Kind.UPDATE, at(rank=number + 1), body)
     yield RejectCode.REPLAY, "applied before", "w", 0, old
-    yield RejectCode.ORDER, "too early", "w", 0, seal(Kind.SAID, at(round=n + 1), body)
+    yield RejectCode.ORDER, "too early", "w", 0, seal(Kind.UPDATE, at(round=n + 1), body)
     yield RejectCode.ORDER, "has not joined", "nobody", 0, good
     yield RejectCode.ORDER, "starts from model version", "w", 10**9, good
     yield RejectCode.FRAME, "checksum", "w", 0, bytes(broken)
     yield RejectCode.FRAME, "no valid frame", "w", 0, b"hello"
-    yield RejectCode.FRAME, "left over", "w", 0, seal(Kind.SAID, at(), body + b"x")
-    yield RejectCode.FRAME, "expected SAID", "w", 0, seal(Kind.HELLO, at(), body)
-    yield RejectCode.FRAME, "needs", "w", 0, seal(Kind.SAID, at(), body[:-1])
+    yield RejectCode.FRAME, "left over", "w", 0, seal(Kind.UPDATE, at(), body + b"x")
+    yield RejectCode.FRAME, "expected UPDATE", "w", 0, seal(Kind.HELLO, at(), body)
+    yield RejectCode.FRAME, "needs", "w", 0, seal(Kind.UPDATE, at(), body[:-1])
 
 
 def test_each_wrong_update_is_refused_for_its_own_reason_and_changes_nothing() -> None:
@@ -278,7 +278,7 @@ def check_overflow(hub: Core) -> None:
         hub.state.anchor[3] = -3e38
         v = torch.zeros(SPANS.d)
         v[3] = value
-        frame = seal(Kind.SAID, Address(RUN, 0, w.number), v.numpy().tobytes())
+        frame = seal(Kind.UPDATE, Address(RUN, 0, w.number), v.numpy().tobytes())
         before = copy.deepcopy(hub.state)
         with pytest.raises(Rejected, match=word) as caught:
             hub.update("w", 0, frame, 0.0)
@@ -302,7 +302,7 @@ def test_a_stream_tells_of_no_infinite_model(
     body = pack(compressor.compress(v, tw.Key(SEED, 0, w.number), SPANS), compressor)
     for _ in range(12):
         sequence = hub.state.members["w"].sequence
-        frame = seal(Kind.SAID, Address(RUN, sequence, w.number), body)
+        frame = seal(Kind.UPDATE, Address(RUN, sequence, w.number), body)
         before = copy.deepcopy(hub.state)
         (answer,) = hub.updates([UpdateRequest("w", hub.state.version, frame, 0.0)])
         if isinstance(answer, Rejected):

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from hub_cases import begun
 
+from thinwire.base.files import NoLocks, lock, sync_folder, write_atomically
 from thinwire.errors import ConfigError
-from thinwire.files import NoLocks, lock, sync_folder, write_atomically
 from thinwire.hub.journal import Journal, Record
 
 

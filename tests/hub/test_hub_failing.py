@@ -37,7 +37,7 @@ def lose(*given: Any) -> None:
 def said(n: int, sequence: int) -> UpdateRequest:
     payload = SIGNTOPK.compress(first_model(), tw.Key(SEED, sequence, n + 1), SPANS)
     where = Address(RUN, sequence, n + 1)
-    frame = seal(Kind.SAID, where, pack(payload, SIGNTOPK))
+    frame = seal(Kind.UPDATE, where, pack(payload, SIGNTOPK))
     return UpdateRequest(NAMES[n], 0, frame, 0.0)
 
 

@@ -63,7 +63,7 @@ def streams(hub: Live, draw: random.Random) -> Iterator[list[Up | bytes]]:
     text = json.dumps(hub.server.description)
     back = Up(hello=Hello(protocol=protocol.PROTOCOL, worker="known", weight=1.0, run=run))
     good = Address(run, member.sequence, member.number)
-    frame = seal(Kind.SAID, good, body)
+    frame = seal(Kind.UPDATE, good, body)
 
     def piece(data: bytes, **more) -> Up:
         return Up(piece=Piece(data=data, last=True, **more))
@@ -88,7 +88,7 @@ def streams(hub: Live, draw: random.Random) -> Iterator[list[Up | bytes]]:
             case 2 | 3 | 4:
                 yield [back, piece(altered(frame, draw))]
             case 5:
-                kind = draw.choice((Kind.SAID, Kind.SAID, Kind.ALARM, Kind.ANCHOR, Kind.HELLO))
+                kind = draw.choice((Kind.UPDATE, Kind.UPDATE, Kind.ALARM, Kind.ANCHOR, Kind.HELLO))
                 yield [back, Up(beat=Beat()), piece(seal(kind, address(), body))]
             case 6:
                 cut = altered(text.encode(), draw).decode(errors="replace")
@@ -108,7 +108,7 @@ def streams(hub: Live, draw: random.Random) -> Iterator[list[Up | bytes]]:
                 # Other bits of the same length would be another sound message.
                 cut = body[: draw.randrange(len(body))]
                 wrong = draw.choice((cut, body + draw.randbytes(draw.randrange(1, 30))))
-                yield [back, piece(seal(Kind.SAID, good, wrong), base=draw.choice((0, 1 << 40)))]
+                yield [back, piece(seal(Kind.UPDATE, good, wrong), base=draw.choice((0, 1 << 40)))]
 
 
 def same_json(a: str, b: str) -> bool:

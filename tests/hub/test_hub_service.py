@@ -197,9 +197,9 @@ def test_each_wrong_caller_is_told_why_with_a_code_of_its_own(tmp_path: Path, lo
         at = lambda **o: Address(**{"run": run, "round": 2, "rank": member.number, **o})
         said = {
             "version": rude.say(hello(hub, protocol=0)),
-            "another run": update(seal(Kind.SAID, at(run=run ^ 1), body)),
-            "replayed": update(seal(Kind.SAID, at(round=0), body)),
-            "altered": update(seal(Kind.SAID, at(), body)[:-1] + b"?"),
+            "another run": update(seal(Kind.UPDATE, at(run=run ^ 1), body)),
+            "replayed": update(seal(Kind.UPDATE, at(round=0), body)),
+            "altered": update(seal(Kind.UPDATE, at(), body)[:-1] + b"?"),
             "nan": update(seal(Kind.ALARM, at(), (1).to_bytes(4, "little"))),
             "too long": update(bytes(hub.server.service.bound + 1)),
             "not joined": rude.say(Up(beat=Beat())),

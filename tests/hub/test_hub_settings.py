@@ -18,7 +18,7 @@ from thinwire.hub.core import UpdateResult
 from thinwire.hub.journal import Record
 from thinwire.hub.metrics import HubMetrics, StatusCollector
 from thinwire.hub.settings import HubSettings, difference, read_description, spans_of
-from thinwire.model import described
+from thinwire.replica.parameters import described
 from thinwire_cli.hub import chosen_settings, load_model, read_settings
 
 KEPT = {"memory": 100}

@@ -9,7 +9,7 @@ import pytest
 import torch
 from kernel_cases import KEY, same, some_counts
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import reference
 
 

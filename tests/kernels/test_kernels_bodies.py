@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from kernel_cases import same
 
 import thinwire as tw
+from thinwire.base.flat import Spans
 from thinwire.compress import Compressor
-from thinwire.flat import Spans
 from thinwire.hub.core import Steps
 from thinwire.kernels import BodyShape, MarkedVector, cpu, reference
 from thinwire.wire.body import Reader, pack, unpack

@@ -116,7 +116,8 @@ def _compile_all(target: str = "90") -> dict[str, str]:
     import triton
     from triton.compiler import ASTSource
 
-    from thinwire import host, kernels
+    from thinwire import kernels
+    from thinwire.base import host
     from thinwire.kernels import gpu
     from thinwire.kernels.gpu import quantization
 

@@ -17,7 +17,8 @@ import torch
 from comparisons import COMPARISONS, Compared, rotations
 from kernel_cases import KEY, NAMED, same, some_counts, vector
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
 from thinwire.errors import ConfigError
 from thinwire.kernels import Entries, Kernels, PendingUpdate, cpu, masks, reference
 

@@ -15,7 +15,8 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
 from thinwire.kernels import meanwhile
 from thinwire.kernels.cpu import cache, support
 
@@ -193,7 +194,8 @@ def test_a_note_says_that_all_is_compiled_once_it_is(
 PROGRAM = """
 import os, signal, sys
 import torch
-from thinwire import host, kernels
+from thinwire.base import host
+from thinwire import kernels
 from thinwire.kernels import meanwhile
 print(kernels.active().topk(torch.ones(3), host.ints([0, 3]), host.ints([1])).tolist())
 if sys.argv[1] == "fork":

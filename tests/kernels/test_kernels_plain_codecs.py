@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import plain_codecs, reference
 
 

@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 import torch
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
 from thinwire.kernels import selfcheck
 from thinwire.kernels.selfcheck import trials
 

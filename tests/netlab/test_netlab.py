@@ -24,7 +24,7 @@ from netlab_hosts import (
 )
 
 from thinwire.errors import ThinwireError
-from thinwire.link import Link
+from thinwire.transport.link import Link
 
 ROUNDS = BENCH / "rounds.py"
 FORMS = pytest.mark.parametrize("form", [(), ("--plain",)], ids=["torchrun", "plain"])

@@ -42,6 +42,7 @@ def model(tmp_path: Path) -> Path:
         vocab_size=257, n_positions=32, n_embd=128, n_layer=1, n_head=2,
         bos_token_id=256, eos_token_id=256,
     )  # fmt: skip
+    transformers.set_seed(0)
     transformers.GPT2LMHeadModel(config).save_pretrained(folder)
     return folder
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import torch
 
 import thinwire as tw
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import cpu
-from thinwire.link import Link
+from thinwire.transport.link import Link
 from thinwire.wire.frame import HEADER, length
 from thinwire_cli.plan.measure import measured_link
 

@@ -10,7 +10,6 @@ import pytest
 
 import thinwire as tw
 from thinwire.exchange.traffic import Sizes
-from thinwire.link import Link
 from thinwire.simulate.plan import (
     DEFAULT,
     LEAST_ROUNDS,
@@ -27,6 +26,7 @@ from thinwire.simulate.plan import (
 )
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
+from thinwire.transport.link import Link
 from thinwire.wire.frame import HEADER
 from thinwire_cli import main
 from thinwire_cli.mesh import mesh_code

@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 import thinwire as tw
-from thinwire.link import Link
 from thinwire.simulate.plan import (
     SHARE,
     Coding,
@@ -19,6 +18,7 @@ from thinwire.simulate.plan import (
     overlapped,
     with_density,
 )
+from thinwire.transport.link import Link
 from thinwire_cli import main
 
 JOBS = [

@@ -7,11 +7,11 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.advice import expected_bytes
+from thinwire.algorithm.stats import Stats
+from thinwire.base.flat import Spans
 from thinwire.compress import compressor_of
 from thinwire.exchange.traffic import Sizes
-from thinwire.flat import Spans
-from thinwire.stats import Stats
+from thinwire.replica.summary import expected_bytes
 
 D, H = 20_000, 4
 

@@ -10,7 +10,7 @@ import pytest
 from matplotlib.cbook import is_math_text
 from rich.console import Console
 
-from thinwire.text import brief, for_figure, for_html, for_rich, one_line
+from thinwire.base.text import brief, for_figure, for_html, for_rich, one_line
 from thinwire_cli import main
 from thinwire_cli.hub import OneLine
 from thinwire_cli.output import Bars

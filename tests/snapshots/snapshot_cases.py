@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from shell_cases import Inner, Run, backward, momentum, net
+from runtime_cases import Inner, Run, backward, momentum, net
 
 import thinwire as tw
 

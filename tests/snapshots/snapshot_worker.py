@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
-from thinwire.value import Value
+from thinwire.base.value import Value
 
 
 class Worker:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from shell_cases import same_bits, whole_state
+from runtime_cases import same_bits, whole_state
 from snapshot_cases import Kept, files_of, in_memory
 
 import thinwire as tw

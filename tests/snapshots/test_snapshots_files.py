@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from shell_cases import net, same_bits, sgd, whole_state
+from runtime_cases import net, same_bits, sgd, whole_state
 from snapshot_cases import Kept, files_of, in_memory
 
 import thinwire as tw
@@ -200,7 +200,7 @@ def test_a_url_is_never_read_as_a_pattern(name: str) -> None:
 
 @pytest.mark.parametrize("remote", [False, True])
 def test_a_file_is_written_and_read_in_pieces(remote: bool, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("thinwire.files.PIECE", 100)
+    monkeypatch.setattr("thinwire.base.files.PIECE", 100)
     monkeypatch.setattr("thinwire.snapshots.content.BUFFER", 64)
     where = in_memory() if remote else tmp_path
     first = kept(where).steps(2)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from shell_cases import through_a_file
+from runtime_cases import through_a_file
 from torch.utils.data import (
     BatchSampler,
     DataLoader,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from shell_cases import close, same_bits
+from runtime_cases import close, same_bits
 from snapshot_cases import Kept, in_memory
 
 import thinwire as tw

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from shell_cases import same_bits, whole_state
+from runtime_cases import same_bits, whole_state
 from snapshot_cases import Kept, in_memory
 
 import thinwire as tw
@@ -55,7 +55,7 @@ def test_every_preset_and_outer_resumes_in_the_same_bits_from_any_snapshot(name,
     calm = Kept(in_memory(), **arguments).steps(STEPS)
     end = whole_state(calm)
     calm.close()
-    taken_up = set()
+    applied = set()
     for stop in range(1, STEPS):
         folder = in_memory()
         Kept(folder, **arguments).steps(stop).close()
@@ -63,10 +63,10 @@ def test_every_preset_and_outer_resumes_in_the_same_bits_from_any_snapshot(name,
         again = Kept(folder, start=1, **arguments)
         if again.resumed[0] is not None:
             assert again.resumed == [tw.Resumed(again.done, s.round, 2) for s in again.shells]
-            taken_up.add(again.done)
+            applied.add(again.done)
             same_bits(whole_state(again.steps(STEPS - again.done)), end, f"stopped after {stop}")
         again.close()
-    assert taken_up == set(range(1, STEPS))
+    assert applied == set(range(1, STEPS))
 
 
 @pytest.mark.parametrize(
@@ -79,16 +79,16 @@ def test_rounds_on_their_way_are_in_a_snapshot(overlap: dict) -> None:
     calm = Kept(in_memory(), **arguments).steps(9)
     end = whole_state(calm)
     calm.close()
-    taken_up = set()
+    applied = set()
     for stop in range(3, 9):
         folder = in_memory()
         Kept(folder, **arguments).steps(stop).close()
         again = Kept(folder, start=1, **arguments)
         if again.resumed[0] is not None:
-            taken_up.add(again.done)
+            applied.add(again.done)
             same_bits(whole_state(again.steps(9 - again.done)), end, f"stopped after {stop}")
         again.close()
-    assert taken_up == set(range(3, 9))
+    assert applied == set(range(3, 9))
 
 
 def test_another_number_of_workers_goes_on_from_late_rounds() -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import snapshot_worker
 import torch
-from shell_cases import same_bits, with_rounds_bytes_alone
+from runtime_cases import same_bits, with_rounds_bytes_alone
 from snapshot_worker import Worker
 
 import thinwire as tw

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.files import whole, written
+from thinwire.base.files import whole, written
 
 MAGIC = b"magic\x00\x00\x01"
 CONTENT = bytes(range(256)) * 3

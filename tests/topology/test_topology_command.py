@@ -9,8 +9,8 @@ import typer
 from typer.testing import CliRunner
 
 from thinwire import ConfigError
+from thinwire.base.value import Value
 from thinwire.topology import TOPOLOGIES, Complete, OnePeerExponential, RandomMatching, RingGraph
-from thinwire.value import Value
 from thinwire_cli.topology import adjacency, named, topology
 
 app = typer.Typer()

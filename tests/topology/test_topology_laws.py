@@ -9,8 +9,8 @@ import pytest
 from topology_cases import CASES, ROUNDS, identify
 
 from thinwire import ConfigError
+from thinwire.base.value import Value
 from thinwire.topology import Static, Topology
-from thinwire.value import Value
 
 over_cases = pytest.mark.parametrize(("topology", "N"), CASES, ids=identify)
 

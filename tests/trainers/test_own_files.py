@@ -10,10 +10,11 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.advice import Progress
-from thinwire.attached import Attached
-from thinwire.huggingface import OwnFiles, last_checkpoint
-from thinwire.own_state import own_state, resume_rounds, write_own_state
+from thinwire.huggingface import last_checkpoint
+from thinwire.replica.summary import Progress
+from thinwire.trainers.attach import Attached
+from thinwire.trainers.huggingface import OwnFiles
+from thinwire.trainers.rank_state import own_state, resume_rounds, write_own_state
 
 
 def attached() -> Attached:

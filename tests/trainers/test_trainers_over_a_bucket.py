@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
-from thinwire.attached import check_trainer
-from thinwire.elastic.published import newest_model, progress
-from thinwire.store import open_store
+from thinwire.base.store import open_store
+from thinwire.bucket.reader import newest_model, progress
+from thinwire.trainers.attach import check_trainer
 
 
 def test_a_trainers_ranks_cannot_take_unequal_numbers_of_steps() -> None:

@@ -23,8 +23,8 @@ from thinwire import (
     TwoLevel,
     kernels,
 )
+from thinwire.base.flat import Spans
 from thinwire.compress import Codes, Compressor
-from thinwire.flat import Spans
 from thinwire.kernels.reference.codes import _table, entropy_shares
 from thinwire.wire.body import Reader, as_bytes, pack, pack_sparse, unpack, unpack_sparse
 

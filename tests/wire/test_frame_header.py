@@ -19,7 +19,7 @@ BODY = b"thirteen byte"
 
 
 def test_the_header_has_26_bytes_at_their_places() -> None:
-    frame = seal(Kind.SAID, HERE, BODY)
+    frame = seal(Kind.UPDATE, HERE, BODY)
     assert HEADER == 26
     assert len(frame) == 26 + 13
     assert frame[0:2] == b"tw" == bytes([0x74, 0x77])
@@ -54,9 +54,9 @@ def test_a_frame_comes_back_as_it_was_sealed() -> None:
 @pytest.mark.parametrize("n", [0, 1, 13, 25])
 def test_fewer_than_26_bytes_are_refused(n: int) -> None:
     with pytest.raises(FrameError, match=f"{n} bytes are no frame"):
-        length(seal(Kind.SAID, HERE, BODY)[:n])
+        length(seal(Kind.UPDATE, HERE, BODY)[:n])
     with pytest.raises(FrameError):
-        unseal(seal(Kind.SAID, HERE, BODY)[:n], HERE, Kind.SAID)
+        unseal(seal(Kind.UPDATE, HERE, BODY)[:n], HERE, Kind.UPDATE)
 
 
 @pytest.mark.parametrize(
@@ -71,22 +71,22 @@ def test_fewer_than_26_bytes_are_refused(n: int) -> None:
 )
 def test_a_foreign_frame_is_refused_and_named(other: Address, says: str) -> None:
     with pytest.raises(FrameError, match=says) as refused:
-        unseal(seal(Kind.SAID, other, BODY), HERE, Kind.SAID)
+        unseal(seal(Kind.UPDATE, other, BODY), HERE, Kind.UPDATE)
     assert "rank 1286, round 16909060, part 1800" in str(refused.value)
 
 
 def test_a_round_is_counted_modulo_two_to_the_32() -> None:
     late = Address(1, (1 << 32) + 5, 0)
-    frame = seal(Kind.SAID, late, BODY)
-    assert unseal(frame, late, Kind.SAID)[1] == BODY
-    assert unseal(frame, Address(1, 5, 0), Kind.SAID)[1] == BODY
+    frame = seal(Kind.UPDATE, late, BODY)
+    assert unseal(frame, late, Kind.UPDATE)[1] == BODY
+    assert unseal(frame, Address(1, 5, 0), Kind.UPDATE)[1] == BODY
 
 
 def test_an_unexpected_kind_is_refused_by_name() -> None:
-    with pytest.raises(FrameError, match="it is a VECTOR, expected SAID or ALARM"):
-        unseal(seal(Kind.VECTOR, HERE, BODY), HERE, Kind.SAID, Kind.ALARM)
+    with pytest.raises(FrameError, match="it is a VECTOR, expected UPDATE or ALARM"):
+        unseal(seal(Kind.VECTOR, HERE, BODY), HERE, Kind.UPDATE, Kind.ALARM)
     with pytest.raises(FrameError, match="unknown kind 200"):
-        unseal(seal(200, HERE, BODY), HERE, Kind.SAID)  # type: ignore[arg-type]
+        unseal(seal(200, HERE, BODY), HERE, Kind.UPDATE)  # type: ignore[arg-type]
 
 
 def test_another_version_is_refused_but_a_hello_of_it_is_read() -> None:
@@ -96,26 +96,26 @@ def test_another_version_is_refused_but_a_hello_of_it_is_read() -> None:
         return bytes(head) + zlib.crc32(bytes(head) + BODY).to_bytes(4, "little") + BODY
 
     with pytest.raises(FrameError, match="frame version 1, but this thinwire uses 4"):
-        unseal(of_version_1(Kind.SAID), HERE, Kind.SAID)
+        unseal(of_version_1(Kind.UPDATE), HERE, Kind.UPDATE)
     for kind in (Kind.HELLO, Kind.VERDICT):
         assert unseal(of_version_1(kind), HERE, kind)[1] == BODY
 
 
 def test_any_flipped_bit_is_refused() -> None:
-    frame = seal(Kind.SAID, HERE, BODY)
+    frame = seal(Kind.UPDATE, HERE, BODY)
     for bit in range(8 * len(frame)):
         altered = bytearray(frame)
         altered[bit // 8] ^= 1 << bit % 8
         with pytest.raises(FrameError):
-            unseal(bytes(altered), HERE, Kind.SAID)
+            unseal(bytes(altered), HERE, Kind.UPDATE)
 
 
 def test_a_length_of_48_bits_is_announced() -> None:
-    head = bytearray(seal(Kind.SAID, HERE, b"")[:HEADER])
+    head = bytearray(seal(Kind.UPDATE, HERE, b"")[:HEADER])
     head[16:22] = MAX_BODY.to_bytes(6, "little")
     assert length(bytes(head)) == HEADER + (1 << 48) - 1
     with pytest.raises(FrameError, match="announces"):
-        unseal(bytes(head), HERE, Kind.SAID)
+        unseal(bytes(head), HERE, Kind.UPDATE)
 
 
 def test_signtopk_at_the_papers_setting_fits_in_90_bytes() -> None:
@@ -129,7 +129,7 @@ def test_signtopk_at_the_papers_setting_fits_in_90_bytes() -> None:
             u *= torch.linspace(0, 1, d) ** 8  # The kept ones crowd at one end.
         elif seed % 4 == 3:
             u = u.view(785, 10).mul(torch.rand(785, 1, generator=g) < 0.05).flatten()
-        frame = seal(Kind.SAID, HERE, pack(C.compress(u, Key(seed), None), C))
+        frame = seal(Kind.UPDATE, HERE, pack(C.compress(u, Key(seed), None), C))
         sizes.append(len(frame))
         assert len(frame) <= 90, (seed, len(frame))
     # 26 + 1 + 45 to 47 + 4 + 5 where the kept ones lie anywhere, log2 C(7850, 40) being 353 bits.
@@ -143,9 +143,9 @@ def test_the_overhead_of_a_frame_is_at_most_32_bytes() -> None:
     for k in (1, 40, 1000, 7850):
         C = TopK(k=k)
         u = torch.randn(7850, generator=torch.Generator().manual_seed(k))
-        frame = seal(Kind.SAID, HERE, pack(C.compress(u, Key(0)), C))
+        frame = seal(Kind.UPDATE, HERE, pack(C.compress(u, Key(0)), C))
         index_bits = 0 if k == 7850 else min(7850, 13 * k)
         assert len(frame) <= 32 + 4 * k + (index_bits + 7) // 8
     for C in (Sign(), TopK(k=40) >> Sign()):
-        frame = seal(Kind.SAID, HERE, pack(C.compress(torch.ones(64), Key(0)), C))
+        frame = seal(Kind.UPDATE, HERE, pack(C.compress(torch.ones(64), Key(0)), C))
         assert len(frame) - 64 // 8 <= 32 + 4

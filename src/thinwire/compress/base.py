@@ -20,7 +20,12 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import one_of, whole
+from thinwire.base.flat import Spans, starts_of
+from thinwire.base.rng import Key
+from thinwire.base.value import Value
 from thinwire.compress.layout import (
     CODINGS,
     SCALES,
@@ -39,10 +44,7 @@ from thinwire.compress.layout import (
     sums_within,
 )
 from thinwire.errors import ConfigError
-from thinwire.flat import Spans, starts_of
 from thinwire.kernels import MarkedVector, PendingUpdate
-from thinwire.keys import Key
-from thinwire.value import Value, one_of, whole
 
 SELECTION, ROUNDING, ROTATION = range(3)
 """The numbers of the random draws that a compressor may make from one key."""

@@ -15,12 +15,12 @@ from itertools import groupby
 import torch
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.compress.base import Compressor, Quantizer, Sparsifier
 from thinwire.compress.layout import Layout, Payload, stage
 from thinwire.errors import ConfigError
-from thinwire.flat import Spans
-from thinwire.keys import Key
 
 RUN_PART = 1 << 40
 """A run adds this, times its number, to the part in the key, so that each run draws other numbers.

@@ -25,11 +25,12 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import in_range, one_of, whole
+from thinwire.base.flat import Spans, starts_of
+from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
-from thinwire.flat import Spans, starts_of
-from thinwire.keys import Key
-from thinwire.value import in_range, one_of, whole
 
 STEEPEST = 8.0
 """With this, the second round would keep one entry in 256."""

@@ -9,11 +9,12 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import one_of, whole
+from thinwire.base.rng import Key
 from thinwire.compress.base import ROTATION, ROUNDING, Quantizer, decoded
 from thinwire.compress.layout import SCALES, Codes, Coding, Layout, Scope, Steps
-from thinwire.keys import Key
-from thinwire.value import one_of, whole
 
 
 @dataclass(frozen=True, repr=False)

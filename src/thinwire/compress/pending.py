@@ -7,11 +7,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
-from thinwire.flat import Difference, Spans, Vector
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Difference, Spans, Vector
+from thinwire.base.rng import Key
 from thinwire.kernels import Entries, PendingUpdate
 from thinwire.kernels.conventions import PARAM_DTYPES
-from thinwire.keys import Key
 
 RESIDUAL_PART = 1 << 33
 """A part of the key that no other random draw uses, for the rounding of residuals."""

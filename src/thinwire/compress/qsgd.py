@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from thinwire import kernels
+from thinwire.base.arguments import one_of, whole
+from thinwire.base.rng import Key
 from thinwire.compress.base import ROUNDING, Quantizer
 from thinwire.compress.layout import SCALES, Codes, Coding, Layout, Scope, Steps
 from thinwire.errors import ConfigError
-from thinwire.keys import Key
-from thinwire.value import one_of, whole
 
 
 @dataclass(frozen=True, repr=False)

@@ -7,10 +7,11 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.rng import Key
 from thinwire.compress.base import SELECTION, Quantizer, Sparsifier
 from thinwire.compress.layout import Layout, Scope, check_kept, kept_of
-from thinwire.keys import Key
 
 
 @dataclass(frozen=True, repr=False)

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from thinwire import kernels
+from thinwire.base.rng import Key
 from thinwire.compress.base import Quantizer
 from thinwire.compress.layout import Codes, Coding, Layout, Scope, Steps
-from thinwire.keys import Key
 
 
 @dataclass(frozen=True, repr=False)

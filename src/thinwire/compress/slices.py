@@ -19,15 +19,16 @@ from functools import cached_property, lru_cache
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans, starts_of
+from thinwire.base.rng import Key
 from thinwire.compress.base import Compressor
 from thinwire.compress.by_tensor import ByTensor, Run
 from thinwire.compress.layout import Codes, Layout, Payload
 from thinwire.compress.pending import Pending
-from thinwire.flat import Spans, starts_of
 from thinwire.kernels import BLOCK, packed_bytes
 from thinwire.kernels.conventions import CHUNK
-from thinwire.keys import Key
 
 LONG = 1 << 16
 """Entries from which on a slice may have a mask; for fewer, an index takes less time."""

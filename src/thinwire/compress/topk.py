@@ -8,10 +8,10 @@ from typing import ClassVar
 from torch import Tensor
 
 from thinwire import kernels
+from thinwire.base.rng import Key
 from thinwire.compress.base import Sparsifier
 from thinwire.compress.layout import Layout, Scope, check_kept, kept_of
 from thinwire.kernels import MarkedVector, PendingUpdate
-from thinwire.keys import Key
 
 
 @dataclass(frozen=True, repr=False)

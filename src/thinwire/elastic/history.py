@@ -12,9 +12,9 @@ from typing import Any
 
 from torch import Tensor
 
+from thinwire.algorithm.ledger import Entry, Ledger
 from thinwire.errors import FrameError
 from thinwire.exchange import ExchangeState
-from thinwire.ledger import Entry, Ledger
 
 TermId = tuple[int, int]
 """A number that grows from quorum to quorum, and a fingerprint of the workers that met in it."""

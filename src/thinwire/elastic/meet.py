@@ -7,30 +7,20 @@ from collections.abc import Generator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, TypeVar
 
-import torch
 from isal.isal_zlib import crc32
-from torch import Tensor
 
-from thinwire import host
-from thinwire.elastic.history import History, TermId
+from thinwire.elastic.history import TermId
 from thinwire.errors import FrameError, TransportError
-from thinwire.exchange.agree import HELLO_BOUND, difference
-from thinwire.host import Bytes
-from thinwire.outer import OuterState
+from thinwire.exchange.consensus import HELLO_BOUND, difference
 from thinwire.transport import base
 from thinwire.transport.base import CommStep, Recv, Send, sendrecv
-from thinwire.wire.body import Reader, as_bytes, as_tensor
-from thinwire.wire.frame import HEADER, Address, Kind, seal, unseal
+from thinwire.wire.frame import Address, Kind, seal, unseal
 
 R = TypeVar("R")
 MEET_PART = 0xFFE0
 """The part number of the messages in which a quorum's workers report how far they are."""
-STATE_PART = 0xFFE1
-"""The part number of the message that brings a worker the whole state when it is behind."""
 DONE_PART = 0xFFE2
 """The part number of the messages that confirm that a worker has the round's result."""
-HISTORY = 1 << 20
-"""The most bytes that the history of a run may have: some ten thousand quorums."""
 
 
 @dataclass(frozen=True)
@@ -131,6 +121,7 @@ class Decision:
         names: of all workers, in rank order.
         problems: by rank, why that worker cannot take part.
         diverged: the workers that are as far as the leader, but hold different bits.
+        ending: the workers that end training with weights that their programs have loaded.
     """
 
     generation: TermId
@@ -140,6 +131,7 @@ class Decision:
     names: tuple[str, ...]
     problems: dict[int, str]
     diverged: tuple[int, ...]
+    ending: tuple[int, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """Returns the decision as plain data."""
@@ -172,6 +164,7 @@ def merged(decisions: Sequence[dict[str, Any]]) -> Decision:
         names=tuple(decisions[0]["names"]),
         problems={rank: why for part in reversed(decisions) for rank, why in part["problems"]},
         diverged=tuple(sorted({rank for part in decisions for rank in part["diverged"]})),
+        ending=in_all("ending"),
     )
 
 
@@ -222,7 +215,14 @@ def decide(hellos: Sequence[dict[str, Any]], fingerprint: int, N: int) -> Decisi
         >>> decision.leader, decision.members, decision.generation
         (1, (1, 2), (3, 9))
     """
-    order = sorted(range(len(hellos)), key=lambda r: (-hellos[r]["round"], -hellos[r]["stamp"], r))
+    changed = [r for r, h in enumerate(hellos) if h.get("changed")]
+
+    def precedence(r: int) -> tuple[int, ...]:
+        # A change by the program counts only if all workers that have trained on have made it.
+        trusted = (not hellos[r]["ready"], r in changed) if changed else ()
+        return -hellos[r]["round"], -hellos[r]["stamp"], *trusted, r
+
+    order = sorted(range(len(hellos)), key=precedence)
     leader = order[0]
     lead = hellos[leader]
     problems = {}
@@ -243,7 +243,17 @@ def decide(hellos: Sequence[dict[str, Any]], fingerprint: int, N: int) -> Decisi
         r for r, h in enumerate(hellos) if (h["round"], h["last"]) == (lead["round"], lead["last"])
     ]
     up_to_date = tuple(r for r in same if hellos[r]["start"] == lead["start"])
-    diverged = tuple(r for r in same if r not in up_to_date) if lead["last"] is not None else ()
+    ending = tuple(r for r, h in enumerate(hellos) if h.get("ends"))
+    apart = [r for r in same if r not in up_to_date and not ending]
+    for rank in set(apart) & set(changed):
+        problems.setdefault(
+            rank,
+            f"round {lead['round']}: on worker {hellos[rank]['name']!r} {hellos[rank]['changed']}, "
+            f"and it no longer holds the model of worker {lead['name']!r}. Load weights before "
+            "LocalSGD is made, or the same ones on all workers after the same round",
+        )
+    comparable = lead["last"] is not None and leader not in changed
+    diverged = tuple(r for r in apart if r not in changed) if comparable else ()
     return Decision(
         generation=(1 + max(h["stamp"] for h in hellos), fingerprint),
         leader=leader,
@@ -252,6 +262,7 @@ def decide(hellos: Sequence[dict[str, Any]], fingerprint: int, N: int) -> Decisi
         names=tuple(h["name"] for h in hellos),
         problems=problems,
         diverged=diverged,
+        ending=ending,
     )
 
 
@@ -265,61 +276,3 @@ def _read(body: memoryview, rank: int) -> dict[str, Any]:
     except (ValueError, RecursionError, TypeError, KeyError):
         pass
     raise FrameError(f"frame from rank {rank}: its hello to the quorum cannot be read")
-
-
-@dataclass(frozen=True, eq=False)
-class StateTransfer:
-    """All that a worker that is behind receives.
-
-    Args:
-        history: of the rounds.
-        anchor: (d,) float32.
-        outer: the outer step's state.
-        buffers: (b,) float32, the model's shared buffers.
-    """
-
-    history: History
-    anchor: Tensor
-    outer: OuterState
-    buffers: Tensor
-
-    @property
-    def max_bytes(self) -> int:
-        """The largest size of its frame, in bytes."""
-        tensors = (self.anchor, *self.outer.values(), self.buffers)
-        return HEADER + 8 + HISTORY + sum(t.numel() * t.element_size() for t in tensors)
-
-    def seal(self, run: int, rank: int) -> bytes:
-        """Returns the frame with this state, sent by that rank in that run."""
-        meta = json.dumps(self.history.to_json()).encode()
-        tensors = (self.anchor, *(self.outer[name] for name in sorted(self.outer)), self.buffers)
-        body = b"".join((len(meta).to_bytes(8, "little"), meta, *map(as_bytes, tensors)))
-        return seal(Kind.VECTOR, Address(run, 0, rank, STATE_PART), body)
-
-    def unseal(self, frame: Bytes, run: int, rank: int) -> StateTransfer:
-        """Returns the state in a received frame, in the shapes of this one.
-
-        Raises:
-            FrameError: the frame is truncated or altered, or holds another model.
-        """
-        _, body = unseal(frame, Address(run, 0, rank, STATE_PART), Kind.VECTOR)
-        reader = Reader(body, f"frame from rank {rank}, its state")
-        n = int.from_bytes(reader.take(8, "length"), "little")
-        try:
-            meta = json.loads(bytes(reader.take(n, "history")))
-        except (ValueError, RecursionError):
-            reader.fail("its history is not JSON")
-        anchor = _like(reader, self.anchor, "anchor")
-        outer = {name: _like(reader, self.outer[name], name) for name in sorted(self.outer)}
-        buffers = _like(reader, self.buffers, "buffers")
-        reader.end()
-        return StateTransfer(History.from_json(meta), anchor, outer, buffers)
-
-
-def _like(reader: Reader, like: Tensor, what: str) -> Tensor:
-    if like.dtype == torch.float32:
-        value = reader.floats(like.numel(), what)
-    else:
-        raw = as_tensor(reader.take(like.numel() * like.element_size(), what))
-        value = raw.view(like.dtype)
-    return host.to_device(value.reshape(like.shape), like.device)

@@ -18,6 +18,9 @@ from typing import Any, TypeVar
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
+from thinwire.base.arguments import in_range
+from thinwire.base.encryption import read_key_file
+from thinwire.elastic.attempts import Elastic, Mean
 from thinwire.elastic.meet import (
     ElasticCoroutine,
     ElasticOp,
@@ -26,19 +29,15 @@ from thinwire.elastic.meet import (
     QuorumRequest,
     forget_frames,
 )
-from thinwire.elastic.rounds import Elastic, Mean
-from thinwire.encryption import read_key_file
 from thinwire.errors import ConfigError, FrameError, PeerLost, ThinwireError, TransportError
-from thinwire.exchange.agree import Info
-from thinwire.rounds import Round
-from thinwire.site import Site, all_in_site
+from thinwire.exchange.consensus import Info
+from thinwire.replica.site import Site, all_in_site
+from thinwire.replica.worker import Worker
 from thinwire.transport import DistributedTransport, PrivateTransport, Transport
 from thinwire.transport.base import SiteOp
 from thinwire.transport.private import ENCRYPTED
 from thinwire.transport.run import LAST_WORDS, Observer, answered
-from thinwire.value import in_range
 from thinwire.wire.frame import HEADER, length
-from thinwire.worker import Worker
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
@@ -80,7 +79,7 @@ class Quorum(Elastic):
         >>> from thinwire.elastic import Quorum
         >>> optimizer = tw.LocalSGD(  # doctest: +SKIP
         ...     model, inner, group=Quorum("http://lighthouse:29510", N=4, name="worker-2"),
-        ...     **tw.qsparse_local_sgd(exchange=tw.Gather()),
+        ...     **tw.qsparse_local_sgd(),
         ... )
     """
 
@@ -119,18 +118,14 @@ class Quorum(Elastic):
         self._parent: Any = None
         self._rounds = 0
 
-    def join(self, worker: Worker) -> None:
-        """Waits for a quorum and adds this worker to it."""
-        self.run_coroutine(self.joining(worker), worker)
-
-    def sync(self, worker: Worker, round: Round) -> None:
-        """Runs this worker's round."""
-        self.run_coroutine(self.rounds(worker, round), worker)
+    def drive(self, coroutine: ElasticCoroutine[Any], worker: Worker) -> None:
+        """Carries out the requests of one of this worker's coroutines, over torchft."""
+        self.run_coroutine(coroutine, worker)
 
     def leave(self, worker: Worker) -> None:
         """Leaves the run: meets the others once more, for at most the deadline, then closes."""
         try:
-            self.run_coroutine(self.leaving(worker), worker)
+            super().leave(worker)
         finally:
             self.close()
 

@@ -11,6 +11,7 @@ from thinwire.exchange.base import (
     RoundContext,
     RoundCoroutine,
 )
+from thinwire.exchange.bound import DropAbove
 from thinwire.exchange.gather import Gather
 from thinwire.exchange.gossip import DPSGD, Choco, DeepSqueeze, EdgeGossip, Gossip
 from thinwire.exchange.hub import (
@@ -27,7 +28,6 @@ from thinwire.exchange.marsit import Marsit
 from thinwire.exchange.ring import Ring
 from thinwire.exchange.server import Server
 from thinwire.exchange.sharded import Sharded
-from thinwire.exchange.shares import DropAbove
 
 __all__ = [
     "DPSGD",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from thinwire.host import Bytes
+from thinwire.base.host import Bytes
 from thinwire.transport.base import CommCoroutine, Recv, Send, sendrecv
 
 # 42 ms at 100 Mbit/s. For fewer bytes, the latency of each hop would cost what the ring gains.

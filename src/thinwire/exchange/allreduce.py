@@ -9,7 +9,10 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from thinwire import flat, kernels
+from thinwire import kernels
+from thinwire.base import flat
+from thinwire.base.flat import Spans, Vector
+from thinwire.base.host import Bytes
 from thinwire.compress import Compressor, Identity
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.all_gather import all_gather
@@ -22,8 +25,6 @@ from thinwire.exchange.base import (
 )
 from thinwire.exchange.failure import ALL_RANKS, NONFINITE_BODY, ModelChanged, first_nonfinite
 from thinwire.exchange.traffic import Traffic, TrafficContext
-from thinwire.flat import Spans, Vector
-from thinwire.host import Bytes
 from thinwire.outer import Average, Outer
 from thinwire.transport.base import AllReduceOp, CommCoroutine
 from thinwire.wire.frame import HEADER, Kind, unseal

@@ -8,7 +8,11 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
+from thinwire.base.arguments import of_kind, whole
+from thinwire.base.flat import Spans, Vector
+from thinwire.base.host import Bytes
+from thinwire.base.schedules import H_at
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError, FrameError, NonFiniteError
 from thinwire.exchange.base import (
@@ -37,11 +41,8 @@ from thinwire.exchange.hub import (
     encode_values,
     max_anchor_bytes,
 )
-from thinwire.flat import Spans, Vector
-from thinwire.host import Bytes
 from thinwire.outer import Average, Outer, OuterState
 from thinwire.transport.base import CommCoroutine, Recv, Send, sendrecv
-from thinwire.value import H_at, of_kind, whole
 from thinwire.wire.body import unpack
 from thinwire.wire.frame import HEADER, Kind, seal, unseal
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from thinwire.base.arguments import of_kind
+from thinwire.base.flat import Spans
 from thinwire.compress import Compressor
 from thinwire.compress.pending import Pending
 from thinwire.exchange.base import (
@@ -20,9 +22,7 @@ from thinwire.exchange.outcome import Outcome, Streaming
 from thinwire.exchange.server import Server
 from thinwire.exchange.sharded import Sharded, compressors_in, why_not_sharded
 from thinwire.exchange.traffic import Traffic, TrafficContext
-from thinwire.flat import Spans
 from thinwire.transport.base import CommCoroutine
-from thinwire.value import of_kind
 
 FEW = 4
 """Up to so many workers gather. At the default's density a mean takes three times the bytes of an

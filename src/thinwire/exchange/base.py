@@ -11,7 +11,14 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import in_range, one_of
+from thinwire.base.flat import Spans, Vector
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
+from thinwire.base.schedules import HSchedule
+from thinwire.base.value import Value
 from thinwire.compress import ByTensor, Compressor, Payload
 from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError, NonFiniteError
@@ -24,13 +31,9 @@ from thinwire.exchange.failure import (
     nonfinite_once_encoded,
 )
 from thinwire.exchange.traffic import Traffic, TrafficContext
-from thinwire.flat import Spans, Vector
-from thinwire.host import Bytes
 from thinwire.kernels import PendingUpdate
-from thinwire.keys import Key
 from thinwire.outer import Outer
 from thinwire.transport.base import CommCoroutine
-from thinwire.value import HSchedule, Value, in_range, one_of
 from thinwire.wire.body import Reader, in_pieces, reader_of, settle, unpack
 from thinwire.wire.frame import HEADER, Address, Kind, seal_pooled, unseal
 
@@ -357,9 +360,9 @@ class Message:
     """One worker's message of one round, sent but not yet answered.
 
     Args:
-        frame: the bytes: a SAID; an ALARM if u is not finite; CHANGED if the program changed the
+        frame: the bytes: an UPDATE; an ALARM if u is not finite; CHANGED if the program changed the
             model.
-        payload: the content of a SAID; None for the others.
+        payload: the content of an UPDATE; None for the others.
         u: (d,) float32, the update before compression; None without feedback.
     """
 
@@ -409,7 +412,7 @@ def encode_pending(u: Tensor | PendingUpdate, ctx: RoundContext) -> Message:
     payload, broken = checked_payload(u, ctx.compressor, ctx.spans, ctx.key, ctx.device)
     if broken >= 0 or payload is None:
         return encode_nonfinite(broken, ctx)
-    return Message(ctx.seal(Kind.SAID, *in_pieces(payload, ctx.compressor, ctx.rate)), payload)
+    return Message(ctx.seal(Kind.UPDATE, *in_pieces(payload, ctx.compressor, ctx.rate)), payload)
 
 
 def checked_payload(
@@ -506,8 +509,8 @@ def unseal_update(frame: Bytes, rank: int, ctx: RoundContext) -> tuple[memoryvie
         ModelChanged: that rank's program has changed its model.
         FrameError: it is neither a message nor an alarm of that rank in this round.
     """
-    kind, body = unseal(frame, ctx.address(rank), Kind.SAID, Kind.ALARM, Kind.CHANGED)
-    if kind is Kind.SAID:
+    kind, body = unseal(frame, ctx.address(rank), Kind.UPDATE, Kind.ALARM, Kind.CHANGED)
+    if kind is Kind.UPDATE:
         return body, None
     if kind is Kind.CHANGED:
         raise ModelChanged(ctx.round)

@@ -8,7 +8,8 @@ import math
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
 from thinwire.compress import ByTensor, Codes, Compressor, Payload
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.wire.body import Reader

@@ -9,7 +9,11 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import of_kind
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
 from thinwire.compress import ByTensor, Compressor
 from thinwire.compress.pending import Pending
 from thinwire.errors import FrameError, NonFiniteError
@@ -26,15 +30,12 @@ from thinwire.exchange.base import (
     unseal_updates,
     zero_residual,
 )
+from thinwire.exchange.bound import Bound, check_bound, check_workers, norm_of, noted, shares_of
 from thinwire.exchange.failure import ALL_RANKS, ModelChanged, largest
 from thinwire.exchange.outcome import Outcome, Result, Streaming
-from thinwire.exchange.shares import Bound, check_bound, check_workers, norm_of, noted, shares_of
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.exchange.updates import Codec
-from thinwire.flat import Spans
-from thinwire.host import Bytes
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, sendrecv
-from thinwire.value import of_kind
 from thinwire.wire.body import Reader, settle
 from thinwire.wire.update import Update
 
@@ -52,7 +53,7 @@ class Gather(Streaming):
         feedback: `Feedback()` or `NoFeedback()`.
         bound: an update whose norm is more than `bound` times the median of all is scaled down to
             that, so that one broken or hostile worker cannot move the model further than an
-            ordinary one (see `thinwire.exchange.shares`). 1.0 is a good value. None for the plain
+            ordinary one (see `thinwire.exchange.bound`). 1.0 is a good value. None for the plain
             mean. Memory: the kept values of one update as float32. Where several ranks hold a
             replica together, or fragments take turns, each part has a median of its own.
             `DropAbove(2.0)` leaves long updates out instead.

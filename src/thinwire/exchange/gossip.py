@@ -15,7 +15,10 @@ from typing import ClassVar, cast
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import in_range
+from thinwire.base.flat import Spans, Vector
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError, FrameError, NonFiniteError
 from thinwire.exchange.base import (
@@ -44,7 +47,6 @@ from thinwire.exchange.neighbours import (
     rightwards,
 )
 from thinwire.exchange.traffic import Traffic, TrafficContext, receive
-from thinwire.flat import Spans, Vector
 from thinwire.topology import RandomMatching, Topology
 from thinwire.transport.base import (
     CommCoroutine,
@@ -53,7 +55,6 @@ from thinwire.transport.base import (
     Send,
     sendrecv,
 )
-from thinwire.value import in_range
 from thinwire.wire.body import in_pieces, unpack
 from thinwire.wire.frame import Kind, unseal
 
@@ -432,11 +433,11 @@ class EdgeGossip(Stepping):
             sent = C.decompress(payload)
             met = met if len(met.first[0]) else replace(met, first=(mine - x, sent))
             met.replicas[f"mine/{j}"] = mine - sent
-            sends[j] = Send(j, ctx.seal(Kind.SAID, *in_pieces(payload, C, ctx.rate)), max_bytes)
+            sends[j] = Send(j, ctx.seal(Kind.UPDATE, *in_pieces(payload, C, ctx.rate)), max_bytes)
         to_all = tuple(sends[j] for j in rightwards(others, ctx.rank, ctx.N))
         received = dict(zip(senders, (yield from sendrecv(to_all, recvs)), strict=True))
         for j in others:
-            kind, body = unseal(received[j], ctx.address(j), Kind.SAID, Kind.REFUSAL)
+            kind, body = unseal(received[j], ctx.address(j), Kind.UPDATE, Kind.REFUSAL)
             reader = ctx.reader(body, j)
             if kind is Kind.REFUSAL:
                 raise decode_abort(reader, ctx.round)

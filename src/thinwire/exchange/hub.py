@@ -15,7 +15,13 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import in_range, of_kind, one_of, whole
+from thinwire.base.flat import Spans, Vector
+from thinwire.base.host import Bytes
+from thinwire.base.rng import SHARED, Key
+from thinwire.base.value import Value
 from thinwire.compress import FOR_HUBS, ByTensor, Compressor
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.base import (
@@ -35,12 +41,8 @@ from thinwire.exchange.base import (
 )
 from thinwire.exchange.failure import NONFINITE_BODY
 from thinwire.exchange.server import MASTER_PART
-from thinwire.flat import Spans, Vector
-from thinwire.host import Bytes
-from thinwire.keys import SHARED, Key
 from thinwire.outer import Average, Outer
 from thinwire.transport.base import Recv, Send, sendrecv
-from thinwire.value import Value, in_range, of_kind, one_of, whole
 from thinwire.wire.body import Reader, as_bytes, pack_sparse, unpack, unpack_entries
 from thinwire.wire.frame import HEADER, Address, Kind, address_of, kind_of, unseal
 
@@ -295,8 +297,8 @@ class Hub(Exchange):
         if ctx.N:
             raise ConfigError(
                 f"{self!r} works only for workers that joined a hub. Join one with "
-                "thinwire.join(address, model, optimizer), or use Asynchronous() in a process "
-                "group"
+                "group=tw.HubGroup(address) or thinwire.join(address, model, optimizer), or use "
+                "Asynchronous() in a process group"
             )
         return {**zero_residual(self.feedback, ctx), "version": host.ints([0])}
 
@@ -383,7 +385,7 @@ def decoded(
     """Returns (index, sent / divisor) of a worker's message: the step of the hub's model.
 
     Args:
-        frame: of kind SAID.
+        frame: of kind UPDATE.
         address: the address that it must have.
         divisor: what the message is divided by.
         ctx: the agreed operator, tensors and seed.
@@ -391,7 +393,7 @@ def decoded(
     Raises:
         FrameError: the frame is not of that kind or address, or a value is not finite.
     """
-    _, body = unseal(frame, address, Kind.SAID)
+    _, body = unseal(frame, address, Kind.UPDATE)
     reader = Reader(body, f"frame from worker {address.rank}, update {address.round}")
     # Each worker counts its own updates as rounds: a new worker begins with all entries.
     C = replace(ctx, round=address.round).compressor

@@ -7,19 +7,20 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import whole
+from thinwire.base.flat import Spans, Vector
 from thinwire.compress import Compressor, Identity, Sign
 from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError
-from thinwire.exchange.agree import agreed_mean, mean_traffic
 from thinwire.exchange.base import Exchange, ExchangeState, NoFeedback, RoundContext, RoundCoroutine
+from thinwire.exchange.consensus import agreed_mean, mean_traffic
 from thinwire.exchange.pieces import PieceCoder
 from thinwire.exchange.ring import Ring, hop_traffic, ring_schedule
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext
 from thinwire.exchange.two_phase import two_phase_traffic
-from thinwire.flat import Spans, Vector
 from thinwire.transport.base import CommCoroutine, Send
-from thinwire.value import whole
 from thinwire.wire.frame import HEADER
 
 COIN = 3

@@ -6,7 +6,7 @@ A worker keeps p = x^_i - sum_j W_ij x^_j and not the replicas x^_j, so after a 
 cannot compute what p lacks. Its neighbours repair that within three rounds:
 
     t        a message does not come: from here on p lacks W_ij sent_j
-    t + 1    this worker's own message is a PLEA
+    t + 1    this worker's own message is a REPAIR_REQUEST
     t + 2    each neighbour that received the plea sends its replica of before this round, and
              then its message, in one frame
 
@@ -25,15 +25,17 @@ from typing import ClassVar, Literal, TypeVar
 
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import in_range, of_kind, one_of
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
 from thinwire.compress import Compressor, Payload
 from thinwire.errors import ConfigError, FrameError, NonFiniteError
-from thinwire.exchange.agree import agreed_mean, mean_traffic
 from thinwire.exchange.base import Exchange, ExchangeState, RoundContext, StateField, tensor_name
+from thinwire.exchange.consensus import agreed_mean, mean_traffic
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort, nonfinite_once_encoded
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext
-from thinwire.flat import Spans
-from thinwire.host import Bytes
 from thinwire.topology import RingGraph, Topology
 from thinwire.transport.base import (
     CommCoroutine,
@@ -42,7 +44,6 @@ from thinwire.transport.base import (
     Send,
     sendrecv,
 )
-from thinwire.value import in_range, of_kind, one_of
 from thinwire.wire.body import Reader, in_pieces, settle, unpack
 from thinwire.wire.frame import HEADER, REPAIR_PART, Kind, kind_of, part_of, seal, unseal
 
@@ -50,7 +51,7 @@ R = TypeVar("R")
 ABORT_ROUNDS = 64
 """The most rounds in which a worker still reports a failure to its neighbours."""
 
-WITH_PAYLOAD = (Kind.SAID, Kind.PLEA)
+WITH_PAYLOAD = (Kind.UPDATE, Kind.REPAIR_REQUEST)
 
 SAFETY = 0.7
 """Times the measured contraction gives the step: nearly the largest stable one, over many operators
@@ -222,7 +223,7 @@ def _fold(
             if kind in WITH_PAYLOAD:
                 payload = unpack(reader, C, ctx.spans, ctx.key_of(j), ctx.device)
             reader.end(later)
-            if kind is Kind.PLEA:
+            if kind is Kind.REPAIR_REQUEST:
                 pleas.append(j)
         if payload is not None:
             C.accumulate(mixed, payload, weight)
@@ -284,7 +285,7 @@ def _own_message(
     if own is None or broken >= 0:
         error = NonFiniteError([(ctx.rank, tensor_name(ctx, broken))], ctx.round)
         return None, ctx.seal(Kind.REFUSAL, encode_abort(error)), error
-    kind = Kind.PLEA if plead else Kind.SAID
+    kind = Kind.REPAIR_REQUEST if plead else Kind.UPDATE
     return own, ctx.seal(kind, *in_pieces(own, ctx.compressor, ctx.rate)), None
 
 

@@ -17,7 +17,9 @@ from itertools import pairwise
 
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans, Vector
 from thinwire.compress.pending import RESIDUAL_PART, Pending, rounded
 from thinwire.exchange.base import (
     Exchange,
@@ -29,7 +31,6 @@ from thinwire.exchange.base import (
     divide_finite,
     with_residual,
 )
-from thinwire.flat import Spans, Vector
 from thinwire.kernels import Entries
 from thinwire.transport.base import CommCoroutine
 from thinwire.wire.update import Update

@@ -18,7 +18,9 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.host import Bytes
 from thinwire.compress import Compressor
 from thinwire.compress.pending import Pending
 from thinwire.errors import FrameError, NonFiniteError
@@ -31,7 +33,6 @@ from thinwire.exchange.failure import (
     encode_abort,
 )
 from thinwire.exchange.updates import Codec
-from thinwire.host import Bytes
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send
 from thinwire.wire.body import Reader, as_bytes
 from thinwire.wire.frame import FREE_PARTS, HEADER, LARGE, Kind, unseal
@@ -58,7 +59,7 @@ class Piece:
     ctx: RoundContext
     low: int
     high: int
-    kind: Kind = Kind.SAID
+    kind: Kind = Kind.UPDATE
 
     @cached_property
     def max_bytes(self) -> int:
@@ -232,7 +233,7 @@ class PieceCoder:
         """Returns the frame that sends these bits, (n,) int32, or that reports what failed."""
         if self.error is not None:
             return piece.ctx.seal(Kind.REFUSAL, encode_abort(self.error))
-        return piece.ctx.seal(Kind.SAID, as_bytes(kernels.active(bits.device).pack(bits, 1)))
+        return piece.ctx.seal(Kind.UPDATE, as_bytes(kernels.active(bits.device).pack(bits, 1)))
 
     def end(self) -> None:
         """Raises the error of this round, if any rank had one."""

@@ -12,6 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+from thinwire.base.arguments import of_kind, one_of
+from thinwire.base.arguments import whole as whole_number
+from thinwire.base.flat import Spans
 from thinwire.compress import Compressor
 from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError
@@ -29,10 +32,7 @@ from thinwire.exchange.outcome import Outcome, Result, Streaming
 from thinwire.exchange.pieces import Piece, PieceCoder, RecvQueue, cut, place, places
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.exchange.two_phase import two_phase, two_phase_traffic
-from thinwire.flat import Spans
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, sendrecv
-from thinwire.value import of_kind, one_of
-from thinwire.value import whole as whole_number
 from thinwire.wire.update import Update
 
 Form = Literal["ring", "two-phase", "gather", "auto"]
@@ -78,7 +78,8 @@ class Ring(Streaming):
         """Returns the form this exchange takes with that operator, and why.
 
         Example:
-            >>> from thinwire import QSGD, Sign, TopK, host
+            >>> from thinwire import QSGD, Sign, TopK
+            >>> from thinwire.base import host
             >>> Ring().choose(QSGD(bits=8, scale="none"))[0]
             'two-phase'
             >>> Ring().choose(TopK(density=0.01) >> Sign())[0]

@@ -10,7 +10,11 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
+from thinwire.base.arguments import of_kind, whole
+from thinwire.base.flat import Spans, Vector
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError, FrameError, NonFiniteError, ThinwireError
 from thinwire.exchange.base import (
@@ -31,8 +35,7 @@ from thinwire.exchange.base import (
     with_residual,
     zero_residual,
 )
-from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
-from thinwire.exchange.shares import (
+from thinwire.exchange.bound import (
     Bound,
     bounded_mean,
     check_bound,
@@ -40,12 +43,9 @@ from thinwire.exchange.shares import (
     noted,
     without_cut,
 )
+from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
-from thinwire.flat import Spans, Vector
-from thinwire.host import Bytes
-from thinwire.keys import Key
 from thinwire.transport.base import CommStep, Recv, Send, sendrecv
-from thinwire.value import of_kind, whole
 from thinwire.wire.body import Reader, as_bytes, once, pack, pack_sparse, unpack, unpack_sparse
 from thinwire.wire.frame import HEADER, Kind, unseal
 

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import ClassVar
 
+from thinwire.base.arguments import in_range, of_kind
+from thinwire.base.flat import Spans
 from thinwire.compress import ByTensor, Chain, Compressor
 from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError
@@ -21,9 +23,7 @@ from thinwire.exchange.outcome import Outcome, Streaming
 from thinwire.exchange.pieces import place
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext
 from thinwire.exchange.two_phase import two_phase, two_phase_traffic
-from thinwire.flat import Spans
 from thinwire.transport.base import CommCoroutine
-from thinwire.value import in_range, of_kind
 
 LEAST_PIECE = 1 << 20
 """A frame may always cover so many entries."""

@@ -15,11 +15,12 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.compress import ByTensor, Compressor
 from thinwire.errors import ConfigError, FrameError
-from thinwire.flat import Spans
-from thinwire.keys import Key
 from thinwire.transport.base import CommCoroutine, CommStep
 from thinwire.wire.body import pack, pack_sparse
 from thinwire.wire.frame import HEADER

@@ -7,13 +7,14 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.host import Bytes
 from thinwire.compress import Codes, Payload
 from thinwire.compress.pending import Pending
 from thinwire.compress.slices import Collected, Slice, select, slice_bytes, slices_of
 from thinwire.exchange.base import RoundContext, checked_payload, encode_nonfinite
 from thinwire.exchange.failure import largest
-from thinwire.host import Bytes
 from thinwire.wire.body import Reader, in_pieces, index_section, value_sections
 from thinwire.wire.frame import Kind
 from thinwire.wire.update import Places, Update, compact, read_update, write_mask
@@ -47,7 +48,7 @@ class Codec:
         if isinstance(made, int):
             return encode_nonfinite(made, self.ctx).frame, None
         body, update = made
-        return self.ctx.seal(Kind.SAID, *body), update
+        return self.ctx.seal(Kind.UPDATE, *body), update
 
     def encode(self, u: Pending) -> tuple[list[Bytes], Update] | int:
         """Returns the body of C(u) in pieces, and its content; or the first tensor not finite."""

@@ -17,8 +17,8 @@ from typing import Generic, TypeVar
 
 import grpc
 
+from thinwire.base.files import read_text
 from thinwire.errors import ConfigError
-from thinwire.files import read_text
 from thinwire.hub.protocol import RejectCode, Rejected
 
 File = str | Path | None

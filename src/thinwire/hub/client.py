@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import threading
@@ -13,17 +12,16 @@ from weakref import ref
 import grpc
 from torch import Tensor
 
+from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, TransportError
-from thinwire.exchange.chain import frames_of
 from thinwire.exchange.hub import HEAD, Head
-from thinwire.host import Bytes
 from thinwire.hub import protocol
 from thinwire.hub.endpoint import Backoff, Call, Connection
 from thinwire.hub.hub_pb2 import Beat, Hello, Leave, Up
 from thinwire.hub.settings import Description
 from thinwire.transport.base import CommStep
 from thinwire.wire.body import Reader
-from thinwire.wire.frame import HEADER, Address, Kind, address_of, kind_of, seal
+from thinwire.wire.frame import HEADER, Kind, address_of, kind_of
 
 SIGN = 10.0
 """The most seconds between two heartbeats, whatever the hub asks for: while a relay buffers a
@@ -82,6 +80,8 @@ class HubTransport:
 
     def sendrecv(self, step: CommStep) -> list[Bytes]:
         """Sends the update and returns the hub's reply, even if the hub restarts meanwhile."""
+        if not (step.sends or step.recvs):
+            return []
         if self._forked:
             raise TransportError(
                 f"worker {self.worker!r} joined the hub in process {self._process}, and this "
@@ -89,12 +89,10 @@ class HubTransport:
                 'worker, start a process with the method "spawn", and call thinwire.join in it'
             )
         if self._closed:
-            raise TransportError("this worker has left its hub; call thinwire.join again")
+            raise TransportError("this worker has left its hub; make a new optimizer to join again")
         for post in step.sends:
             kind = kind_of(post.frame)
-            if kind == Kind.HELLO:
-                self._asked = self._judged()
-            elif kind == Kind.ALARM:
+            if kind == Kind.ALARM:
                 self._alarm(bytes(post.frame))
             else:
                 self._asked = iter([self._update(bytes(post.frame))])
@@ -124,14 +122,10 @@ class HubTransport:
     def _forked(self) -> bool:
         return os.getpid() != self._process
 
-    def _judged(self) -> Iterator[Bytes]:
-        """Answers the handshake: the hub compared settings and sent its model on joining."""
-        verdict = json.dumps({"error": None, "run": self.run, "equal": False}).encode()
+    def take_model(self) -> memoryview:
+        """Returns the bytes of the float32 model that the hub sent on joining, and forgets them."""
         model, self._first = memoryview(self._first)[HEADER + HEAD :], b""
-        # One list would hold the model twice.
-        return itertools.chain(
-            [seal(Kind.VERDICT, Address(0, 0, 0), verdict)], frames_of(model, self.run)
-        )
+        return model
 
     def _update(self, frame: bytes) -> bytes:
         sequence, tries = address_of(frame).round, 0

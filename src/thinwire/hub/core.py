@@ -18,10 +18,15 @@ import torch
 from isal.isal_zlib import crc32, crc32_combine
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
 from thinwire.compress import Codes, Compressor, Layout, Quantizer
 from thinwire.errors import FrameError
 from thinwire.exchange.base import RoundContext, unseal_update
+from thinwire.exchange.bound import l2
 from thinwire.exchange.hub import (
     ENTRY,
     HUB,
@@ -34,16 +39,12 @@ from thinwire.exchange.hub import (
     largest,
     subtract,
 )
-from thinwire.exchange.shares import l2
-from thinwire.flat import Spans
-from thinwire.host import Bytes
 from thinwire.hub.downlink import ReplyBuilder, SharedDownlink
 from thinwire.hub.influence import Influence
 from thinwire.hub.journal import Joined, Left, Record, Updated, gap, read
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.hub.state import HubState, MagnitudeBound, Member, Members, bucket
 from thinwire.kernels import BodyShape, MarkedVector
-from thinwire.keys import Key
 from thinwire.outer import Outer, OuterState
 from thinwire.wire.body import Reader
 from thinwire.wire.frame import CHECKED, HEADER, Address, Kind, address_of, checked_head, kind_of
@@ -181,7 +182,7 @@ class UpdateRequest:
     Args:
         name: of the worker.
         base: the model version that the worker holds, by its own account.
-        frame: its SAID frame.
+        frame: its UPDATE frame.
         now: when it arrived, seconds.
     """
 
@@ -225,7 +226,7 @@ def is_awaited(request: UpdateRequest, member: Member, run: int, version: int) -
     frame, n = request.frame, len(request.frame) - HEADER
     if n < 0 or request.base > version:
         return False
-    head = checked_head(Kind.SAID, run, member.sequence, member.number, 0, n)
+    head = checked_head(Kind.UPDATE, run, member.sequence, member.number, 0, n)
     if not frame.startswith(head):
         return False
     # The header's checksum is of the frame without that checksum. CRC-32 is linear, so it follows
@@ -302,7 +303,7 @@ def read_step(
 
     Args:
         name: of its worker.
-        frame: a SAID frame.
+        frame: an UPDATE frame.
         where: the address that it must have.
         divisor: what it is divided by.
         ctx: the agreed operator, tensors and seed.

@@ -10,7 +10,10 @@ from weakref import ref
 from isal.isal_zlib import crc32, crc32_combine
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
 from thinwire.exchange.hub import (
     HEAD,
     HUB,
@@ -27,8 +30,6 @@ from thinwire.exchange.hub import (
     reply_key,
     stream_key,
 )
-from thinwire.flat import Spans
-from thinwire.host import Bytes
 from thinwire.hub.state import HubState, MagnitudeBound, Member, Stretch
 from thinwire.kernels import MarkedVector
 from thinwire.wire.body import pack

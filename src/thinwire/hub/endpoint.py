@@ -20,6 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 import grpc
 
+from thinwire.base.arguments import in_range
 from thinwire.errors import ConfigError, TransportError
 from thinwire.hub import protocol
 from thinwire.hub.access import (
@@ -40,7 +41,6 @@ from thinwire.hub.hub_pb2 import (
 )
 from thinwire.hub.hub_pb2_grpc import HubStub
 from thinwire.hub.settings import Description
-from thinwire.value import in_range
 
 LOOK = 3.0
 """Seconds that each step of `fault` may take."""

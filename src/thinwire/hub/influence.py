@@ -17,13 +17,11 @@ import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from thinwire.exchange.shares import HELD, median_of
+from thinwire.algorithm.stats import LONG_HELD
+from thinwire.exchange.bound import FEWEST, HELD, median_of
 from thinwire.hub.state import Member
-from thinwire.stats import LONG_HELD
 
 LOG = logging.getLogger("thinwire.hub")
-FEWEST = 3
-"""Owners that must be connected for a bound: of two, either may be the one that sends too much."""
 LEAST = 1e-9
 """The smallest share: the journal's divisor must stay finite."""
 SOONEST = 1e-3

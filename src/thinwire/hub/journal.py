@@ -22,8 +22,7 @@ from typing import NamedTuple
 
 from isal.isal_zlib import crc32, crc32_combine
 
-from thinwire.errors import ConfigError
-from thinwire.files import (
+from thinwire.base.files import (
     NoLocks,
     lock,
     open_lock_of_machine,
@@ -32,6 +31,7 @@ from thinwire.files import (
     whole,
     written,
 )
+from thinwire.errors import ConfigError
 
 LOG = logging.getLogger("thinwire.hub")
 MAGIC = b"twhub\x00\x00\x01"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from enum import Enum
 
-from thinwire import text
+from thinwire.base import text
+from thinwire.base.host import Bytes
 from thinwire.errors import ThinwireError
-from thinwire.host import Bytes
 from thinwire.hub.hub_pb2 import Piece
 
 PROTOCOL = 2

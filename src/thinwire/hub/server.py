@@ -20,14 +20,17 @@ from wsgiref.simple_server import WSGIServer
 import grpc
 from torch import Tensor
 
-from thinwire import flat
+from thinwire.base import flat
+from thinwire.base.arguments import in_range, whole
+from thinwire.base.host import keep_freed, set_aside
+from thinwire.base.rng import Key
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.exchange import ByWeight
 from thinwire.exchange.base import RoundContext, max_update_bytes
-from thinwire.exchange.shares import check_bound
-from thinwire.host import keep_freed, set_aside
+from thinwire.exchange.bound import check_bound
 from thinwire.hub import protocol
 from thinwire.hub.access import DAY, AccessControl, ShownCertificate
+from thinwire.hub.alike import Alike
 from thinwire.hub.core import Core
 from thinwire.hub.executor import CoreExecutor, GroupCommit
 from thinwire.hub.hub_pb2_grpc import add_HubServicer_to_server
@@ -37,10 +40,8 @@ from thinwire.hub.metrics import serve_metrics
 from thinwire.hub.service import LOG, Service
 from thinwire.hub.settings import Description, HubSettings, spans_of, with_former_defaults
 from thinwire.hub.state import about_of, check_same_run, decode, encode, first_state
-from thinwire.keys import Key
-from thinwire.model import check_model, described
+from thinwire.replica.parameters import check_model, described
 from thinwire.runs.machine import cores
-from thinwire.value import in_range, whole
 
 SWITCH = 5e-4
 """Seconds that a thread of a hub's process may hold the interpreter while another waits."""
@@ -203,7 +204,9 @@ class HubServer:
         self.commits = GroupCommit(self.journal, limits.linger, self._fail)
         aside = cores() > FEW or self.spans.d > LARGE or not core.is_brief
         self.turns = CoreExecutor(core, self.commits, aside)
-        self.service = Service(self.turns, self.entry, self.description, longest, limits.rate)
+        self.service = Service(
+            self.turns, self.entry, self.description, longest, limits.rate, Alike(self.folder)
+        )
         self.service.meter.last_seen = core.last_seen
         self.service.house = self._figures
         # The journal's thread must get the interpreter's lock back quickly after each sync.

@@ -15,9 +15,10 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError
 
-from thinwire.host import Bytes
+from thinwire.base.host import Bytes
 from thinwire.hub import protocol
 from thinwire.hub.access import AccessControl
+from thinwire.hub.alike import Alike
 from thinwire.hub.core import UpdateRequest, repeats
 from thinwire.hub.executor import CoreExecutor
 from thinwire.hub.hub_pb2 import (
@@ -338,6 +339,7 @@ class Service(HubServicer):
         description: the hub's settings and tensors.
         bound: the most bytes of an update's frame.
         rate: updates a worker may send in a second; None for any number.
+        alike: compares workers with each other.
 
     Attributes:
         house: returns a status's figures of the hub's machine.
@@ -350,7 +352,9 @@ class Service(HubServicer):
         description: Description,
         bound: int,
         rate: float | None,
+        alike: Alike,
     ) -> None:
+        self._alike = alike
         self.turns, self.core, self.entry = turns, turns.core, entry
         self.description, self.bound = description, bound
         self.meter = HubMetrics(time.monotonic())
@@ -406,6 +410,7 @@ class Service(HubServicer):
             raise Rejected(RejectCode.AGAIN, GOING)
         check_hello(hello, self.description)
         if hello.description:
+            self._alike.check_frozen(hello.worker, json.loads(hello.description).get("frozen"))
             return
         if hello.run != self.core.run:
             raise Rejected(
@@ -501,6 +506,7 @@ class Service(HubServicer):
             session.busy = True
             taken = await self.turns.update(UpdateRequest(name, piece.base, frame, now))
             self.meter.answered(name, len(frame), taken, now)
+            self._alike.note_update(name, frame)
             await session.unsigned()
             await send(taken.reply, context, mark_seen)
             session.busy, session.written = False, time.monotonic()

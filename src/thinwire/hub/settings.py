@@ -6,14 +6,16 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
+from thinwire.base.arguments import in_range, of_kind, whole
+from thinwire.base.flat import Spans
+from thinwire.base.schedules import HSchedule, check_schedule, schedule_json
+from thinwire.base.text import brief, one_line
+from thinwire.base.value import Value
 from thinwire.compress import FOR_HUBS, Compressor, goes_on
 from thinwire.errors import ConfigError
 from thinwire.exchange import Hub
-from thinwire.exchange.agree import mismatch
-from thinwire.flat import Spans
+from thinwire.exchange.consensus import mismatch
 from thinwire.outer import Adopt
-from thinwire.text import brief, one_line
-from thinwire.value import HSchedule, Value, check_schedule, in_range, of_kind, schedule_json, whole
 
 Description = dict[str, Any]
 """A worker's or a hub's settings and tensors, as plain data."""
@@ -151,10 +153,3 @@ def with_former_defaults(own: Any, saved: Any) -> Any:
     if goes_on(saved, own):
         return saved
     return {name: with_former_defaults(value, saved.get(name)) for name, value in own.items()}
-
-
-def without_memory(settings: Any) -> Any:
-    """Returns settings without each `memory`, which may differ from one start to the next."""
-    if isinstance(settings, dict):
-        return {k: without_memory(v) for k, v in settings.items() if k != "memory"}
-    return settings

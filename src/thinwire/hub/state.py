@@ -13,13 +13,12 @@ import torch
 from isal.isal_zlib import crc32, crc32_combine
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.exchange.agree import mismatch
+from thinwire.exchange.consensus import mismatch, without_memory
 from thinwire.exchange.hub import Exact, Hub, Stream, largest
 from thinwire.hub.journal import Joined, Left, Record
 from thinwire.hub.protocol import RejectCode, Rejected
-from thinwire.hub.settings import without_memory
 from thinwire.outer import OuterState
 
 BUCKETS = 24

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.errors import ConfigError
 from thinwire.kernels import meanwhile
 from thinwire.kernels.conventions import (

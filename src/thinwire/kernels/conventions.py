@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
 
 PARAM_DTYPES = torch.float32, torch.bfloat16, torch.float16
 """Dtypes of parameters that kernels read in place."""

@@ -13,7 +13,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import reference
 from thinwire.kernels.conventions import (
     ALL_OR_NONE,

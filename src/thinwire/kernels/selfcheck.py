@@ -19,9 +19,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import starts_of
 from thinwire.errors import ConfigError
-from thinwire.flat import starts_of
 from thinwire.kernels import Entries, PendingUpdate, reference
 from thinwire.kernels.conventions import PARAM_DTYPES
 from thinwire.kernels.masks import mask_of

@@ -15,12 +15,12 @@ from types import TracebackType
 from typing import Any, Protocol, TextIO
 from weakref import WeakSet
 
+from thinwire.base.files import check_writable, encoding_of, read_at_most, write_atomically
+from thinwire.base.text import one_line
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable, encoding_of, read_at_most, write_atomically
 from thinwire.runs.machine import machine
 from thinwire.runs.read import LARGEST, entries_of
 from thinwire.runs.run import Line, finite
-from thinwire.text import one_line
 from thinwire.version import __version__
 
 

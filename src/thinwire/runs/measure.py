@@ -10,16 +10,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.algorithm.stats import UP, RoundReport, category_of
+from thinwire.base.host import Bytes
 from thinwire.exchange.hub import Head
-from thinwire.host import Bytes
 from thinwire.optimizer import LocalSGD
 from thinwire.runs.log import RunLog
-from thinwire.stats import UP, RoundReport, category_of
 from thinwire.wire.body import CLASSES, Reader
 from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, address_of, part_of
 from thinwire.wire.sections import sections
 
-PAYLOADS = (Kind.SAID.name, Kind.PLEA.name)
+PAYLOADS = (Kind.UPDATE.name, Kind.REPAIR_REQUEST.name)
 
 
 class Measured:

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from pathlib import Path
 
+from thinwire.base.files import encoding_of, parse_json, read_at_most
+from thinwire.base.text import brief, one_line
 from thinwire.errors import ConfigError
-from thinwire.files import encoding_of, parse_json, read_at_most
-from thinwire.runs.join import Piece, join
+from thinwire.runs.merge import Piece, join
 from thinwire.runs.run import Line, Run, finite
-from thinwire.text import brief, one_line
 
 LARGEST = 1 << 30
 """Bytes that a log may have; one of a million rounds has about a third of it."""

@@ -16,16 +16,16 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from thinwire.base.schedules import HSchedule
 from thinwire.compress import Compressor
 from thinwire.exchange import Exchange, Marsit
 from thinwire.exchange.neighbours import OverGraph, Stepping
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext
 from thinwire.kernels.cpu.support import kernel
-from thinwire.link import MESSAGE, PACKET, SEGMENT, Link
 from thinwire.simulate.site import traffic_of
 from thinwire.simulate.virtual_time import Compute, Outcome
 from thinwire.transport.base import AllReduceOp, CommOp, SiteOp
-from thinwire.value import HSchedule
+from thinwire.transport.link import MESSAGE, PACKET, SEGMENT, Link
 
 Ints = npt.NDArray[np.int64]
 

@@ -23,9 +23,12 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
 
-from thinwire import host, in_place
-from thinwire.advice import expected_bytes
-from thinwire.busiest import ddp_link, ring_bytes
+from thinwire.algorithm import in_place
+from thinwire.base import host
+from thinwire.base.arguments import whole
+from thinwire.base.busiest import ddp_link, ring_bytes
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Compressor, Identity, TopK, TwoLevel
 from thinwire.errors import ConfigError
 from thinwire.exchange import (
@@ -40,9 +43,6 @@ from thinwire.exchange import (
     Sharded,
 )
 from thinwire.exchange.traffic import TENSOR, Sizes
-from thinwire.flat import Spans
-from thinwire.keys import Key
-from thinwire.link import Link
 from thinwire.outer import Average
 from thinwire.presets import (
     Preset,
@@ -55,9 +55,10 @@ from thinwire.presets import (
     topk_sgd,
     vanilla,
 )
+from thinwire.replica.summary import expected_bytes
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
-from thinwire.value import whole
+from thinwire.transport.link import Link
 from thinwire.wire.update import ROOM
 
 MOST_WORKERS = 1024

@@ -8,13 +8,15 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar, cast
 
+from thinwire.algorithm.fragments import fragments_of, steps_to
+from thinwire.algorithm.stats import Stats
+from thinwire.base.flat import Spans
+from thinwire.base.schedules import H_at, HSchedule, Timed
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.traffic import Sizes, TrafficContext
-from thinwire.flat import Spans
-from thinwire.fragments import fragments_of, steps_to
-from thinwire.link import Link
 from thinwire.optimizer import LocalSGD
+from thinwire.runtime.clock import RoundClock
 from thinwire.simulate import LockStep
 from thinwire.simulate.fast import run_compiled
 from thinwire.simulate.site import SiteProgram, traffic_of
@@ -27,11 +29,9 @@ from thinwire.simulate.virtual_time import (
     Timeline,
     VirtualTime,
 )
-from thinwire.stats import Stats
-from thinwire.timed import RoundClock
 from thinwire.transport.base import CommCoroutine, CommOp, CommResult, CommStep
+from thinwire.transport.link import Link
 from thinwire.transport.work import Await, Begin, Work
-from thinwire.value import H_at, HSchedule, Timed
 from thinwire.wire.body import decoded_once
 
 R = TypeVar("R")
@@ -153,7 +153,7 @@ def run_training(
             "one of the other exchanges, or try `thinwire demo-hub`"
         )
     one, S = workers[0], workers[0].worker.site.size
-    if S > 1 and one.worker.settings.in_turns:
+    if S > 1 and one.worker.settings.state_in_parts:
         raise ConfigError(
             "workers of several ranks with late= or fragments= can be simulated only by the "
             "sizes of their frames: give --params"
@@ -266,7 +266,7 @@ def trains(
     rank, step, took = worker.worker.place[0], 0, 0
     # All must take the same number of steps if a master computes from it which workers send when.
     steps = rounds * H_at(worker.H, 0) if worker.exchange.sync_mode == "scheduled" else None
-    overlapped = worker.worker.settings.in_turns
+    overlapped = worker.worker.settings.state_in_parts
     passed = 0.0
     worker.runner.clock = RoundClock(lambda: passed)
     while worker.round < rounds if steps is None else step < steps:
@@ -335,16 +335,16 @@ def late_sized_worker(
         on_round: called after each round.
     """
     (rank, N), F = seat, method.fragments
-    step = local = begun = taken_up = 0
+    step = local = begun = applied = 0
     on_way: deque[tuple[int, int, Work[None]]] = deque()
-    while taken_up < rounds:
+    while applied < rounds:
         yield Busy(compute.seconds(rank, step))
         step, local = step + 1, local + 1
         while on_way and on_way[0][1] <= step:
             round, _, work = on_way.popleft()
             yield Await(work)
             work.wait()
-            taken_up += 1
+            applied += 1
             on_round(rank, round)
         while local >= steps_to(begun, H_at(method.H, begun // F), F):
             at = TrafficContext(rank, N, begun, compute.seed, method.of_round(begun), F)
@@ -356,7 +356,7 @@ def late_sized_worker(
                 on_way.append((round, step + method.late, work))
             else:
                 yield from coded
-                taken_up += 1
+                applied += 1
                 on_round(rank, round)
 
 

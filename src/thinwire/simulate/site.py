@@ -16,7 +16,7 @@ import torch
 
 from thinwire.errors import TransportError
 from thinwire.exchange import Exchange
-from thinwire.exchange.agree import ROOT, SHORT, first_problem
+from thinwire.exchange.consensus import ROOT, SHORT, first_problem
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.simulate.virtual_time import Busy, Program
 from thinwire.transport.base import (

@@ -19,10 +19,12 @@ from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
+from thinwire.base.arguments import in_range, whole
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
+from thinwire.base.schedules import H_at, HSchedule, Timed
+from thinwire.base.value import Value
 from thinwire.errors import ConfigError
-from thinwire.host import Bytes
-from thinwire.keys import Key
-from thinwire.link import Link, Port
 from thinwire.transport.base import (
     AllReduceOp,
     CommResult,
@@ -31,10 +33,10 @@ from thinwire.transport.base import (
     Send,
     SiteOp,
 )
+from thinwire.transport.link import Link, Port
 from thinwire.transport.network import Mail, Network
 from thinwire.transport.run import Observer
 from thinwire.transport.work import Await, Begin, Work, WorkOp
-from thinwire.value import H_at, HSchedule, Timed, Value, in_range, whole
 
 _FULL = float(1 << 32)
 _NORMAL = NormalDist()

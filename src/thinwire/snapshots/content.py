@@ -14,15 +14,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from thinwire import host
+from thinwire.base import host
+from thinwire.base.files import Content
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
-from thinwire.exchange.agree import mismatch, mismatch_with_saved
 from thinwire.exchange.base import ExchangeState
-from thinwire.files import Content
-from thinwire.model import unwrapped, unwrapped_name
+from thinwire.exchange.consensus import mismatch, mismatch_with_saved
 from thinwire.optimizer import LocalSGD
-from thinwire.site import is_sharded
+from thinwire.replica.parameters import unwrapped, unwrapped_name
+from thinwire.replica.site import is_sharded
 from thinwire.snapshots.draws import Draws
 from thinwire.snapshots.folder import File, RankFiles, Writer
 from thinwire.snapshots.loader import ResumableLoader
@@ -59,15 +59,6 @@ class RunState:
     def check(self) -> None:
         """Raises a ConfigError if a part cannot be saved."""
         check_parts(self.parts)
-
-    def check_run(self) -> None:
-        """Raises a ConfigError if this is a worker of a hub."""
-        if self.optimizer.exchange.sync_mode == "asynchronous":
-            raise ConfigError(
-                "a worker of a hub joins again by itself, and the hub keeps its own snapshots "
-                "(thinwire hub --state); use Snapshots only for ranks that train together in a "
-                "process group"
-            )
 
     def head(self, step: int) -> Head:
         """Returns the head of a snapshot after `step` steps: facts about its run, as JSON."""
@@ -117,7 +108,7 @@ class RunState:
         }
 
     def read(self, files: RankFiles, step: int, old: int, parts: int = 1) -> State:
-        """Returns the state for `take_up`; changes nothing yet.
+        """Returns the state for `restore`; changes nothing yet.
 
         Args:
             files: this rank's files.
@@ -186,7 +177,7 @@ class RunState:
             )  # fmt: skip
         return state
 
-    def take_up(self, state: State) -> None:
+    def restore(self, state: State) -> None:
         """Restores the run from the state that `read` returned."""
         params = [p for group in self.optimizer.param_groups for p in group["params"]]
         inner = state["optimizer"]["inner"]
@@ -198,7 +189,7 @@ class RunState:
         for name, part in state["parts"].items():
             # Some programs also pass the byte counts as a part; the optimizer has restored them.
             if self.parts[name] is not self.optimizer.stats or "stats" not in state["optimizer"]:
-                take_up(self.parts[name], part)
+                restore_part(self.parts[name], part)
         self.optimizer.worker.write_anchor()
 
 
@@ -495,7 +486,7 @@ def states_of(parts: Parts) -> dict[str, Any]:
     return {name: _state_of(part, name) for name, part in parts.items()}
 
 
-def take_up(part: Part | torch.Generator, state: Any) -> None:
+def restore_part(part: Part | torch.Generator, state: Any) -> None:
     """Restores a part from the state that `states_of` returned for it."""
     if isinstance(part, torch.Generator):
         part.set_state(state)

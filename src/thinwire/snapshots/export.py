@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import torch
 from torch import Tensor, nn
 
-from thinwire import host
-from thinwire.between_rounds import agreed_by_all
+from thinwire.base import host
+from thinwire.base.files import write_atomically
+from thinwire.base.value import Value
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
-from thinwire.files import write_atomically
-from thinwire.model import unwrapped_name
 from thinwire.optimizer import LocalSGD
-from thinwire.site import is_sharded
+from thinwire.replica.parameters import unwrapped_name
+from thinwire.replica.site import is_sharded
+from thinwire.runtime.consistency import agreed_by_all
 from thinwire.snapshots.content import files_beside, head_of, state_of
 from thinwire.snapshots.folder import File, Folder, folder_of
 from thinwire.snapshots.shards import BY_ROWS, entries_of, is_part
 from thinwire.transport.base import CommCoroutine
-from thinwire.value import Value
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor

@@ -14,9 +14,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
+from thinwire.base.files import (
+    Content,
+    NoLocks,
+    Sealed,
+    content_of,
+    lock,
+    open_lock_of_machine,
+    written,
+)
+from thinwire.base.store import move_file
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.files import Content, NoLocks, Sealed, content_of, lock, open_lock_of_machine, written
-from thinwire.store import move_file
 
 MAGIC = b"twsnap\x00\x01"
 LOCK = "lock"

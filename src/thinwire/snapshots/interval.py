@@ -8,10 +8,11 @@ from typing import Any
 
 import torch
 
+from thinwire.algorithm.fragments import steps_to
+from thinwire.base.arguments import whole
+from thinwire.base.schedules import H_at, Timed
 from thinwire.errors import ConfigError
-from thinwire.fragments import steps_to
 from thinwire.optimizer import LocalSGD
-from thinwire.value import H_at, Timed, whole
 
 
 class Default(int):

@@ -17,17 +17,18 @@ from weakref import WeakSet
 
 from torch import nn
 
-from thinwire.between_rounds import compare_replicas, decide_together
+from thinwire.base.arguments import whole
+from thinwire.base.schedules import Timed
 from thinwire.errors import ConfigError, SnapshotError, ThinwireError
-from thinwire.exchange.agree import Info, first_problem
+from thinwire.exchange.consensus import Info, first_problem
 from thinwire.optimizer import LocalSGD
+from thinwire.runtime.consistency import compare_replicas, decide_together
 from thinwire.snapshots.background import BackgroundWriter, StopSignal
 from thinwire.snapshots.content import RunState
 from thinwire.snapshots.export import Kind, agreed_now, write_model
 from thinwire.snapshots.folder import File, RankFiles, complete
 from thinwire.snapshots.interval import ROUNDS, Interval, RoundEnd, WholeSteps, last_end
 from thinwire.transport import CommCoroutine
-from thinwire.value import Timed, whole
 
 T = TypeVar("T")
 
@@ -295,7 +296,6 @@ class Snapshots:
     ) -> CommCoroutine[Resumed | None]:
         """Like `resume`, as a coroutine that the caller drives."""
         run = RunState(model, optimizer, parts)
-        run.check_run()
         if isinstance(optimizer.H, Timed) and self.every_steps is not None:
             raise ConfigError(
                 f"Snapshots: every_steps={self.every_steps} with H={optimizer.H!r}: ranks take "
@@ -307,7 +307,7 @@ class Snapshots:
         try:
             job, dead = agreed["job"], set(agreed["dead"])
             yield from all_or_raise(optimizer, lambda: files.claim(job, dead))
-            resumed = yield from self._take_up(run, files)
+            resumed = yield from self._restore(run, files)
             yield from all_or_raise(optimizer, lambda: files.forget_newer(self.step))
         except BaseException:
             files.free()
@@ -334,7 +334,7 @@ class Snapshots:
         files = RankFiles(self._where, *worker.place, self.keep, site.size, site.rank)
         return files, files.dead()
 
-    def _take_up(self, run: RunState, files: RankFiles) -> CommCoroutine[Resumed | None]:
+    def _restore(self, run: RunState, files: RankFiles) -> CommCoroutine[Resumed | None]:
         optimizer = run.optimizer
         N, is_first = optimizer.worker.place[1], optimizer.worker.members.is_first
 
@@ -363,14 +363,12 @@ class Snapshots:
         state = yield from all_or_raise(optimizer, lambda: run.read(files, step, old, parts))
 
         def go_on() -> dict[str, Any]:
-            run.take_up(state)
+            run.restore(state)
             return optimizer.stats.state_dict()
 
         self._counts = yield from all_or_raise(optimizer, go_on)
         self.step = step
-        # A worker of an elastic group starts its round again.
-        local = state["optimizer"]["local"] if optimizer.worker.members.elastic is None else 0
-        self._last = last_end(optimizer, step, local)
+        self._last = last_end(optimizer, step, optimizer.runner.local)
         return Resumed(step, optimizer.round, old)
 
     def after_step_talk(self) -> CommCoroutine[bool]:

@@ -10,9 +10,9 @@ from typing import Any
 from torch import Generator
 from torch.utils.data import DataLoader, IterableDataset
 
+from thinwire.base.arguments import of_kind
 from thinwire.errors import ConfigError
 from thinwire.snapshots.draws import Draws, one_draw
-from thinwire.value import of_kind
 
 NAMES = "epoch", "batches", "batch_size", "workers", "start"
 

@@ -12,9 +12,9 @@ from typing import Any, cast
 import torch  # noqa: F401 - of the examples
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.site import is_sharded, module_of_dtensor, span_of
+from thinwire.replica.site import is_sharded, module_of_dtensor, span_of
 
 State = dict[str, Any]
 ENTRIES = "entries "

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from thinwire.base.arguments import whole
+from thinwire.base.value import Value
 from thinwire.errors import ConfigError
-from thinwire.value import Value, whole
 
 Row = dict[int, float]
 """One worker's row of W: rank -> weight, its own included, in ascending order of rank."""

@@ -9,7 +9,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from thinwire.keys import Key
+from thinwire.base.rng import Key
 from thinwire.topology.base import Matrix, Row, Topology, gap_of
 
 MATCHING = 1 << 40

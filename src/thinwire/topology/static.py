@@ -11,6 +11,7 @@ from typing import Any, Literal, Protocol
 
 import numpy as np
 
+from thinwire.base.arguments import one_of, whole
 from thinwire.errors import ConfigError
 from thinwire.topology.base import (
     MOST_WORKERS,
@@ -21,7 +22,6 @@ from thinwire.topology.base import (
     gap_of,
     row_of,
 )
-from thinwire.value import one_of, whole
 
 Weights = Literal["metropolis", "lazy", "fastest"]
 WEIGHTS: tuple[Weights, ...] = ("metropolis", "lazy", "fastest")

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 
-from thinwire.host import Bytes
+from thinwire.base.host import Bytes
 
 R = TypeVar("R")
 

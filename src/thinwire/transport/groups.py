@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.errors import ALL, ConfigError, PeerLost, RoundTimeout, TransportError
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.waits import Progress, waits_of_this_process

@@ -12,8 +12,8 @@ from typing import Any, Generic, TypeVar
 
 from torch import Tensor
 
+from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, TransportError
-from thinwire.host import Bytes
 from thinwire.transport.base import AllReduceOp, CommOp, CommResult, CommStep, Recv, Send, SiteOp
 from thinwire.transport.run import Observer
 

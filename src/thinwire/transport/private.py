@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING
 import torch.distributed as dist
 from torch import Tensor
 
-from thinwire.encryption import SharedKey, encrypted_size, read_key_file
+from thinwire.base.encryption import SharedKey, encrypted_size, read_key_file
+from thinwire.base.host import Bytes
 from thinwire.errors import ConfigError, FrameError
-from thinwire.host import Bytes
 from thinwire.transport.base import Alone, CommStep, Recv, Send, Transport
 from thinwire.transport.emulated import Paced
 

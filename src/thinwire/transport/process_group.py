@@ -25,9 +25,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from thinwire import host
+from thinwire.base import host
+from thinwire.base.host import LINE, Bytes
 from thinwire.errors import ALL, ConfigError, FrameError, TransportError
-from thinwire.host import LINE, Bytes
 from thinwire.transport.base import CommStep, Recv, Send
 from thinwire.transport.groups import group_beside, group_of, is_known, or_peer_lost, own_group
 from thinwire.transport.places import nothing_wrong

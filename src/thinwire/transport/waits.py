@@ -30,9 +30,9 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 import torch.distributed as dist
 
-from thinwire import host
+from thinwire.base import host
+from thinwire.base.watch import WINDOW, Deadline
 from thinwire.errors import ALL
-from thinwire.value import WINDOW, Deadline
 
 LOG = logging.getLogger("thinwire")
 Kind = Literal["made", "posted", "asked", "joined"]

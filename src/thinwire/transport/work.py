@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.transport.base import CommCoroutine, CommOp
 
 R = TypeVar("R")

@@ -13,13 +13,14 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
 from thinwire.compress import ByTensor, Codes, Compressor, Payload
 from thinwire.compress.layout import Layout
 from thinwire.errors import FrameError
-from thinwire.flat import Spans
-from thinwire.host import Bytes
-from thinwire.keys import Key
 
 T = TypeVar("T")
 

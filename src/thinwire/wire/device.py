@@ -15,9 +15,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.host import Bytes
 from thinwire.compress.layout import Layout
-from thinwire.host import Bytes
 from thinwire.kernels.cpu.support import threads
 from thinwire.kernels.gpu.index import AFTER, read_index, write_index
 from thinwire.kernels.gpu.quantization import mark_codes_above

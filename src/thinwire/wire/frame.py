@@ -11,8 +11,8 @@ from enum import IntEnum
 
 from isal.isal_zlib import crc32
 
+from thinwire.base.host import LINE, Bytes, large
 from thinwire.errors import ConfigError, FrameError
-from thinwire.host import LINE, Bytes, large
 from thinwire.transport.private import MAGIC as ENCRYPTED_MAGIC
 
 MAGIC = b"tw"
@@ -50,7 +50,7 @@ class Kind(IntEnum):
     """The root's answer to the hellos (JSON)."""
     VECTOR = 3
     """A dense float32 vector: the first anchor, or broadcast buffers."""
-    SAID = 4
+    UPDATE = 4
     """A worker's compressed message."""
     REPLY = 5
     """The mean, sent back by the master."""
@@ -60,7 +60,7 @@ class Kind(IntEnum):
     """Sent instead of a reply: the round failed, and because of whose values."""
     SILENCE = 8
     """Sent instead of a message: this worker has too little to send."""
-    PLEA = 10
+    REPAIR_REQUEST = 10
     """A message that also asks the neighbours to send their replicas with their next ones."""
     NUMBER = 9
     """One float64 that all workers must agree on."""

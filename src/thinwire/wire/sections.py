@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
 from thinwire.compress import Compressor
 from thinwire.compress.slices import Slice, slice_bytes, slices_of
-from thinwire.flat import Spans
-from thinwire.host import Bytes
 from thinwire.wire.body import CLASSES, Reader, read_values
 from thinwire.wire.frame import HEADER, address_of
 from thinwire.wire.update import read_places
 
 
 def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, int]:
-    """Returns how many bytes of a SAID frame belong to each class; they add up to its length.
+    """Returns how many bytes of an UPDATE frame belong to each class; they add up to its length.
 
     It decodes the index section if values may be entropy-coded, and the whole body if tensors have
     different compressors; otherwise it costs nothing.
@@ -33,7 +34,7 @@ def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, in
         >>> from thinwire.wire.frame import Address, Kind, seal
         >>> C, spans = TopK(k=40) >> Sign(), Spans.of(7850)
         >>> body = pack(C.compress(torch.randn(7850), Key(0)), C)
-        >>> found = sections(seal(Kind.SAID, Address(0, 0, 0), body), C, spans)
+        >>> found = sections(seal(Kind.UPDATE, Address(0, 0, 0), body), C, spans)
         >>> found["header"], found["scale"], found["value"]
         (26, 4, 5)
     """

@@ -15,15 +15,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
 from thinwire.compress import ByTensor, Compressor, Payload
 from thinwire.compress.layout import Layout
 from thinwire.compress.slices import LONG, Slice, values_between
-from thinwire.flat import Spans
-from thinwire.host import Bytes
 from thinwire.kernels import Entries, masks
 from thinwire.kernels.conventions import ALL_OR_NONE, BITMAP
-from thinwire.keys import Key
 from thinwire.wire.body import Reader, once, read_values, reader_of
 
 ROOM = 0.85

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
+from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable
 from thinwire.runs import cores, machine
 from thinwire_cli.output import bars, document, size, write_json
 

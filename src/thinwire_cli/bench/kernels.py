@@ -13,14 +13,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Codes, TopK
 from thinwire.exchange import RoundContext
 from thinwire.exchange.base import encode_pending
-from thinwire.flat import Spans
 from thinwire.kernels import PendingUpdate
 from thinwire.kernels.cpu.support import ALONE
-from thinwire.keys import Key
 
 
 def resnet50() -> list[tuple[str, tuple[int, ...]]]:

@@ -15,8 +15,8 @@ from typing import Annotated, Any
 
 import typer
 
+from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.files import check_writable
 from thinwire.runs import RunLog
 from thinwire_cli.chaos.hosts import check_allowed
 from thinwire_cli.chaos.scenario import KINDS, Scenario, draw_scenario

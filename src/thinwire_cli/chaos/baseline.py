@@ -19,13 +19,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from thinwire.algorithm.ledger import Ledger, fold
+from thinwire.algorithm.one_round import RoundState
 from thinwire.compress import QSGD, Compressor, Sign, TopK
 from thinwire.elastic.history import History, TermId
 from thinwire.exchange import Choco, Exchange, Feedback, Gather, Gossip, Ring, Server
-from thinwire.ledger import Ledger, fold
-from thinwire.membership import Seat
 from thinwire.optimizer import LocalSGD
-from thinwire.round import RoundState
+from thinwire.replica.membership import Seat
 from thinwire.simulate import LockStep
 from thinwire.topology import RingGraph
 from thinwire.transport.network import Network
@@ -234,7 +234,8 @@ def replayed(
         there = [workers[int(name[1:])] for name in history.names(round)]
         all_steps = [who.begin(past, decided) for who in there]
         for rank, who in enumerate(there):
-            who.worker.worker.members.set_rank(rank, len(there), 0)
+            members = who.worker.worker.members
+            members.rank, members.N, members.size, members.run = rank, len(there), len(there), 0
         for step in range(H):
             for who, steps in zip(there, all_steps, strict=True):
                 backward(who.model, who.worker, who.digits, steps.step + step)

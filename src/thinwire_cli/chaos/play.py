@@ -23,9 +23,9 @@ from typing import Any
 
 import torch
 
+from thinwire.algorithm.ledger import conservation_error
 from thinwire.elastic.history import History
 from thinwire.errors import ThinwireError
-from thinwire.ledger import conservation_error
 from thinwire_cli.chaos.baseline import baseline, baseline_accuracies, method, outcome, replayed
 from thinwire_cli.chaos.hosts import Hosts
 from thinwire_cli.chaos.scenario import (

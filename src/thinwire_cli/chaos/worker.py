@@ -18,21 +18,22 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from thinwire.algorithm.ledger import Ledger, fold
+from thinwire.algorithm.stats import category_of
+from thinwire.base.host import Bytes
 from thinwire.elastic import Quorum
 from thinwire.elastic.history import Attempt
-from thinwire.elastic.meet import ElasticOp, ElasticResult, QuorumRequest, StateTransfer
+from thinwire.elastic.meet import ElasticOp, ElasticResult, QuorumRequest
 from thinwire.errors import PeerLost, SnapshotError
-from thinwire.host import Bytes
-from thinwire.ledger import Ledger, fold
 from thinwire.optimizer import LocalSGD
-from thinwire.rounds import PendingRound, Round
+from thinwire.replica.worker import Worker
+from thinwire.runtime.catch_up import StateTransfer
+from thinwire.runtime.round import PendingRound, Round
 from thinwire.snapshots import Snapshots
-from thinwire.stats import category_of
-from thinwire.transport import DistributedTransport
+from thinwire.transport import CommCoroutine, DistributedTransport
 from thinwire.transport.base import CommStep, Transport
 from thinwire.transport.run import Observer
 from thinwire.wire.frame import HEADER, Kind, length
-from thinwire.worker import Worker
 from thinwire_cli.chaos.baseline import H, backward, network, optimizer_of
 from thinwire_cli.chaos.scenario import DEADLINE, LINK, ROUNDS, Event, N, Scenario
 from thinwire_cli.demo.train import Digits
@@ -147,7 +148,7 @@ class FaultyTransport:
         sources = [take.source for take in step.recvs]
         for at, (source, frame) in enumerate(zip(sources, frames, strict=True)):
             # Gossip continues if a message is missing, and asks again; any other kind must arrive.
-            may_drop = source != self.rank and category_of(frame) == Kind.SAID.name
+            may_drop = source != self.rank and category_of(frame) == Kind.UPDATE.name
             if may_drop and self._faults.lost():
                 frames[at] = b""
         return frames
@@ -250,9 +251,11 @@ class RecordedQuorum(Quorum):
         with self.notes.open("a") as file:
             file.write(json.dumps([what, *facts]) + "\n")
 
-    def adopt(self, worker: Worker, record: StateTransfer, round: Round | None) -> None:
+    def adopt(
+        self, worker: Worker, record: StateTransfer, round: Round | None
+    ) -> CommCoroutine[None]:
         """Takes the group's state, and notes that."""
-        super().adopt(worker, record, round)
+        yield from super().adopt(worker, record, round)
         if round is not None:
             self.note("told")
 

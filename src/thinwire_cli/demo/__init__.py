@@ -16,12 +16,12 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from thinwire.busiest import fewer_or_more, format_times, times_fewer
+from thinwire.base.busiest import fewer_or_more, format_times, times_fewer
+from thinwire.base.files import check_writable, write_atomically
+from thinwire.base.text import for_figure, for_rich
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable, write_atomically
-from thinwire.link import Link
 from thinwire.runs import RunLog
-from thinwire.text import for_figure, for_rich
+from thinwire.transport.link import Link
 from thinwire_cli.local_group import LocalGroup, Message
 from thinwire_cli.output import Bars, bars, check_picture, document, echo, logged, size, write_json
 

@@ -17,20 +17,20 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire import flat
-from thinwire.busiest import ddp_link
+from thinwire.algorithm.stats import DOWN, UP
+from thinwire.base import flat
+from thinwire.base.busiest import ddp_link
+from thinwire.base.schedules import H_at
 from thinwire.compress import QSGD, TopK
 from thinwire.errors import ConfigError
 from thinwire.exchange import Server
 from thinwire.kernels import cpu
-from thinwire.link import Link
-from thinwire.membership import Seat
 from thinwire.optimizer import LocalSGD
 from thinwire.presets import PRESETS, Preset, local_sgd, qsparse_local_sgd, topk_sgd
+from thinwire.replica.membership import Seat
 from thinwire.simulate import LockStep
-from thinwire.stats import DOWN, UP
 from thinwire.transport import Paced
-from thinwire.value import H_at
+from thinwire.transport.link import Link
 from thinwire.wire.frame import HEADER, length
 from thinwire_cli.local_group import Emit
 

@@ -12,8 +12,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from thinwire.base.files import write_atomically
 from thinwire.errors import ThinwireError
-from thinwire.files import write_atomically
 from thinwire_cli.local_group import LocalGroup
 from thinwire_cli.output import document, write_json
 

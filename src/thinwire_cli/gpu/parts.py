@@ -22,7 +22,8 @@ import torch
 from torch import Tensor, nn
 
 import thinwire as tw
-from thinwire import flat, host, kernels
+from thinwire import kernels
+from thinwire.base import flat, host
 from thinwire.kernels import selfcheck
 
 Args = dict[str, Any]

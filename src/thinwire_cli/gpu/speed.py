@@ -17,12 +17,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire import host, kernels
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.compress import QSGD, TopK
-from thinwire.flat import Spans
 from thinwire.kernels import Kernels
 from thinwire.kernels.selfcheck import KEY
-from thinwire.keys import Key
 from thinwire.wire.body import pack
 from thinwire_cli.gpu.parts import RESNET50, Args, Emit, on
 

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from thinwire.base.files import check_writable, parse_json, read_text
+from thinwire.base.text import one_line
 from thinwire.errors import ConfigError, TransportError
-from thinwire.files import check_writable, parse_json, read_text
-from thinwire.text import one_line
 from thinwire_cli.output import document, size, write_json
 
 if TYPE_CHECKING:
@@ -200,7 +200,7 @@ def hub(
     """
     import torch
 
-    from thinwire import units
+    from thinwire.base import units
     from thinwire.compress import THINNING
     from thinwire.hub import needs_grpc
 
@@ -399,6 +399,8 @@ def chosen_settings(
     thinning: float = 0.0,
 ) -> HubSettings:
     """Returns the settings that the options ask for."""
+    from thinwire.base.arguments import in_range, one_of
+    from thinwire.base.schedules import RandomGaps
     from thinwire.compress import Sign, TopK
     from thinwire.exchange import (
         ByWeight,
@@ -412,7 +414,6 @@ def chosen_settings(
     )
     from thinwire.hub.settings import HubSettings
     from thinwire.outer import Average, DelayedNesterov, Nesterov
-    from thinwire.value import RandomGaps, in_range, one_of
 
     if (stale is None) != (policy == "accept"):
         raise ConfigError(
@@ -460,7 +461,7 @@ def load_model(source: str) -> list[tuple[str, Tensor]]:
     Raises:
         ConfigError: there is none.
     """
-    from thinwire import model
+    from thinwire.replica.parameters import named_parameters
 
     if Path(source).is_file():
         return _of_checkpoint(Path(source))
@@ -473,7 +474,7 @@ def load_model(source: str) -> list[tuple[str, Tensor]]:
     sys.path.insert(0, "")
     try:
         made: Any = getattr(importlib.import_module(module), function)()
-        return list(model.named_parameters(made))
+        return list(named_parameters(made))
     except ConfigError:
         raise
     except Exception as error:
@@ -489,7 +490,7 @@ def _of_checkpoint(file: Path) -> list[tuple[str, Tensor]]:
     import torch
     from torch import Tensor, nn
 
-    from thinwire import model
+    from thinwire.replica.parameters import named_parameters
 
     try:
         saved = torch.load(file, map_location="cpu", weights_only=True)
@@ -511,7 +512,7 @@ def _of_checkpoint(file: Path) -> list[tuple[str, Tensor]]:
         twin = seen.setdefault(t.data_ptr(), name) if t.numel() else name
         if twin != name:
             raise ConfigError(f"{twin!r} and {name!r} in {file} are the same parameter; {how}")
-    return list(model.named_parameters((n, nn.Parameter(t)) for n, t in saved.items()))
+    return list(named_parameters((n, nn.Parameter(t)) for n, t in saved.items()))
 
 
 def hub_status(

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError, ThinwireError, TransportError
-from thinwire.files import check_writable
 from thinwire.runs import RunLog
 from thinwire_cli.output import Bars, bars, document, echo, logged, size, write_json
 
@@ -129,10 +129,10 @@ def play(updates: int, seed: int, run: RunLog, drawn: Bars) -> dict[str, Any]:
 
 def demo_settings(seed: int) -> HubSettings:
     """Returns the demo's settings: SignTopK both ways, random gaps up to 8."""
+    from thinwire.base.schedules import RandomGaps
     from thinwire.compress import Sign, TopK
     from thinwire.exchange import Hub, LiveCount, Stream
     from thinwire.hub.settings import HubSettings
-    from thinwire.value import RandomGaps
 
     C = TopK(density=0.02) >> Sign()
     exchange = Hub(counting=LiveCount(), downlink=Stream(C))

@@ -14,11 +14,11 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from thinwire import units
-from thinwire.busiest import fewer_or_more, times_fewer
+from thinwire.base import units
+from thinwire.base.busiest import fewer_or_more, times_fewer
+from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable
-from thinwire.link import Link
+from thinwire.transport.link import Link
 from thinwire_cli.mesh import group_code, mesh_code, of_ranks
 from thinwire_cli.output import bars, document, size, write_json
 from thinwire_cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan

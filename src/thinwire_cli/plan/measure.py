@@ -16,17 +16,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
 from thinwire.exchange.traffic import Sizes, normal
-from thinwire.flat import Spans
-from thinwire.keys import Key
-from thinwire.link import Link
-from thinwire.membership import Seat
 from thinwire.optimizer import LocalSGD
 from thinwire.presets import Preset
+from thinwire.replica.membership import Seat
 from thinwire.simulate import LockStep
 from thinwire.simulate.plan import Coding, Job, Option, cost, options
 from thinwire.transport import CommStep, DistributedTransport, Recv, Send, Transport
+from thinwire.transport.link import Link
 from thinwire.wire.body import Reader, pack, unpack
 from thinwire.wire.frame import HEADER, Address, Kind, length, seal
 
@@ -275,7 +275,7 @@ def _there_and_back(wire: Transport, peer: int, there: int, back: int) -> float:
     leads = wire.rank == 0
     outgoing, incoming = (there, back) if leads else (back, there)
     frame, ready = (
-        seal(Kind.SAID, Address(0, 0, wire.rank, 0), bytes(n - HEADER)) for n in (outgoing, SMALL)
+        seal(Kind.UPDATE, Address(0, 0, wire.rank, 0), bytes(n - HEADER)) for n in (outgoing, SMALL)
     )
     # A peer that still makes a long frame would look like a slow line.
     wire.sendrecv(

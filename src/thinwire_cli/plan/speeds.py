@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from thinwire import units
+from thinwire.base import units
 from thinwire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -92,10 +92,10 @@ def timed_plan(cost: Cost, H: int, job: Job, speeds: tuple[float, ...]) -> Timed
             f"--speeds: the link is so fast that {cost.option.name} is best, where all machines "
             "communicate at every step; leave out --speeds"
         )
+    from thinwire.base.schedules import Timed
     from thinwire.exchange.traffic import Sizes
     from thinwire.simulate.run import Method, run_sizes
     from thinwire.simulate.virtual_time import Compute
-    from thinwire.value import Timed
 
     seconds = float(f"{H * job.step:.2g}")
     at_most = max(512, round(seconds / job.step * max(speeds)))

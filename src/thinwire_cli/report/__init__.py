@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from thinwire.busiest import format_times
+from thinwire.base.busiest import format_times
+from thinwire.base.text import for_html
 from thinwire.errors import ConfigError
 from thinwire.runs.run import finite
-from thinwire.text import for_html
 from thinwire.version import __version__
 from thinwire_cli.output import size
 from thinwire_cli.report.figures import COLOURS, GRID, INK, panels, style, svg
@@ -39,7 +39,7 @@ def report(
     Runs of one method that differ only in their seed become one curve with a
     band. The page can be read offline, without scripts, and without colours.
     """
-    from thinwire.files import check_writable, write_atomically
+    from thinwire.base.files import check_writable, write_atomically
     from thinwire.runs import read_runs
     from thinwire_cli.output import echo
 

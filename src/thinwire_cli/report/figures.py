@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from thinwire.base.text import for_figure, for_html
 from thinwire.errors import ConfigError
-from thinwire.runs.join import BYTES
-from thinwire.text import for_figure, for_html
+from thinwire.runs.merge import BYTES
 from thinwire_cli.output import size
 from thinwire_cli.report.series import (
     AXES,

@@ -9,11 +9,11 @@ from functools import cached_property
 from math import isinf, isnan, nan
 from string import ascii_uppercase
 
-from thinwire.busiest import ddp_link, times_fewer
+from thinwire.base.busiest import ddp_link, times_fewer
+from thinwire.base.text import brief, one_line
 from thinwire.runs import Run
-from thinwire.runs.join import RANKS, settings_of
+from thinwire.runs.merge import RANKS, settings_of
 from thinwire.runs.run import Line, finite, names_of
-from thinwire.text import brief, one_line
 from thinwire_cli.report.mean import Point, arrived, compared, mean, mean_curve, shared_end
 
 AXES = {

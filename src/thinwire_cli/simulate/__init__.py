@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from thinwire import units
-from thinwire.busiest import ddp_link, fewer_or_more, times_fewer
+from thinwire.base import units
+from thinwire.base.busiest import ddp_link, fewer_or_more, times_fewer
+from thinwire.base.files import check_writable, write_atomically
 from thinwire.errors import ConfigError
-from thinwire.files import check_writable, write_atomically
-from thinwire.link import Link
 from thinwire.runs import RunLog
+from thinwire.transport.link import Link
 from thinwire_cli.mesh import of_ranks
 from thinwire_cli.output import (
     Bars,
@@ -35,12 +35,12 @@ from thinwire_cli.output import (
 from thinwire_cli.plan.speeds import parsed
 
 if TYPE_CHECKING:
+    from thinwire.base.schedules import HSchedule
     from thinwire.exchange import Exchange
     from thinwire.exchange.traffic import Sizes
     from thinwire.presets import Preset
     from thinwire.simulate.run import Method
     from thinwire.simulate.virtual_time import Compute, Outcome, Span, Timeline
-    from thinwire.value import HSchedule
 
 
 MOST = 10_000
@@ -187,7 +187,7 @@ def simulate(
     if picture is not None:
         check_installed()
     from thinwire.exchange.traffic import Sizes
-    from thinwire.settings import check_overlap
+    from thinwire.replica.settings import check_overlap
     from thinwire.simulate.plan import check_shards
     from thinwire.simulate.run import Method
     from thinwire.simulate.virtual_time import Compute, Timeline
@@ -310,7 +310,7 @@ def by_clock(H: int | None, seconds: str | None) -> HSchedule | None:
         return H
     if H is not None:
         raise ConfigError(f"--H {H} and --seconds {seconds} both end a round; leave out one")
-    from thinwire.value import Timed
+    from thinwire.base.schedules import Timed
 
     return Timed(seconds=units.seconds(seconds), at_most=1 << 20)
 

@@ -80,7 +80,7 @@ def train_mnist(
     import torch
     import torch.distributed as dist
 
-    from thinwire.files import check_writable
+    from thinwire.base.files import check_writable
     from thinwire.optimizer import LocalSGD
     from thinwire.runs.measure import Measured
     from thinwire.transport.groups import init_process_group

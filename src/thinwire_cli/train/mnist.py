@@ -21,6 +21,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from thinwire.algorithm.stats import DOWN, UP
+from thinwire.base.schedules import HSchedule, RandomGaps
 from thinwire.compress import QSGD, Compressor, Identity, Sign, TopK, TwoLevel
 from thinwire.compress.base import Quantizer
 from thinwire.errors import ConfigError
@@ -38,13 +40,11 @@ from thinwire.exchange import (
     Ring,
     Server,
 )
-from thinwire.membership import Seat
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Nesterov
+from thinwire.replica.membership import Seat
 from thinwire.runs.measure import consensus_distance
 from thinwire.simulate import LockStep
-from thinwire.stats import DOWN, UP
-from thinwire.value import HSchedule, RandomGaps
 from thinwire_cli.train.snapshots import LockstepSnapshots, RecentErrors, Run, SameSettings
 
 FILES = {

@@ -27,8 +27,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire import host
-from thinwire.files import NoLocks, lock, open_lock_of_machine
+from thinwire.base import host
+from thinwire.base.files import NoLocks, lock, open_lock_of_machine
 from thinwire.kernels import meanwhile
 from thinwire.kernels.conventions import BodyShape, Entries, MarkedVector, PendingUpdate
 from thinwire.kernels.cpu.batch_updates import subtract_bodies, topk_marked

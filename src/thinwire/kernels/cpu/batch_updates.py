@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import (
     BodyShape,

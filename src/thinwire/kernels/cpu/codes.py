@@ -15,7 +15,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.cpu.support import (
     Array,

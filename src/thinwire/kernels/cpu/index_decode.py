@@ -15,7 +15,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import check_counts, check_domains, check_typed
 from thinwire.kernels.cpu.codes import padded_words, peek, width_of

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.cpu.codes import block_bytes, choose, get_block, put_block
 from thinwire.kernels.cpu.support import (

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import PendingUpdate
 from thinwire.kernels.cpu.pending import FLOAT32, NOTHING_PENDING, fetch, form, pending_arrays

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.cpu.codes import block_bytes, get_block, put_block
 from thinwire.kernels.cpu.simd import astype, full, load, load_where, ones, store, view, where

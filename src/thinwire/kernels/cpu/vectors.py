@@ -16,7 +16,7 @@ from functools import partial
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.cpu.support import (
     Array,

@@ -18,8 +18,8 @@ import numpy as np
 import torch
 import triton.language as tl
 
-from thinwire import host
-from thinwire.flat import starts_of
+from thinwire.base import host
+from thinwire.base.flat import starts_of
 from thinwire.kernels import conventions, cpu
 from thinwire.kernels.cpu.codes import padded_words
 from thinwire.kernels.cpu.index_decode import ROW, note_rows

@@ -13,7 +13,7 @@ from __future__ import annotations
 import torch
 import triton.language as tl
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.gpu import vectors
 from thinwire.kernels.gpu.quantization import SPLIT, codes_of_tile, put

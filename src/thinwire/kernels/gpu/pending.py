@@ -12,8 +12,8 @@ from functools import lru_cache
 import torch
 import triton.language as tl
 
-from thinwire import host
-from thinwire.flat import starts_of
+from thinwire.base import host
+from thinwire.base.flat import starts_of
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import PendingUpdate
 from thinwire.kernels.gpu.quantization import accumulate

@@ -11,7 +11,7 @@ from __future__ import annotations
 import torch
 import triton.language as tl
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.cpu import codes
 from thinwire.kernels.gpu.support import (

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 import triton.language as tl
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import PendingUpdate
 from thinwire.kernels.gpu.pending import Places, formed, owners_of, pending_source, tensor_pieces

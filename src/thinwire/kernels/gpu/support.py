@@ -16,7 +16,7 @@ import torch
 import triton
 import triton.language as tl
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 
 # Triton infers the types inside a kernel; as annotations it accepts only its own names.

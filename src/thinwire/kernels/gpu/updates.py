@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import torch
 import triton.language as tl
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import Entries, PendingUpdate
 from thinwire.kernels.gpu.pending import Places, whole_pieces, write_pending

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 import triton.language as tl
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.gpu.support import (
     LANES,

@@ -6,7 +6,7 @@ from itertools import accumulate, pairwise
 
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels.conventions import (
     AS_ENTROPY,
     AS_PACKED,

@@ -7,7 +7,7 @@ from itertools import pairwise
 import numpy as np
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels.conventions import (
     ALL_OR_NONE,
     BITMAP,

@@ -6,7 +6,7 @@ import math
 
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels.conventions import (
     LLOYD_ROUNDS,
     LLOYD_STILL,

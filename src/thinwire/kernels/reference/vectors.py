@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import torch
 
-from thinwire import host
+from thinwire.base import host
 from thinwire.kernels.conventions import (
     CHUNK,
     LANES,

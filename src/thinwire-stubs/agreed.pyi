@@ -1,0 +1,3 @@
+from thinwire.runtime.agreed_model import *
+from thinwire.runtime.finish import *
+from thinwire.runtime.modes import *

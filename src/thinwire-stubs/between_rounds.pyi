@@ -1,0 +1,1 @@
+from thinwire.runtime.consistency import *

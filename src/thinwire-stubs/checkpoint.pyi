@@ -1,0 +1,1 @@
+from thinwire.runtime.state_dict import *

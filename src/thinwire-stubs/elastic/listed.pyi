@@ -1,0 +1,1 @@
+from thinwire.bucket.protocol import *

@@ -1,0 +1,1 @@
+from thinwire.elastic.attempts import *

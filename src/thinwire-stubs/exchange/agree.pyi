@@ -1,0 +1,1 @@
+from thinwire.exchange.consensus import *

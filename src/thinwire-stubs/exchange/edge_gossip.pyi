@@ -1,0 +1,1 @@
+from thinwire.exchange.gossip import *

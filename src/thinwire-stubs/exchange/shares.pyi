@@ -1,0 +1,1 @@
+from thinwire.exchange.bound import *

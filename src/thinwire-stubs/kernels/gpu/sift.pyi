@@ -1,0 +1,1 @@
+from thinwire.kernels.gpu.select import *

@@ -1,0 +1,1 @@
+from thinwire.base.rng import *

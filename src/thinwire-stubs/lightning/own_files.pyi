@@ -1,0 +1,1 @@
+from thinwire.trainers.lightning.own_files import *

@@ -1,0 +1,1 @@
+from thinwire.trainers.lightning.strategy import *

@@ -1,0 +1,1 @@
+from thinwire.transport.link import *

@@ -1,0 +1,2 @@
+from thinwire.replica.connect import *
+from thinwire.replica.membership import *

@@ -1,0 +1,1 @@
+from thinwire.algorithm.nonfinite import *

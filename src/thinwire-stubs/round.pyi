@@ -1,0 +1,1 @@
+from thinwire.algorithm.one_round import *

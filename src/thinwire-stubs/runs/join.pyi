@@ -1,0 +1,1 @@
+from thinwire.runs.merge import *

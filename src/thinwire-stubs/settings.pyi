@@ -1,0 +1,1 @@
+from thinwire.replica.settings import *

@@ -1,0 +1,1 @@
+from thinwire.simulate.plan import *

@@ -1,0 +1,1 @@
+from thinwire.base.text import *

@@ -1,0 +1,1 @@
+from thinwire.topology.static import *

@@ -1,0 +1,283 @@
+"""A ledger of a run: every update is sent, still in a residual, or booked as forgotten.
+
+    updates = applied + residual + forgotten, summed over all workers that ever took part
+
+updates: the pseudo-gradients of a worker's rounds. applied: how far they have moved its model.
+residual: what it has not sent yet. forgotten: what decay, resets and a bound drop, what
+quantization leaves out if feedback is off, and what a worker that left for good had not sent.
+Only the sums over workers agree, not one worker's terms: in a mean, all updates move each model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+
+from thinwire.base import flat, host
+from thinwire.base.flat import Vector
+from thinwire.exchange import Exchange, ExchangeState, Feedback, Gossip, NoFeedback, RoundContext
+from thinwire.exchange.base import RoundCoroutine
+from thinwire.outer import Outer
+from thinwire.transport.base import CommCoroutine, CommStep
+
+NOTHING = -0.0
+"""The only float32 that changes no other when added: not even -0.0."""
+
+
+@dataclass(frozen=True, eq=False)
+class Entry:
+    """What one round adds to a worker's ledger, (d,) float64 each.
+
+    Args:
+        updates: the pseudo-gradient.
+        applied: how far the round moved this worker's model.
+        forgotten: the part of updates that was dropped for good.
+    """
+
+    updates: Tensor
+    applied: Tensor
+    forgotten: Tensor
+
+    @staticmethod
+    def nothing(d: int) -> Entry:
+        """Returns the entry of a round in which no worker sent anything."""
+        zero = torch.zeros(d, dtype=torch.float64, device=host.CPU)
+        return Entry(zero, zero, zero)
+
+    def at(self, entries: slice, d: int) -> Entry:
+        """Returns this entry, over some of d parameters, as one over all d, 0 elsewhere."""
+
+        def whole(part: Tensor) -> Tensor:
+            vector = torch.zeros(d, dtype=torch.float64, device=host.CPU)
+            vector[entries] = part
+            return vector
+
+        return Entry(whole(self.updates), whole(self.applied), whole(self.forgotten))
+
+    def with_forgotten(self, left: Tensor) -> Entry:
+        """Returns the entry after `left`, (d,) float32, was dropped from the residual as well."""
+        return replace(self, forgotten=self.forgotten + host.to_cpu(left).double())
+
+    def with_unsent(self, delta: Tensor) -> Entry:
+        """Returns the entry after an update was left out because it was not finite.
+
+        Args:
+            delta: (d,) float32, the pseudo-gradient; its entries that are not finite count as 0.
+        """
+        lost = host.to_cpu(delta).double().nan_to_num(0.0, 0.0, 0.0)
+        return Entry(self.updates + lost, self.applied, self.forgotten + lost)
+
+    def after_reset(self, dropped: ExchangeState) -> Entry:
+        """Returns the entry of a round before which the residual in `dropped` was cleared."""
+        m = dropped.get("residual")
+        return self if m is None else replace(self, forgotten=self.forgotten + m.double())
+
+
+class Ledger:
+    """One worker's record of all updates, in float64; pass it to `LocalSGD`, since it costs memory.
+
+    Attributes:
+        start: (d,) the residual it began with, if one was restored.
+        updates, applied, forgotten: (d,) sums so far; 0 before the first round.
+
+    Example:
+        >>> import thinwire as tw
+        >>> model = torch.nn.Linear(2, 1)
+        >>> inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> books = Ledger()
+        >>> optimizer = tw.LocalSGD(
+        ...     model, inner, compressor=tw.TopK(k=1), exchange=tw.Gather(), ledger=books
+        ... )
+        >>> model(torch.ones(1, 2)).sum().backward()
+        >>> optimizer.step()
+        >>> conservation_error([optimizer.books()]) < 1e-6
+        True
+    """
+
+    def __init__(self) -> None:
+        zero = _nothing()
+        self.start = self.updates = self.applied = self.forgotten = zero
+
+    def book(self, entry: Entry, sign: int = 1) -> None:
+        """Adds a round's entry; sign -1 subtracts the entry of a round that was undone."""
+        self.updates = self.updates + sign * entry.updates
+        self.applied = self.applied + sign * entry.applied
+        self.forgotten = self.forgotten + sign * entry.forgotten
+
+    @property
+    def said(self) -> Tensor:
+        """The same as `applied`, under the name that it has in `books()` and `state_dict()`."""
+        return self.applied
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Returns the sums so far, from which `load_state_dict` continues."""
+        names = ("start", "updates", "said", "forgotten")
+        return {name: getattr(self, name).clone() for name in names}
+
+    def load_state_dict(self, state: dict[str, Tensor]) -> None:
+        """Continues from sums that `state_dict` returned."""
+        self.start, self.updates = state["start"], state["updates"]
+        self.applied, self.forgotten = state["said"], state["forgotten"]
+
+    def forget(self, residual: Tensor) -> None:
+        """Books a dropped residual as forgotten."""
+        self.forgotten = self.forgotten + host.to_cpu(residual).double()
+
+    def closed(self, exchange: Exchange, mem: ExchangeState, N: int) -> dict[str, Tensor]:
+        """Returns all terms by name, with the present residual, for `conservation_error`.
+
+        Args:
+            exchange: the run's exchange.
+            mem: its state.
+            N: the number of workers.
+        """
+        return {
+            "start": self.start, "updates": self.updates, "said": self.applied,
+            "residual": unsent(exchange, mem, N), "forgotten": self.forgotten,
+        }  # fmt: skip
+
+
+def unsent(exchange: Exchange, exchange_state: ExchangeState, N: int) -> Tensor:
+    """Returns the updates in a state that were not sent yet, (d,) float64, or () if it keeps none.
+
+    If workers mix models over a graph, the state is about models, and sums to zero.
+    """
+    total = _nothing()
+    for name, tensor in exchange_state.items():
+        if (pending := exchange.state_field(name).pending) is not None:
+            total = total + (N if pending == "mean" else 1) * host.to_cpu(tensor).double()
+    return total
+
+
+def conservation_error(books: list[dict[str, Tensor]]) -> float:
+    """Returns ||start + updates - applied - residual - forgotten|| / ||updates||, each summed.
+
+    Args:
+        books: of every worker that ever took part; one that has left has its residual forgotten.
+    """
+    total = {name: sum((b[name] for b in books), _nothing()) for name in books[0]}
+    left = total["start"] + total["updates"] - total["said"] - total["residual"]
+    scale = max(float(b["updates"].norm()) for b in books)
+    return float((left - total["forgotten"]).norm()) / scale if scale else 0.0
+
+
+def _nothing() -> Tensor:
+    return torch.zeros((), dtype=torch.float64, device=host.CPU)
+
+
+class Watched:
+    """An exchange that also records its last round as an `Entry`; the round's bits are the same.
+
+    Args:
+        exchange: the exchange that runs.
+    """
+
+    def __init__(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self.state_field = exchange.state_field
+        self.entry: Entry
+
+    def round(
+        self, anchor: Tensor, delta: Vector, exchange_state: ExchangeState, ctx: RoundContext
+    ) -> RoundCoroutine:
+        """Runs the round and records it."""
+        delta = delta[:]
+        feedback, moved = getattr(self._exchange, "feedback", None), delta.double()
+        if isinstance(feedback, NoFeedback):
+            # The same round with a residual that is always empty: it shows what was left out.
+            telling = replace(self._exchange, feedback=Feedback(permit="any"))  # type: ignore[call-arg]
+            silent = {**exchange_state, "residual": torch.full_like(delta, NOTHING)}
+            round = telling.round(anchor, delta, silent, ctx)
+            (direction, after), shares = yield from _with_shares(round)
+            after = dict(after)
+            left = after.pop("residual").double()
+            forgotten = left + _cut(moved, left, shares, ctx.rank) if shares else left
+        else:
+            round = self._exchange.round(anchor, delta, exchange_state, ctx)
+            (direction, after), shares = yield from _with_shares(round)
+            forgotten = torch.zeros_like(moved)
+            if isinstance(feedback, Feedback):
+                m = exchange_state["residual"].double()
+                forgotten = (1 - feedback.decay) * m
+                if shares:
+                    forgotten += _cut(moved + m - forgotten, after["residual"], shares, ctx.rank)
+            elif isinstance(self._exchange, Gossip):
+                # p and s sum to zero over workers, so what p does not hold is the coding error.
+                unsent_before = (
+                    exchange_state[name].double()
+                    for name in ("owed", "s")
+                    if name in exchange_state
+                )
+                u = sum(unsent_before, moved)
+                forgotten = u + after["p"].double() - direction.double()
+        self._book(moved, direction.double(), forgotten)
+        return direction, after
+
+    def mean_of_params(
+        self, anchor: Tensor, params: Sequence[Tensor], outer: Outer, ctx: RoundContext
+    ) -> CommCoroutine[Tensor] | None:
+        """Returns the exchange's round of this kind, if it has one, and records it."""
+        inner = self._exchange.mean_of_params(anchor, params, outer, ctx)
+        return None if inner is None else self._recorded(inner, anchor, params)
+
+    def _recorded(
+        self, inner: CommCoroutine[Tensor], anchor: Tensor, params: Sequence[Tensor]
+    ) -> CommCoroutine[Tensor]:
+        mean = yield from inner
+        delta = flat.difference(anchor, params).double()
+        self._book(delta, (anchor - mean).double(), torch.zeros_like(delta))
+        return mean
+
+    def _book(self, *terms: Tensor) -> None:
+        self.entry = Entry(*(host.to_cpu(term) for term in terms))
+
+
+def _cut(u: Tensor, residual: Tensor, shares: Sequence[float], rank: int) -> Tensor:
+    """Returns what a bound has dropped of a rank's pending update u, given its new residual."""
+    if not shares[rank]:
+        return u - residual
+    # If updates were left out, the others count for more than an N-th each.
+    gain = len(shares) / (len(shares) - shares.count(0))
+    return u - residual - gain * (shares[rank] * u - residual)
+
+
+def _with_shares(
+    round: RoundCoroutine,
+) -> CommCoroutine[tuple[tuple[Tensor, ExchangeState], tuple[float, ...]]]:
+    """Runs a round; returns its result, and the shares of all updates if there is a bound."""
+    shares: tuple[float, ...] = ()
+    answer = None
+    try:
+        while True:
+            op = round.send(answer)  # type: ignore[arg-type]
+            if isinstance(op, CommStep) and op.shares:
+                shares = op.shares
+            answer = yield op
+    except StopIteration as stop:
+        return stop.value, shares
+    finally:
+        round.close()
+
+
+def fold(
+    exchange: Exchange, delta: Tensor, exchange_state: ExchangeState
+) -> tuple[ExchangeState, Entry]:
+    """Returns the state after an update went into the residual instead of a round, and its entry.
+
+    u = delta + m is the new residual. Without feedback the update is booked as forgotten.
+
+    Args:
+        exchange: the run's exchange.
+        delta: (d,) float32, the update.
+        exchange_state: the exchange's state.
+    """
+    nothing = torch.zeros_like(delta, dtype=torch.float64)
+    if "residual" not in exchange_state:
+        return exchange_state, Entry(delta.double(), nothing, delta.double())
+    feedback = getattr(exchange, "feedback", Feedback())
+    pending = feedback.pending(delta, exchange_state)
+    forgotten = delta.double() + exchange_state["residual"].double() - pending.double()
+    return {**exchange_state, "residual": pending}, Entry(delta.double(), nothing, forgotten)

@@ -1,0 +1,1 @@
+"""What all layers use: values, checks of arguments, memory, files and stores."""

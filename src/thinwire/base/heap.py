@@ -1,0 +1,40 @@
+"""Finds objects of other libraries that nothing refers to, by looking through all objects."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Sequence
+from typing import TypeVar
+
+import torch.distributed as dist
+from torch import Tensor, nn
+
+T = TypeVar("T")
+
+
+def gradient_senders(
+    params: Sequence[Tensor], across: Sequence[int]
+) -> list[nn.parallel.DistributedDataParallel]:
+    """Returns the DDP modules that send gradients of these parameters between the same ranks.
+
+    Such a module may be made before or after the optimizer, and leaves no mark on the parameters.
+    So this looks once through all objects of the program.
+
+    Args:
+        params: the model's parameters.
+        across: the ranks that exchange rounds, as numbered among all processes.
+    """
+    ours, ranks, found = {id(p) for p in params}, set(across), []
+    for held in objects_of(nn.parallel.DistributedDataParallel):
+        theirs = set(dist.get_process_group_ranks(held.process_group))
+        shares = len(ranks & theirs) > 1 and any(id(p) in ours for p in held.parameters())
+        if shares and held.require_backward_grad_sync:
+            found.append(held)
+    return found
+
+
+def objects_of(kind: type[T]) -> list[T]:
+    """Returns all objects of a class that exist in the program."""
+    # Not isinstance: it asks lazy objects for their class, and some of them then import modules.
+    # Not issubclass: for an abstract class it takes a second per million objects.
+    return [held for held in gc.get_objects() if kind in type(held).__mro__]

@@ -1,0 +1,588 @@
+r"""Rounds of a group whose workers die, return and join: a round is tried until an attempt counts.
+
+    quorum -> meet -> workers at the same round, local steps done: one_round -> all done? -> commit
+                 \-> the others: wait, then receive the state of one of them
+
+Start with `rounds` and `_in_quorum`. They are coroutines like every round, so a simulation that
+breaks them at each of their yields runs this code.
+
+An attempt counts as soon as one worker has committed it. No worker commits it before all that took
+part have confirmed that they have its result, so each of them knows what it sent. What a worker
+sent is subtracted from its residual exactly in the attempts that count: each update counts once. A
+worker that committed a round and lost its connections at once may find that the others have
+repeated the round, not knowing; it then adds its update back to its residual.
+
+The worker that is furthest leads: the most rounds, then the latest quorum that met on that history.
+A worker that is behind, or new, receives the state after the round that the others are running, so
+that it has the same local steps ahead of it as they. With the state before that round it would be
+behind again once it is ready.
+
+Where several ranks hold a replica together, their site is one worker. Each rank runs the coroutines
+for its part of the model, with its counterparts in the other sites, and a failure on one rank fails
+the whole site. So the ranks of a site ask for a quorum together, reach the same decision, and
+commit a round or receive a state together.
+
+A round needs more than half of the configured N, and each worker checks this itself. With exactly
+half, one half that loses the lighthouse during a round would finish the round, while the lighthouse
+makes a new quorum of the other half: both would continue.
+
+torchft's own vote covers one worker, and its checkpoints are pickles over HTTP. Neither is used.
+"""
+
+from __future__ import annotations
+
+import logging
+from abc import abstractmethod
+from dataclasses import replace
+from typing import Any, Literal, cast
+
+from torch import Tensor
+
+from thinwire.algorithm.ledger import fold
+from thinwire.algorithm.one_round import RoundState
+from thinwire.base import flat, host
+from thinwire.base.arguments import of_kind, one_of, whole
+from thinwire.elastic.history import Attempt, AttemptLog, History, TermId
+from thinwire.elastic.meet import (
+    DONE_PART,
+    Decision,
+    ElasticCoroutine,
+    QuorumRank,
+    QuorumRequest,
+    decide,
+    forget_frames,
+    merged,
+    on_subgroup,
+    quorum_handshake,
+)
+from thinwire.errors import ConfigError, DivergedError, FrameError, TransportError
+from thinwire.exchange import AllReduce, Server
+from thinwire.exchange.consensus import mismatch
+from thinwire.outer import Outer, OuterState
+from thinwire.replica.changes import Change
+from thinwire.replica.connect import SiteGroup, find_site
+from thinwire.replica.membership import Membership, Place
+from thinwire.replica.parameters import Given, check_finite
+from thinwire.replica.settings import Settings
+from thinwire.replica.site import all_in_site, first_error
+from thinwire.replica.worker import Worker
+from thinwire.runtime.catch_up import StateTransfer, booked, catch_up, resumed, with_local_steps
+from thinwire.runtime.consistency import compare_at_times, compare_copies
+from thinwire.runtime.finish import take_written
+from thinwire.runtime.group import GROUP, Group, warn_of_twins
+from thinwire.runtime.handshake import handshake, join_site
+from thinwire.runtime.round import PendingRound, Round
+from thinwire.transport import Alone, CommCoroutine
+from thinwire.transport.base import Recv, Send, sendrecv
+from thinwire.wire.frame import HEADER, Address, Kind, seal, unseal
+
+LOG = logging.getLogger("thinwire")
+Mean = Literal["quorum", "configured"]
+FRAMES_REFUSED = 5
+"""Broken frames in a row after which it can be no accident, and the error is raised."""
+
+
+class Elastic(Group):
+    """One worker's part in a group whose workers come and go.
+
+    It has the coroutines of its rounds; a subclass carries out what they ask for, in `drive`.
+
+    Args:
+        N: the most workers the group can have; a site of several ranks is one worker.
+        min_replicas: the fewest workers that run a round: more than half of N, so that of a split
+            network at most one half continues; by default the smallest such number.
+        mean: "quorum", the default, takes the mean over the n workers that took part in a round,
+            each with the weight 1/n. "configured" takes it over N: each keeps the weight 1/N, and a
+            round of few workers moves the anchor less.
+        name: this worker's name: unique in the group, and the same when the worker returns.
+
+    Raises:
+        ConfigError: with this min_replicas both halves of a split network could continue.
+    """
+
+    def __init__(
+        self,
+        N: int,
+        name: str,
+        min_replicas: int | None = None,
+        mean: Mean = "quorum",
+    ) -> None:
+        whole(self, "N", N, 1, 65535)
+        of_kind(self, "name", name, str)
+        one_of(self, "mean", mean, ("quorum", "configured"))
+        majority = N // 2 + 1
+        if min_replicas is not None and not majority <= min_replicas <= N:
+            raise ConfigError(
+                f"min_replicas={min_replicas!r} of N={N}: it must lie in [{majority}, {N}]; with "
+                "half of the workers or fewer, both halves of a split network would continue"
+            )
+        self.N, self.name, self.mean = N, name, mean
+        self.min_replicas = majority if min_replicas is None else min_replicas
+        self.standing = AttemptLog()
+        self._generation: TermId = (0, 0)
+        self._names: tuple[str, ...] = ()
+        self._met = False
+        self._notes: list[str] = []
+        self.broken: Exception | None = None
+        self._changed, self._ends = "", False
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(N={self.N}, name={self.name!r})"
+
+    @abstractmethod
+    def drive(self, coroutine: ElasticCoroutine[Any], worker: Worker) -> None:
+        """Carries out the requests of one of this worker's coroutines, to its end."""
+
+    def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
+        members = Membership(Alone(), size=self.N, fixed=False, catches_up=True)
+        with members.keeping_problem():
+            # No deadline inside the site: a rank that waits for another site gives up by the
+            # group's own deadline, and then the ranks of its site do, too.
+            find_site(members, given, site)
+        return members
+
+    def join(self, worker: Worker) -> None:
+        """Waits for a quorum and adds this worker to it."""
+        self.drive(self.joining(worker), worker)
+
+    def run(self, round: Round) -> CommCoroutine[None]:
+        # Each quorum has other connections, so the worker's own transport carries nothing.
+        self.drive(self.rounds(round.worker, round), round.worker)
+        yield from ()
+
+    def leave(self, worker: Worker) -> None:
+        """Meets the others once more, so that workers that are behind receive the final state."""
+        if not self._changed:
+            self.drive(self.leaving(worker), worker)
+
+    def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
+        """Continues from loaded weights; the next quorum compares them with the others'."""
+        if change.names != worker.spans.names:
+            super().model_changed(worker, change, fresh)
+        self._note_change(change.described(worker.spans.names))
+        worker.take_change(change)
+
+    def _note_change(self, what: str) -> None:
+        self._changed = what
+        # Workers compare their models only when they meet in a new quorum.
+        self.broken = self.broken or TransportError("the program has changed its model")
+
+    def keep_written(self, worker: Worker, written: bool) -> bool:
+        """Takes the exact mean with the workers of the next quorum that end in the same way."""
+        infos = worker.run_coroutine(all_in_site({"any": written}, worker.site, worker.at_site))
+        if not any(info["any"] for info in infos):
+            return False
+        check_finite(worker.named)
+        anchor = flat.read(worker.params, device=worker.device)
+        worker.restore(replace(worker.state, anchor=anchor), worker.shared.read())
+        self._note_change("other weights were loaded before finish()")
+        self._ends = True
+        try:
+            self.drive(self._until_done(worker, None, leaving=True), worker)
+        finally:
+            self._ends = False
+            self._note_change(self._changed)
+        return True
+
+    def check(self, worker: Worker) -> None:
+        """Raises a ConfigError unless workers can join and leave this worker's exchange."""
+        exchange = worker.settings.exchange
+        why = None
+        if not exchange.replicates:
+            why = "each worker has its own model, which nobody could send to it when it returns"
+        elif exchange.sync_mode != "synchronous":
+            why = "its workers send at their own times, so no quorum could meet"
+        elif isinstance(exchange, AllReduce):
+            why = "it sums over all ranks of the group, but a worker that just came skips a round"
+        elif isinstance(exchange, Server) and exchange.downlink is not None:
+            why = "the master's residual would be lost with the master"
+        elif isinstance(exchange, Server) and exchange.root:
+            why = "the master's rank may be missing; use root=0, the first of each quorum"
+        if (policy := worker.settings.watch.nonfinite) != "raise":
+            raise ConfigError(
+                f"nonfinite={policy!r} does not work in an elastic group, which "
+                "could not undo what it skips or drops when it repeats a round; use 'raise'"
+            )
+        if why:
+            raise ConfigError(
+                f"{exchange!r} cannot be elastic: {why}. Use Gather(), Ring() or Server()"
+            )
+
+    def record(self, worker: Worker) -> StateTransfer:
+        """Returns all that a worker that is behind needs to receive."""
+        return StateTransfer.of(worker, self.standing.history.to_json())
+
+    def adopt(
+        self, worker: Worker, record: StateTransfer, round: Round | None
+    ) -> CommCoroutine[None]:
+        """Takes the group's state; an update that no committed round holds goes into the residual.
+
+        Args:
+            worker: is behind, or new.
+            record: the group's state.
+            round: the worker's round, whose local steps nobody has received; None if it has none.
+        """
+        history, books = History.from_json(record.history), worker.settings.ledger
+        exchange_state = with_local_steps(worker, round)
+        if self._is_stale(history) and "residual" in exchange_state:
+            LOG.warning("%s: its residual is of an older round and is dropped", self.name)
+            if books is not None:
+                books.forget(exchange_state["residual"])
+            exchange_state = {**exchange_state, "residual": exchange_state["residual"] * 0}
+        self.standing, exchange_state = self.standing.move(history, exchange_state, books)
+        LOG.info(
+            "%s: continues in round %d with the state of another worker",
+            self.name, history.round,
+        )  # fmt: skip
+        if self._changed:
+            LOG.warning(
+                "%s: %s, but the others have trained on meanwhile: it continues from their model",
+                self.name, self._changed,
+            )  # fmt: skip
+        self._changed = ""
+        yield from catch_up(worker, round, record, history.round, exchange_state)
+
+    def _is_stale(self, history: History) -> bool:
+        # Another process under this name has sent updates since this residual was saved: part of it
+        # is in them.
+        last = history.last_of(self.name)
+        known = [t for t in self.standing.attempts if t.round == last]
+        took_part = any(t.generation == history.decided(last) for t in known)
+        return last >= self.standing.history.round and not took_part
+
+    def attempt(self, round: Round, delta: Tensor, tried: PendingRound) -> Attempt:
+        """Returns the record of what this worker has sent in one attempt of a round.
+
+        Args:
+            round: has not committed the attempt yet.
+            delta: its pseudo-gradient, float32.
+            tried: the attempt's result.
+        """
+        exchange_state, sent = round.state().exchange_state, None
+        if "residual" in exchange_state:
+            if tried.cleared:
+                exchange_state = {**exchange_state, "residual": exchange_state["residual"] * 0}
+            pending, _ = fold(round.worker.settings.exchange, delta, exchange_state)
+            sent = round.whole_of(pending["residual"] - tried.state.exchange_state["residual"])
+        return Attempt(round.worker.round, self._generation, sent, tried.entry)
+
+    def save(self) -> dict[str, Any]:
+        """Returns this worker's place in the group's history of rounds, as plain data."""
+        return {"name": self.name, **self.standing.history.to_json()}
+
+    def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
+        """Returns the state from which a worker that has just joined continues after a restart.
+
+        If the group is at least as far as the saved state, that is the group's state, with the
+        saved residual if this worker has sent nothing since. If the group is behind, its next
+        meeting continues from the worker that is furthest.
+
+        Args:
+            worker: has taken no local step since it joined.
+            state: the round state that it saved.
+            saved: its whole `state_dict`.
+        """
+        was, now = History.from_json(saved[GROUP]), self.standing.history
+        if was.round > now.round:
+            self.standing = AttemptLog(was)
+            self.broken = TransportError("it continues from a snapshot")
+            return booked(worker, state)
+        sent_nothing = saved[GROUP]["name"] == self.name and now.last_of(self.name) < was.round
+        same = now.decided(was.round - 1) == was.last
+        return resumed(worker, state, not (sent_nothing and same), self.name)
+
+    def settings(self) -> dict[str, Any]:
+        """Returns the settings that must be equal on all workers of the group, as plain data."""
+        return {"N": self.N, "min_replicas": self.min_replicas, "mean": self.mean}
+
+    def joining(self, worker: Worker) -> ElasticCoroutine[None]:
+        """Adds a worker: it then holds the quorum's state, and takes part from the next round."""
+        yield from on_subgroup(join_site(worker), ())
+        yield from self._agree_in_site(worker)
+        yield from self._until_done(worker, None)
+
+    def rounds(self, worker: Worker, round: Round) -> ElasticCoroutine[None]:
+        """Tries the worker's round until an attempt counts, or the others are past that round.
+
+        Args:
+            worker: its local steps are done.
+            round: its round, which has begun.
+
+        Raises:
+            NonFiniteError: a worker's update holds a NaN or an infinity; nothing is applied.
+            ConfigError: this worker's settings do not fit this quorum.
+            DivergedError: workers with the same history of rounds hold different bits.
+        """
+        yield from on_subgroup(compare_copies(worker, round.copies()), ())
+        yield from self._until_done(worker, round)
+
+    def leaving(self, worker: Worker) -> ElasticCoroutine[None]:
+        """Meets the others once more, so that workers that are behind receive the final state."""
+        # Asks for a new quorum: in the present one the others could take this worker for ready.
+        self.broken = self.broken or TransportError("it is leaving")
+        yield from self._until_done(worker, None, leaving=True)
+
+    def _until_done(
+        self, worker: Worker, round: Round | None, leaving: bool = False
+    ) -> ElasticCoroutine[None]:
+        failed, self.broken = self.broken, None
+        waiting, refused, done = False, 0, False
+        while not done:
+            try:
+                place = yield from self._ask(worker, QuorumRequest(failed, waiting, leaving))
+            except TransportError as error:
+                LOG.warning("%s: round %d again: %s", self.name, worker.round, error)
+                failed = error
+                continue
+            if leaving and place.size < self.min_replicas:
+                return
+            if not place.size:
+                continue
+            try:
+                done = yield from self._in_quorum(worker, place, round)
+                failed, waiting = None, not done
+            except (TransportError, FrameError) as error:
+                refused = refused + 1 if isinstance(error, FrameError) else 0
+                if refused >= FRAMES_REFUSED:
+                    raise
+                LOG.warning("%s: round %d again: %s", self.name, worker.round, error)
+                failed, waiting = error, False
+            except BaseException as error:
+                # Whatever it is, the others may be exchanging messages with this worker: the next
+                # quorum needs new connections.
+                self.broken = error if isinstance(error, Exception) else None
+                raise
+
+    def _agree_in_site(self, worker: Worker) -> ElasticCoroutine[None]:
+        """Raises a ConfigError on all ranks of a site if their settings of the group differ."""
+        if worker.site.size == 1:
+            return
+        own = {"name": self.name, **self.settings()}
+        infos = yield from on_subgroup(all_in_site(own, worker.site, worker.at_site), ())
+        for rank, info in enumerate(infos):
+            if found := mismatch({"settings": infos[0]}, {"settings": info}):
+                raise ConfigError(
+                    f"in one site, rank {rank} differs from rank 0 in {found.name}: "
+                    f"{found.theirs} against {found.mine}; a site is one worker of an elastic "
+                    "group, so all its ranks need the same settings"
+                )
+
+    def _ask(self, worker: Worker, ask: QuorumRequest) -> ElasticCoroutine[QuorumRank]:
+        """Returns a place in a quorum: the same one for all ranks of this site.
+
+        Raises:
+            TransportError: a rank of this site could not connect.
+        """
+        site, history = worker.site, self.standing.history
+        if site.size == 1:
+            place = yield ask
+            assert isinstance(place, QuorumRank)
+            return place
+        at = replace(worker.at_site, round=0)
+        # Finds out now whether a rank of this site is gone: the other sites would wait for it.
+        own = {"round": history.round, "stamp": history.stamp, "last": _listed(history.last)}
+        infos = yield from on_subgroup(all_in_site(own, site, at), ())
+        for rank, info in enumerate(infos):
+            if info != infos[0]:
+                raise ConfigError(
+                    f"rank {rank} of this site continues from {info}, and rank 0 from {infos[0]}: "
+                    "start all ranks of a site from the same snapshot, or all without one"
+                )
+        failed = yield from on_subgroup(first_error(ask.failed, site, at), ())
+        if ask.failed is not None:
+            forget_frames(ask.failed)
+        own = {"place": None}
+        try:
+            place = yield replace(ask, failed=failed)
+            assert isinstance(place, QuorumRank)
+            own = {"place": [place.rank, place.size, place.fresh]}
+        except TransportError as error:
+            LOG.info("%s: %s", self.name, error)
+        infos = yield from on_subgroup(all_in_site(own, site, at), ())
+        places = [info["place"] for info in infos]
+        if None in places:
+            raise TransportError(
+                f"rank {places.index(None)} of this site could not connect to its counterparts in "
+                f"other sites. If this happens again, check that each site has {site.size} ranks"
+            )
+        if any(size == 0 for _, size, _ in places):
+            return QuorumRank(0, 0, False)
+        if places != places[:1] * site.size:
+            raise TransportError(f"the ranks of this site are in several quorums: {places}")
+        return QuorumRank(*places[0])
+
+    def _in_quorum(
+        self, worker: Worker, place: QuorumRank, round: Round | None
+    ) -> ElasticCoroutine[bool]:
+        if place.size < self.min_replicas:
+            LOG.warning(
+                "%s: no quorum: %d of %d workers are here, and a round needs %d; waiting",
+                self.name, place.size, self.N, self.min_replicas,
+            )  # fmt: skip
+            return False
+        everyone = tuple(range(place.size))
+        members, leader = everyone, 0
+        behind: tuple[int, ...] = ()
+        if place.fresh or not self._met:
+            self._met = False
+            decision = yield from self._meet(worker, place, round is not None)
+            if decision.problems:
+                return False
+            if decision.ending:
+                return (yield from self._end_together(worker, decision.ending, place.rank))
+            members, leader = decision.members, decision.leader
+            behind = tuple(r for r in everyone if r not in decision.up_to_date)
+        if len(members) < self.min_replicas:
+            # Too few are ready. Workers that are behind catch up now, and are ready the next time.
+            if place.rank in behind:
+                yield from self._receive_state(worker, leader, round)
+            elif place.rank == leader:
+                yield from self._send_state(worker, place.rank, behind)
+            return place.rank not in members
+        if place.rank in members:
+            assert round is not None  # Only workers whose local steps are done take part.
+            yield from self._try(round, members, place.rank)
+            try:
+                if place.rank == members[0]:
+                    rest = tuple(r for r in everyone if r not in members)
+                    yield from self._send_state(worker, place.rank, rest)
+            except (TransportError, FrameError) as error:
+                # This worker's round is done; the others catch up in the next quorum.
+                self.broken = error
+        else:
+            yield from self._receive_state(worker, members[0], round)
+        self._met = True
+        return True
+
+    def _end_together(
+        self, worker: Worker, ending: tuple[int, ...], rank: int
+    ) -> ElasticCoroutine[bool]:
+        """Gives the workers that end with loaded weights their mean; returns whether this does."""
+        if rank in ending:
+            place = Place(ending.index(rank), len(ending), self._generation[1])
+            yield from on_subgroup(take_written(worker, True, place), ending)
+        return rank in ending
+
+    def _meet(self, worker: Worker, place: QuorumRank, ready: bool) -> ElasticCoroutine[Decision]:
+        history = self.standing.history
+        own = handshake(worker)
+        settings = {**own.get("settings", {}), "elastic": self.settings()}
+        tensors = [*own.get("tensors", []), *own.pop("still", [])]
+        own = {
+            **own, "settings": settings, "tensors": tensors, "name": self.name, "ready": ready,
+            "round": history.round, "stamp": history.stamp, "last": _listed(history.last),
+            "changed": self._changed, "ends": self._ends,
+        }  # fmt: skip
+        everyone = range(place.size)
+        hellos, fingerprint = yield from on_subgroup(
+            worker.fail_together(quorum_handshake(own, place.rank, place.size)), everyone
+        )
+        decision = decide(hellos, fingerprint, self.N)
+        if worker.site.size > 1:
+            # Each rank has received hellos from its counterparts alone. For other parts of the
+            # model the decision may differ.
+            all_of_site = all_in_site(decision.to_json(), worker.site, worker.at_site)
+            decision = merged((yield from on_subgroup(all_of_site, everyone)))
+        if place.rank in decision.problems:
+            raise ConfigError(decision.problems[place.rank])
+        for rank, why in decision.problems.items():
+            LOG.warning("%s: %s is left out: %s", self.name, decision.names[rank], why)
+        if decision.diverged:
+            raise DivergedError(list(decision.diverged), "the anchor", history.round)
+        self._generation, self._names = decision.generation, decision.names
+        if place.rank in decision.up_to_date and not (decision.problems or decision.ending):
+            self.standing = replace(
+                self.standing, history=replace(history, stamp=decision.generation[0])
+            )
+        return decision
+
+    def _try(self, round: Round, members: tuple[int, ...], rank: int) -> ElasticCoroutine[None]:
+        worker = round.worker
+        place = Place(members.index(rank), len(members), self._generation[1])
+        names, outer = tuple(self._names[r] for r in members), worker.settings.outer
+        if self.mean == "configured" and place.N < self.N:
+            outer = cast(Outer, Scaled(outer, place.N / self.N))
+        if (notes := worker.notes_for(place.N)) != self._notes and worker.members.is_first:
+            self._notes = notes
+            for note in notes:
+                LOG.info(note)
+        self.note_workers(worker, place.N)
+        yield from on_subgroup(compare_at_times(worker, place), members)
+        delta, first = round.delta(), self.first_checksum(round)
+
+        def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
+            self.standing = self.standing.add(self.attempt(round, delta, tried))
+            firsts = yield from worker.fail_together(_all_done(worker.round, place, first))
+            # All that took part have confirmed that they have the result: this attempt counts.
+            self.standing, self._changed = self.standing.commit(self._generation, names), ""
+            if worker.members.is_first:
+                warn_of_twins({names[other]: checksum for other, checksum in firsts.items()})
+            return tried
+
+        yield from on_subgroup(round.attempt(place, outer, confirm=confirm), members)
+
+    def _send_state(
+        self, worker: Worker, rank: int, behind: tuple[int, ...]
+    ) -> ElasticCoroutine[None]:
+        if behind:
+            record = self.record(worker)
+            frame = record.seal(self._generation[1], rank)
+            sends = tuple(Send(other, frame, record.max_bytes) for other in behind)
+            yield from on_subgroup(worker.fail_together(sendrecv(sends)), range(max(behind) + 1))
+
+    def _receive_state(
+        self, worker: Worker, giver: int, round: Round | None
+    ) -> ElasticCoroutine[None]:
+        receiving = receive_state(self.record(worker), self._generation[1], giver)
+        record = yield from on_subgroup(worker.fail_together(receiving), range(giver + 1))
+        yield from on_subgroup(self.adopt(worker, record, round), ())
+
+
+def receive_state(like: StateTransfer, run: int, giver: int) -> CommCoroutine[StateTransfer]:
+    """Returns the state that worker `giver` sends, in the shapes of `like`."""
+    (frame,) = yield from sendrecv((), (Recv(giver, like.max_bytes),))
+    return like.unseal(frame, run, giver)
+
+
+def _all_done(round: int, place: Place, first: int | None) -> CommCoroutine[dict[int, bytes]]:
+    """Waits until every worker of an attempt has confirmed that it has the result.
+
+    Args:
+        round: its number.
+        place: this worker's.
+        first: the checksum of this worker's update, if that is its first one.
+
+    Returns:
+        These checksums, by rank.
+    """
+    (rank, n, run), most = place, HEADER + 4
+    others = [other for other in range(n) if other != rank]
+    bodies = {rank: b"" if first is None else first.to_bytes(4, "little")}
+    sent = seal(Kind.SILENCE, Address(run, round, rank, DONE_PART), bodies[rank])
+    sends = tuple(Send(other, sent, most) for other in others)
+    frames = yield from sendrecv(sends, tuple(Recv(other, most) for other in others))
+    for other, frame in zip(others, frames, strict=True):
+        bodies[other] = bytes(unseal(frame, Address(run, round, other, DONE_PART), Kind.SILENCE)[1])
+    return {other: body for other, body in sorted(bodies.items()) if body}
+
+
+def _listed(generation: TermId | None) -> list[int] | None:
+    return None if generation is None else list(generation)
+
+
+class Scaled:
+    """The agreed outer step along a scaled direction; no setting, since nobody chooses it.
+
+    Args:
+        outer: the agreed one.
+        share: the workers that took part, as a fraction of the configured N.
+    """
+
+    def __init__(self, outer: Outer, share: float) -> None:
+        self._outer, self._share = outer, host.float_(share)
+
+    def step(
+        self, anchor: Tensor, direction: Tensor, state: OuterState
+    ) -> tuple[Tensor, OuterState]:
+        """Returns the new anchor and the new state."""
+        return self._outer.step(anchor, direction * self._share, state)

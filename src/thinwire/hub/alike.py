@@ -1,0 +1,79 @@
+"""What a hub finds by comparing workers: frozen weights that differ, and data that does not."""
+
+from __future__ import annotations
+
+import json
+import logging
+from pathlib import Path
+from typing import Any
+
+from isal.isal_zlib import crc32
+
+from thinwire.base.host import Bytes
+from thinwire.hub.protocol import RejectCode, Rejected
+from thinwire.runtime.group import warn_of_twins
+from thinwire.wire.frame import HEADER, address_of
+
+LOG = logging.getLogger("thinwire.hub")
+FILE = "frozen.json"
+MOST = 1024
+"""How many first updates a hub remembers, and how many layouts of frozen weights."""
+
+
+class Alike:
+    """Compares each worker with those that came before it.
+
+    Args:
+        folder: the hub's state, where the hashes of frozen weights are kept across restarts.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._file = folder / FILE
+        self._firsts: dict[int, str] = {}
+        self._frozen: dict[str, list[str]] = {}
+        try:
+            kept = json.loads(self._file.read_bytes())
+            self._frozen = {layout: [values, worker] for layout, (values, worker) in kept.items()}
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, TypeError, AttributeError) as error:
+            LOG.warning("%s cannot be read, and the next worker sets it: %s", self._file, error)
+
+    def check_frozen(self, worker: str, frozen: Any) -> None:
+        """Refuses a worker whose frozen weights have other values than the first worker's.
+
+        Only weights of the same names, shapes and dtypes can be compared.
+
+        Args:
+            worker: its name.
+            frozen: what it sent: hashes of their layout and of their values, or None.
+
+        Raises:
+            Rejected: they differ.
+        """
+        if not (isinstance(frozen, list) and len(frozen) == 2):
+            return
+        layout, values = (str(part)[:64] for part in frozen)
+        if layout not in self._frozen and len(self._frozen) < MOST:
+            self._frozen[layout] = [values, worker]
+            try:
+                self._file.write_text(json.dumps(self._frozen))
+            except OSError as error:
+                LOG.warning("%s cannot be written: %s", self._file, error)
+        known, first = self._frozen.get(layout, (values, worker))
+        if known != values:
+            raise Rejected(
+                RejectCode.MODEL,
+                f"worker {worker!r} has other frozen weights than worker {first!r}, which joined "
+                "first: load the same ones on all workers. If the first worker's were wrong, "
+                f"remove {FILE} from the hub's state and start the hub again",
+            )
+
+    def note_update(self, worker: str, frame: Bytes) -> None:
+        """Warns if a worker's first update is identical to that of another."""
+        if address_of(frame).round:
+            return
+        checksum = crc32(memoryview(frame)[HEADER:])
+        if len(self._firsts) < MOST:
+            self._firsts.setdefault(checksum, worker)
+        warn_of_twins({self._firsts.get(checksum, worker): checksum, worker: checksum}, LOG)

@@ -1,0 +1,265 @@
+"""`HubGroup`: workers that each train at their own pace, and talk only to a hub."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from dataclasses import replace
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from thinwire.algorithm.one_round import RoundState
+from thinwire.base import host
+from thinwire.base.arguments import of_kind
+from thinwire.base.schedules import Timed, check_schedule, schedule_json
+from thinwire.compress import SPARSE, Compressor, compressor_of
+from thinwire.errors import ConfigError
+from thinwire.exchange import Auto, Gather, Hub
+from thinwire.exchange.hub import check_weight
+from thinwire.hub import needs_grpc
+from thinwire.hub.settings import Description, HubSettings
+from thinwire.outer import Adopt, Average
+from thinwire.replica.changes import Change
+from thinwire.replica.connect import SiteGroup, ranks_within
+from thinwire.replica.membership import Membership
+from thinwire.replica.parameters import (
+    Given,
+    check_same,
+    described,
+    named_frozen,
+    named_parameters,
+    summed,
+    unwrapped,
+)
+from thinwire.replica.settings import LeftOut, Settings
+from thinwire.replica.worker import Worker
+from thinwire.runtime.catch_up import resumed
+from thinwire.runtime.group import Group, Options, listed
+from thinwire.runtime.round import Round
+from thinwire.transport import CommCoroutine
+from thinwire.wire.body import Reader
+
+if TYPE_CHECKING:
+    from thinwire.hub.client import HubTransport
+
+LOG = logging.getLogger("thinwire")
+
+
+class HubGroup(Group):
+    """A group whose workers send to a hub and wait for nobody else: `LocalSGD(group=...)`.
+
+    The hub has the model and the settings. A worker adopts those that its program leaves out, or
+    leaves at the default preset's; all others must be the hub's. `H=Timed(...)` is each worker's
+    own. When the connection breaks, or the hub is restarted, `step` waits and sends the same update
+    again; it is applied once. The ranks of a site are one worker, and all need the same arguments.
+
+    Args:
+        address: "host:port" of the hub.
+        worker: this worker's name on the hub, the same when it returns; by default a new one.
+        weight: how much this worker counts, if the hub counts by weight.
+        token: the hub's secret.
+        authority: file (PEM) of the authority that signed the hub's certificate; turns TLS on.
+        certificate: file (PEM) of this worker's own certificate, for mutual TLS.
+        key: file (PEM) of the key of that certificate.
+        patience: seconds to keep trying while the hub cannot be reached.
+
+    Raises:
+        ConfigError: gRPC is not installed, or an argument is wrong.
+
+    Example:
+        >>> import thinwire as tw
+        >>> group = tw.HubGroup("hub.example:7077", worker="berlin-3")  # doctest: +SKIP
+        >>> tw.LocalSGD(model, inner, group=group, **tw.qsparse_local_sgd(H=8))  # doctest: +SKIP
+    """
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        worker: str | None = None,
+        weight: float = 1.0,
+        token: str | None = None,
+        authority: str | Path | None = None,
+        certificate: str | Path | None = None,
+        key: str | Path | None = None,
+        patience: float = 300.0,
+    ) -> None:
+        with needs_grpc():
+            from thinwire.hub.access import host_and_port, is_loopback
+            from thinwire.hub.endpoint import Connection, HubEndpoint
+        check_weight(self, weight)
+        of_kind(self, "worker", worker, str, type(None))
+        if worker is not None and not worker.isprintable():
+            raise ConfigError(
+                f"a worker's name must consist of printable characters; this one is {worker!r}"
+            )
+        endpoint = HubEndpoint.with_files(address, token, authority, certificate, key, patience)
+        if token is not None and authority is None and not is_loopback(host_and_port(address)[0]):
+            LOG.warning(
+                "the token and the model are sent unencrypted to %s; if that hub has TLS, give "
+                "authority=", address,
+            )  # fmt: skip
+        self.name = f"worker-{os.urandom(6).hex()}" if worker is None else worker
+        self._weight, self._line = weight, Connection(endpoint, self.name)
+        self._claimed: Description = {}
+        self._transport: HubTransport | None = None
+        self._warned_of_change = False
+
+    def __repr__(self) -> str:
+        return f"HubGroup({self._line.endpoint.address!r}, worker={self.name!r})"
+
+    @property
+    def transport(self) -> HubTransport:
+        """The connection of the worker that has joined."""
+        assert self._transport is not None
+        return self._transport
+
+    def enter(
+        self, given: Given, inner: torch.optim.Optimizer, options: Options, site: SiteGroup
+    ) -> tuple[Group, Worker]:
+        """Makes a worker and joins the hub with it; the parameters become the hub's.
+
+        Raises:
+            HubRefused: the hub refuses this worker; the error gives its reason.
+            TransportError: the hub cannot be reached.
+            ConfigError: a setting is wrong here.
+        """
+        from thinwire.hub.site import HubSite
+
+        given, problem = listed(given)
+        if problem is not None:
+            raise problem
+        if len(ranks_within(given, site)) > 1:
+            return HubSite(self).enter(given, inner, options, site)
+        # The hub counts a worker as live from its hello on, so these errors come before it.
+        self._check_free(given)
+        of_kind("LocalSGD", "optimizer", inner, torch.optim.Optimizer)
+        check_same(named_parameters(given), inner)
+        self._transport = None
+        try:
+            return super().enter(given, inner, options, site)
+        except BaseException as error:
+            self._abandon(error)
+            raise
+
+    def _abandon(self, error: BaseException) -> None:
+        if self._transport is None:
+            self._line.hang_up()
+        elif isinstance(error, Exception):
+            self._transport.leave()  # It would count as live until its timeout.
+        else:
+            self._transport.close()
+
+    def settings_for(self, options: Options) -> Settings:
+        """Returns the hub's settings, with those that are each worker's own."""
+        chosen = _chosen(options)
+        theirs = self._line.settings()
+        hub = HubSettings.from_dict(theirs)
+        if (outer := options["outer"]) not in (None, Adopt(), Average(), hub.exchange.outer):
+            raise ConfigError(
+                f"outer is {outer!r} here and {hub.exchange.outer!r} on the hub, which takes the "
+                "outer steps for all: leave it out, or start the hub with --outer"
+            )
+        # The hub compares these with its own, and names both sides where they differ.
+        self._claimed = {**theirs, **chosen}
+        H = options["H"] if isinstance(options["H"], Timed) else hub.H
+        adopted = {"H": H, "compressor": hub.compressor, "exchange": hub.exchange, "seed": hub.seed}
+        settings = replace(Settings.of({**options, **adopted, "outer": None}), seconds=hub.seconds)
+        settings.check()
+        return settings
+
+    def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
+        from thinwire.hub.client import HubTransport
+
+        tensors = described(named_parameters(given), "parameter")
+        about = {"settings": self._claimed, "tensors": tensors, "frozen": _frozen(given)}
+        self._transport = hub = HubTransport(self._line, self.name, self._weight, about)
+        return Membership(hub, hub.rank, N=0, size=0, fixed=False, run=hub.run)
+
+    def join(self, worker: Worker) -> None:
+        hub = self.transport
+        reader = Reader(hub.take_model(), "frame from the hub")
+        worker.restart(reader.floats(worker.spans.d, "model"))
+        reader.end()
+        worker.stats.received["VECTOR"] += hub.model_bytes
+        worker.fast_forward(hub.sequence, {"version": host.ints([hub.version])})
+
+    def run(self, round: Round) -> CommCoroutine[None]:
+        yield from round.attempt()
+
+    def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
+        """Refuses other tensors, and weights loaded before the first step; warns of later ones."""
+        what = change.described(worker.spans.names)
+        if fresh or change.names != worker.spans.names:
+            raise ConfigError(
+                f"{what} since this worker joined the hub, but all workers train the hub's model: "
+                "load or freeze weights before joining, and start the hub from them"
+            )
+        if not self._warned_of_change:
+            self._warned_of_change = True
+            LOG.warning(
+                "worker %r, round %d: %s. That counts as learned: it is compressed, and averaged "
+                "with the others' updates. To train from other weights, start a new hub from them",
+                self.name, worker.round, what,
+            )  # fmt: skip
+
+    def leave(self, worker: Worker) -> None:
+        """Tells the hub that this worker leaves, and closes the connection."""
+        self.transport.leave()
+
+    def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
+        own = saved["rank"] == worker.members.rank
+        return resumed(worker, state, not own or state.round != worker.round, repr(self))
+
+    def check_saved_by(self, saved: Any) -> None:
+        """Raises a ConfigError if a `state_dict` is that of another worker of the hub."""
+        hub, rank = self.transport, saved.get("rank") if isinstance(saved, dict) else None
+        if rank in (None, hub.rank):
+            return
+        new = (
+            f". Worker {self.name!r} is new to this hub, but the state that resume= gives belongs "
+            "to a worker that joined before: join under that worker's name. If the hub has "
+            "forgotten it (the hub remembers the last 65,535), leave out resume="
+        )
+        raise ConfigError(
+            f"this state was saved with rank {rank!r}; here it is {hub.rank!r}"
+            + ("" if hub.sequence else new)
+        )
+
+
+def _chosen(options: Options) -> Description:
+    """Returns, as plain data, those of a hub's settings that a program has chosen itself.
+
+    Raises:
+        ConfigError: one is wrong, or its exchange cannot run on a hub.
+    """
+    H, compressor, exchange, seed = (options[n] for n in ("H", "compressor", "exchange", "seed"))
+    chosen: Description = {}
+    if not isinstance(H, (LeftOut, Timed)):
+        check_schedule(H)
+        chosen["H"] = schedule_json(H)
+    if compressor is not None:
+        of_kind("LocalSGD", "compressor", compressor := compressor_of(compressor), Compressor)
+    if compressor not in (None, SPARSE):
+        chosen["compressor"] = compressor.to_json()
+    if isinstance(exchange, Hub):
+        chosen["exchange"] = exchange.to_json()
+    elif exchange not in (None, Auto(), Gather()):
+        raise ConfigError(
+            f"exchange is {exchange!r}, but a hub has an exchange of its own: leave it out, and "
+            "choose the rules when you start the hub, such as `thinwire hub --bound 1`"
+        )
+    if not isinstance(seed, LeftOut):
+        chosen["seed"] = seed
+    return chosen
+
+
+def _frozen(given: Given) -> list[str] | None:
+    """Returns hashes of the layout and the values of a model's frozen weights, if it has any."""
+    sums = unwrapped(summed(named_frozen(given, buffers=False)))
+    both = [tensor[:-1] for tensor in sums], sums
+    return [sha256(json.dumps(part).encode()).hexdigest()[:16] for part in both] if sums else None

@@ -1,0 +1,182 @@
+"""A site as one worker of a hub: its ranks hold one replica, and the first one talks to the hub.
+
+For a round the first rank gathers the whole model into host memory, one tensor after another, runs
+the round like any other worker, and sends each rank its part of the new model. So machines with one
+GPU and with eight are equal workers of a hub.
+
+Cost: the first rank compresses the whole model, and holds it with its residual; inside the site
+each tensor is gathered and broadcast once a round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import nn
+
+from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.stats import RoundReport
+from thinwire.base import flat, host
+from thinwire.errors import ConfigError
+from thinwire.exchange import Hub, NoFeedback
+from thinwire.exchange.chain import broadcast
+from thinwire.hub.settings import HubSettings
+from thinwire.replica.changes import Change
+from thinwire.replica.connect import SiteGroup, find_site
+from thinwire.replica.membership import Membership
+from thinwire.replica.parameters import Given
+from thinwire.replica.settings import Settings
+from thinwire.replica.site import all_in_site, cells_of, is_sharded, local
+from thinwire.replica.worker import Worker
+from thinwire.runtime.group import GROUP, Group, Options
+from thinwire.runtime.handshake import join_site
+from thinwire.runtime.round import Round
+from thinwire.runtime.state_dict import load, save
+from thinwire.transport.base import Alone, CommCoroutine, at_site
+from thinwire.wire.frame import BUFFER_PART
+
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
+
+    from thinwire.hub.group import HubGroup
+
+SPEAKER = "speaker"
+"""The key under which the first rank saves the state of the whole worker."""
+
+
+class HubSite(Group):
+    """The ranks of a site: each of their rounds is one round of the worker that they form.
+
+    Args:
+        hub: the first rank joins it with the whole model.
+
+    Attributes:
+        speaker: on the first rank, the hub's worker, whose parameters are the whole model's.
+    """
+
+    def __init__(self, hub: HubGroup) -> None:
+        self.hub, self.name = hub, hub.name
+        self.speaker: Worker | None = None
+        self._options: Options = {}
+        self._whole: list[tuple[str, nn.Parameter]] = []
+
+    def __repr__(self) -> str:
+        return repr(self.hub)
+
+    def settings_for(self, options: Options) -> Settings:
+        """Returns the settings of a rank, which sends nothing and so keeps no residual."""
+        self._options = options
+        own = {"H": 1, "compressor": None, "outer": None, "seed": 0, "residual": "float32"}
+        return Settings.of({**options, **own, "exchange": Hub(NoFeedback(permit="biased"))})
+
+    def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
+        members = Membership(Alone(), N=0, size=0, fixed=False)
+        with members.keeping_problem():
+            find_site(members, given, site)
+        return members
+
+    def _announce(self, worker: Worker) -> None:
+        """Logs nothing: the speaker has."""
+
+    def join(self, worker: Worker) -> None:
+        """Joins the hub; the parameters of all ranks become the hub's, and so does their H."""
+        worker.run_coroutine(join_site(worker))
+        self._gather(worker)
+        worker.run_coroutine(_on_first(worker, self._enter))
+        own: dict[str, Any] = {}
+        if (speaker := self.speaker) is not None:
+            s, exchange = speaker.settings, cast(Hub, speaker.settings.exchange)
+            adopted = HubSettings(s.H, s.seconds, s.compressor, exchange, s.seed)
+            own = {"settings": adopted.as_dict(), "rank": speaker.members.rank}
+            worker.count_in(speaker.stats)
+        first, *_ = worker.run_coroutine(all_in_site(own, worker.site, worker.at_site))
+        hub = HubSettings.from_dict(first["settings"])
+        # Random gaps follow from the seed and the worker's number.
+        worker.members.rank = first["rank"]
+        worker.configure(H=hub.H, seconds=hub.seconds, compressor=hub.compressor, seed=hub.seed)
+        worker.run_coroutine(self._broadcast_model(worker, None))
+
+    def _enter(self) -> None:
+        # A worker has an optimizer. This one never steps: the ranks' own optimizers do.
+        idle = torch.optim.SGD([p for _, p in self._whole], lr=0.0)
+        _, self.speaker = self.hub.enter(self._whole, idle, self._options, None)
+
+    def run(self, round: Round) -> CommCoroutine[None]:
+        worker, reports = round.worker, []
+
+        def exchange() -> None:
+            assert self.speaker is not None
+            whole = Round(self.speaker, round.number, round.local_steps, round.called, lr=round.lr)
+            reports.append(self.speaker.run_coroutine(whole.attempt()))
+
+        self._gather(worker)
+        yield from _on_first(worker, exchange)
+        round.report = yield from self._broadcast_model(worker, next(iter(reports), None))
+        round.report = replace(round.report, round=round.number, local_steps=round.local_steps)
+
+    def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
+        self.hub.model_changed(worker, change, fresh)
+
+    def leave(self, worker: Worker) -> None:
+        if self.speaker is not None:
+            self.hub.leave(self.speaker)
+
+    def release(self) -> None:
+        super().release()
+        self.hub.release()
+
+    def save(self) -> dict[str, Any]:
+        """Returns what the first rank needs to resume with its residual."""
+        return {} if self.speaker is None else {SPEAKER: save(self.speaker, self.hub, 0)}
+
+    def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
+        """Restores the speaker's residual; the model stays the hub's."""
+        if not isinstance(saved, dict) or not {GROUP, "inner"} <= saved.keys():
+            raise ConfigError("this state was not saved by a rank of a site that joined a hub")
+        if self.speaker is not None and SPEAKER in saved[GROUP]:
+            load(self.speaker, self.hub, saved[GROUP][SPEAKER])
+        return worker.state
+
+    def _gather(self, worker: Worker) -> None:
+        """Copies the whole parameters, as they are now, to the first rank."""
+        for number, (name, p) in enumerate(worker.named):
+            whole = cast("DTensor", p).full_tensor() if is_sharded(p) else p
+            if worker.site.rank:
+                continue
+            if number == len(self._whole):
+                self._whole.append((name, nn.Parameter(whole.detach().to(host.CPU, copy=True))))
+            else:
+                with torch.no_grad():
+                    self._whole[number][1].copy_(whole)
+
+    def _broadcast_model(
+        self, worker: Worker, report: RoundReport | None
+    ) -> CommCoroutine[RoundReport]:
+        """Sends each rank its part of the speaker's parameters; returns the speaker's report."""
+        site, at = worker.site, worker.at_site
+        for number, (_, p) in enumerate(worker.named):
+            vector = host.empty(p.numel()) if site.rank else flat.read([self._whole[number][1]])
+            came = yield from at_site(broadcast(vector, at.run, BUFFER_PART, site.rank, site.size))
+            with torch.no_grad():
+                local(p).copy_(came.view(p.shape)[cells_of(p)])
+        report = report or RoundReport(0, 0, 0, 0, 0, False)
+        own = {"round": 0 if self.speaker is None else self.speaker.round, **report.counts()}
+        infos = yield from all_in_site(own, site, at)
+        state, buffers = worker.capture()
+        anchor = flat.read(worker.params, out=state.anchor)
+        worker.restore(replace(state, anchor=anchor, round=infos[0]["round"]), buffers)
+        return report.of_all(infos)
+
+
+def _on_first(worker: Worker, act: Callable[[], None]) -> CommCoroutine[None]:
+    """Calls `act` on the first rank of a site; if it fails, all ranks raise its error."""
+
+    def alone() -> CommCoroutine[None]:
+        if worker.site.rank == 0:
+            act()
+        yield from ()
+
+    return worker.fail_together(alone())

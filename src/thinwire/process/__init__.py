@@ -1,0 +1,1 @@
+"""Rounds among the ranks of a process group, which all take part in every round."""

@@ -1,0 +1,249 @@
+"""`ProcessGroup`: the ranks of a process group, of a `LockStep`, or one worker alone."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import torch.distributed as dist
+from isal.isal_zlib import crc32
+
+from thinwire.base.heap import gradient_senders
+from thinwire.base.log import warn
+from thinwire.base.watch import Deadline, Watch
+from thinwire.errors import ConfigError, TransportError
+from thinwire.exchange import AllReduce
+from thinwire.exchange.consensus import digests
+from thinwire.replica.changes import Change
+from thinwire.replica.connect import (
+    Ranks,
+    SiteGroup,
+    find_site,
+    ranks_across,
+    ranks_within,
+    transport_of,
+)
+from thinwire.replica.membership import ON_SEAT, Membership, Seat
+from thinwire.replica.parameters import Given
+from thinwire.replica.settings import Settings
+from thinwire.replica.worker import Worker
+from thinwire.runtime.consistency import compare_at_times, compare_copies
+from thinwire.runtime.finish import take_written
+from thinwire.runtime.group import Group, warn_of_twins
+from thinwire.runtime.handshake import join
+from thinwire.runtime.round import Round
+from thinwire.transport import Alone, CommCoroutine, Paced, Private
+from thinwire.transport.places import check_places, nothing_wrong
+from thinwire.transport.private import NO_SUMS
+from thinwire.transport.waits import Watchdog
+
+
+def as_group(given: Ranks | Group) -> Group:
+    """Returns the group for what a program has passed as `group=`.
+
+    Raises:
+        ConfigError: a group that has its own connections is wrapped in `Private` or `Paced`.
+    """
+    if isinstance(given, Group):
+        return given
+    inside: object = given
+    while isinstance(inside, (Private, Paced)):
+        inside = inside.group
+    if isinstance(inside, Group):
+        raise ConfigError(
+            f"{type(given).__name__} wraps process groups, not {inside!r}: pass that as group= "
+            "itself. To encrypt, give a Bucket or a Quorum key=, and a HubGroup authority="
+        )
+    return ProcessGroup(given)
+
+
+class ProcessGroup(Group):
+    """Workers that all take part in every round, and can ask each other between rounds.
+
+    Args:
+        ranks: as `LocalSGD` takes them.
+    """
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self._site: SiteGroup = None
+        self._awaits_group = self._stepped = False
+        self.watchdog = Watchdog(0, Deadline(), lambda: None)
+
+    def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
+        ranks, watch = self._ranks, settings.watch
+        deadline = watch.deadline if isinstance(watch, Watch) else Deadline()
+        members, across, within, look = Membership(None), ranks_across(ranks), [0], nothing_wrong
+        with members.keeping_problem():
+            within = ranks_within(given, site)
+        if across is not None:
+            look = check_places(across, within)
+        members.transport = transport = transport_of(ranks, deadline.hard, look)
+        if isinstance(ranks, Seat):
+            members.rank, members.N = ranks.rank, ranks.N
+        elif transport is not None:
+            members.rank, members.N = transport.rank, transport.size
+        members.size = members.N
+        with members.keeping_problem():
+            members.check()
+            seated = isinstance(ranks, Seat) and not isinstance(site, Seat)
+            own = ranks if seated and isinstance(ranks, Seat) else site
+            find_site(members, given, own, across, deadline.hard, look)
+        awaited, near = (partial(getattr, t, "awaited", None) for t in (transport, members.inside))
+        self.watchdog = Watchdog(members.rank, deadline, awaited, inside=near)
+        self.global_ranks, self._site = across or (), site
+        # Without a process group this worker trains alone, unless the program creates one before
+        # the first step.
+        self._awaits_group = ranks is None and isinstance(transport, Alone)
+        return members
+
+    def check(self, worker: Worker) -> None:
+        exchange = worker.settings.exchange
+        if isinstance(self._ranks, Private) and isinstance(exchange, AllReduce):
+            raise ConfigError(NO_SUMS.format(repr(exchange)))
+
+    def join(self, worker: Worker) -> None:
+        if not worker.members.is_simulated:
+            worker.run_coroutine(join(worker))
+
+    def run(self, round: Round) -> CommCoroutine[None]:
+        worker, members = round.worker, round.worker.members
+        if worker.round != round.number:
+            raise TransportError(
+                f"round {round.number} did not run, since round {worker.round} before it failed"
+            )
+        yield from compare_copies(worker, round.copies())
+        if members.is_simulated or members.N < 2:
+            yield from round.attempt()
+        else:
+            keys = self._post_first(round)
+            with self.watchdog.over(round.number):
+                report = yield from round.attempt()
+            took = self.watchdog.past[-1]
+            round.report = replace(report, took=took, waited=took)
+            if keys and members.is_first:
+                _compare_first(keys)
+        yield from compare_at_times(worker)
+
+    def _post_first(self, round: Round) -> list[str]:
+        """Writes the checksum of a first update to torch's store; returns the keys of all ranks."""
+        members = round.worker.members
+        if not self.global_ranks or members.site.rank:
+            return []
+        if (checksum := self.first_checksum(round)) is None:
+            return []
+        keys = [f"thinwire/first/{members.run}/{rank}" for rank in self.global_ranks]
+        # The rank that runs the store may belong to another group, and have ended.
+        with suppress(RuntimeError):
+            store = dist.distributed_c10d._get_default_store()
+            store.set(keys[members.rank], str(checksum))
+            # `set` waits for no answer. After this one, rank 0 finds the key.
+            store.check([keys[members.rank]])
+        return keys
+
+    def before_step(self, worker: Worker) -> None:
+        """Joins a process group that was created late; warns once where LocalSGD saves nothing.
+
+        Raises:
+            ConfigError: this worker sits on a `Seat`; its `LockStep` steps it.
+        """
+        if worker.members.is_simulated:
+            raise ConfigError(ON_SEAT)
+        if self._awaits_group and dist.is_available() and dist.is_initialized():
+            self._awaits_group = False
+            if self._stepped:
+                warn(
+                    "init_process_group() was called after this LocalSGD had taken steps, so it "
+                    "continues to train alone. Call it before the first step"
+                )
+            else:
+                self._enter_again(worker)
+        if self._stepped:
+            return
+        self._stepped = True
+        if self._awaits_group and _launched_with_others():
+            warn(
+                "this program was launched with other ranks, but no process group exists: each "
+                "rank trains alone. Call torch.distributed.init_process_group() first"
+            )
+        self._warn_of_gradients(worker)
+
+    def _enter_again(self, worker: Worker) -> None:
+        members = self.connect(worker.given, self._site, worker.settings)
+        with members.keeping_problem():
+            members.check()
+            worker.start(members)
+        self._join_or_refuse(members, None if members.problem else worker)
+
+    def _warn_of_gradients(self, worker: Worker) -> None:
+        members = worker.members
+        if not members.is_first or len(self.global_ranks) < 2:
+            return
+        if gradient_senders([p for _, p in worker.named], self.global_ranks):
+            way_out = (
+                "Use the module without DistributedDataParallel (model.module)"
+                if members.site.size == 1
+                else "Give it only the ranks of one site: process_group=mesh['gpus'].get_group()"
+            )
+            if worker.summary is not None:
+                worker.summary.sends_gradients = True
+            warn(
+                "DistributedDataParallel wraps this model over the same ranks: it sends whole "
+                f"gradients at every step, so LocalSGD saves nothing. {way_out}"
+            )
+
+    def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
+        """A single worker continues from the change. One among others reports it in the next round.
+
+        That round then fails on all ranks, and they compare their changes; see `follow_changes`.
+        """
+        settings, what = worker.settings, change.described(worker.spans.names)
+        other, alone = change.names != worker.spans.names, not worker.members.has_peers
+        if other and not alone and not settings.in_step:
+            raise ConfigError(
+                f"{what} since LocalSGD was made, which workers of {settings.exchange!r} cannot "
+                "take over during a run: make a new LocalSGD on all ranks, between two rounds"
+            )
+        if other and settings.ledger is not None:
+            raise ConfigError(
+                f"{what} since LocalSGD was made, but its Ledger covers only the tensors it "
+                "started with: make a new LocalSGD on all ranks"
+            )
+        if settings.state_in_parts and worker.ahead and not alone:
+            raise ConfigError(
+                f"{what} while rounds were on their way or fragments took turns: call "
+                "optimizer.sync() on all ranks first"
+            )
+        if alone:
+            worker.take_change(change)
+        elif settings.in_step:
+            worker.note_change(change)
+        elif fresh:
+            # Nothing was sent yet. The new run number has ranks refuse frames from other weights.
+            worker.take_change(change)
+            starts = digests(change.start, worker.spans).encode()
+            worker.members.run = crc32(starts, worker.members.run)
+
+    def keep_written(self, worker: Worker, written: bool) -> bool:
+        if not (worker.settings.in_step and worker.has_others):
+            return False
+        return worker.run_coroutine(take_written(worker, written, worker.members.place))
+
+    def leave(self, worker: Worker) -> None:
+        if callable(goodbye := getattr(worker.members.transport, "leave", None)):
+            goodbye()
+
+
+def _compare_first(keys: list[str]) -> None:
+    """Warns if the checksums under these keys show identical updates, once all are there."""
+    with suppress(RuntimeError):
+        store = dist.distributed_c10d._get_default_store()
+        if store.check(keys):
+            warn_of_twins(dict(enumerate(store.multi_get(keys))))
+
+
+def _launched_with_others() -> bool:
+    """Returns whether a launcher such as torchrun has started this as the first of many ranks."""
+    return os.environ.get("RANK") == "0" and os.environ.get("WORLD_SIZE", "1") not in ("", "1")

@@ -1,0 +1,146 @@
+"""A model's buffers, such as BatchNorm statistics, if all ranks share them at every round."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from thinwire import kernels
+from thinwire.base import flat, host, piecewise
+from thinwire.base.flat import Spans
+from thinwire.compress import Identity
+from thinwire.errors import ConfigError, NonFiniteError
+from thinwire.exchange import NoFeedback, RoundContext, Server
+from thinwire.exchange.base import tensor_name
+from thinwire.exchange.consensus import ROOT
+from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
+from thinwire.replica.parameters import Given
+from thinwire.replica.settings import Buffers
+from thinwire.replica.site import Named, Site
+from thinwire.transport import CommCoroutine, Recv, Send
+from thinwire.transport.base import sendrecv
+from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, unseal
+
+LOG = logging.getLogger("thinwire")
+
+
+def named_buffers(given: Given, buffers: Buffers) -> Named:
+    """Returns the floating-point buffers that are shared at every round.
+
+    Raises:
+        ConfigError: buffers are to be shared, but only parameters were given.
+    """
+    if buffers == "local":
+        return []
+    if not isinstance(given, nn.Module):
+        raise ConfigError(f"buffers={buffers!r} needs the model itself, not its parameters")
+    # A buffer that holds an infinity from the start is a mask, not a statistic.
+    shared = [(name, b) for name, b in given.named_buffers() if b.is_floating_point()]
+    return [(name, b) for name, b in shared if piecewise.is_finite(b)]
+
+
+class SharedBuffers:
+    """The buffers that rounds share, and their last agreed values; local steps change them.
+
+    Args:
+        named: these buffers of the model, by name.
+        site: the ranks that hold this replica; each exchanges a part of every tensor.
+        how: "average", or "broadcast" for rank 0's values.
+        device: the device on which rounds compute.
+
+    Attributes:
+        whole: those tensors.
+        tensors: this rank's part of each, b entries in all, in the model's own memory.
+    """
+
+    def __init__(self, named: Named, site: Site, how: Buffers, device: torch.device) -> None:
+        self.whole, self.tensors = [b for _, b in named], site.pieces(named)
+        self.spans = Spans.of_tensors(
+            [(name, own) for (name, _), own in zip(named, self.tensors, strict=True)]
+        )
+        self.agreed: Tensor
+        self._how, self._device = how, device
+        self.begin()
+
+    def __len__(self) -> int:
+        return len(self.tensors)
+
+    def begin(self) -> None:
+        """Takes the model's present values as the agreed ones."""
+        self.agreed = self.read()
+
+    def read(self) -> Tensor:
+        """Returns the model's present values, (b,) float32."""
+        return flat.read(self.tensors, device=self._device)
+
+    def keep(self, agreed: Tensor) -> None:
+        """Takes agreed values, (b,) float32, and leaves the model alone."""
+        self.agreed = agreed
+
+    def write(self, agreed: Tensor) -> None:
+        """Writes agreed values, (b,) float32, into the model."""
+        flat.write(agreed, self.tensors)
+        self.agreed = agreed
+
+    def agreed_of(self, buffer: Tensor) -> Tensor | None:
+        """Returns a copy of a buffer with its last agreed values, or None if it is not shared."""
+        parts = torch.split(self.agreed, list(self.spans.sizes)) if self.tensors else ()
+        for tensor, part in zip(self.tensors, parts, strict=True):
+            if tensor is buffer:
+                return part.view(buffer.shape).to(buffer.device, buffer.dtype, copy=True)
+        return None
+
+    def round(
+        self, ctx: RoundContext, mend: bool, own: Tensor | None = None
+    ) -> CommCoroutine[Tensor]:
+        """Returns the values on which the ranks agree, (b,) float32; `write` writes them.
+
+        Args:
+            ctx: of this round.
+            own: (b,) float32, the model's values when the round began; None for the present ones.
+            mend: sends the last agreed value in place of one that is not finite, as after a batch
+                that overflowed, so that it neither spreads nor stays.
+
+        Raises:
+            NonFiniteError: a rank's buffers hold a NaN or an infinity; raised on every rank.
+        """
+        if not self.tensors:
+            return self.agreed
+        ctx = replace(ctx, compressor=Identity(), spans=self.spans, part=BUFFER_PART)
+        own = self.read() if own is None else own
+        if mend and not bool((fine := own.isfinite()).all()):
+            LOG.warning(
+                "rank %d, round %d: the model's buffers hold a NaN or an infinity; these entries "
+                "get their last agreed values again", ctx.rank, ctx.round,
+            )  # fmt: skip
+            own = own.where(fine, self.agreed)
+        if self._how == "broadcast":
+            return (yield from _of_root(own, ctx))
+        mean = Server(NoFeedback())
+        shared, _ = yield from mean.round(torch.zeros_like(own), own, {}, ctx)
+        return shared
+
+
+def _of_root(own: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
+    bound = HEADER + max(own.nbytes, ABORT_BODY)
+    if ctx.rank != ROOT:
+        (frame,) = yield from sendrecv(recvs=(Recv(ROOT, bound),))
+        kind, body = unseal(frame, ctx.address(ROOT), Kind.VECTOR, Kind.REFUSAL)
+        reader = ctx.reader(body, ROOT)
+        if kind is Kind.REFUSAL:
+            raise decode_abort(reader, ctx.round)
+        theirs = reader.floats(len(own), "buffers")
+        reader.end()
+        return host.to_device(theirs, ctx.device)
+    error, frame = None, ctx.seal(Kind.VECTOR, host.bytes_of(own))
+    broken = kernels.active(ctx.device).first_nonfinite(own, ctx.spans.starts)
+    if broken >= 0:
+        error = NonFiniteError([(ROOT, tensor_name(ctx, broken))], ctx.round)
+        frame = ctx.seal(Kind.REFUSAL, encode_abort(error))
+    yield from sendrecv(tuple(Send(other, frame, bound) for other in range(1, ctx.N)))
+    if error is not None:
+        raise error
+    return own

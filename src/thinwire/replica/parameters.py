@@ -1,0 +1,191 @@
+"""Which tensors of a model the rounds move, and how workers describe them to each other."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from thinwire.base import piecewise
+from thinwire.base.heap import objects_of
+from thinwire.errors import ConfigError
+from thinwire.replica.site import Named, Site, is_sharded, local
+
+Given = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]]
+
+
+def tensors_of(given: Given) -> Named:
+    """Returns all named tensors, each once; for a module also its buffers.
+
+    Args:
+        given: a module, parameters, or (name, parameter) pairs.
+    """
+    if isinstance(given, nn.Module):
+        return [*given.named_parameters(), *given.named_buffers()]
+    named: dict[int, tuple[str, Tensor]] = {}
+    for number, item in enumerate(given):
+        name, p = item if isinstance(item, tuple) else (f"param{number}", item)
+        if not isinstance(p, Tensor):
+            raise ConfigError(f"LocalSGD takes a module or its parameters, not {p!r}")
+        named.setdefault(id(p), (name, p))
+    return list(named.values())
+
+
+def named_parameters(given: Given) -> Named:
+    """Returns the named parameters that take part: those that require a gradient."""
+    own = given.named_parameters() if isinstance(given, nn.Module) else given
+    return [(name, p) for name, p in tensors_of(own) if p.requires_grad]
+
+
+def trained_parameters(given: Given, inner: torch.optim.Optimizer) -> Named:
+    """Returns the named parameters that the inner optimizer steps now, in the order of the model.
+
+    Args:
+        given: what `LocalSGD` was given.
+        inner: its groups may have gained parameters since, and layers may have been frozen.
+    """
+    groups = [p for group in inner.param_groups for p in group["params"] if p.requires_grad]
+    stepped = {id(p) for p in groups}
+    named = [(name, p) for name, p in tensors_of(given) if id(p) in stepped]
+    known = {id(p) for _, p in named}
+    added = [p for p in groups if id(p) not in known]
+    return [*named, *((f"added{number}", p) for number, p in enumerate(added))]
+
+
+def gathers_weights(given: Given) -> list[Any]:
+    """Returns the FSDP2 modules that may still hold whole weights, gathered by all-gather.
+
+    They hold them after an evaluation, since no backward pass followed. Until `reshard()` is called
+    on each, their parameters are not shards.
+    """
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    kind = getattr(fsdp, "FSDPModule", None)
+    # Without a process group nothing is sharded, and to look through all objects takes a while.
+    if kind is None or not dist.is_initialized():
+        return []
+    if isinstance(given, nn.Module):
+        return [module for module in given.modules() if isinstance(module, kind)]
+    # From parameters alone one cannot tell which modules hold them; to gather again costs little.
+    return objects_of(kind)
+
+
+def named_frozen(given: Given, buffers: bool) -> Named:
+    """Returns the tensors that no round moves: frozen parameters and, if asked, a module's buffers.
+
+    Tensors of special classes, as quantized weights often are, are left out: only their class knows
+    how to read their bytes.
+    """
+    frozen = [(name, t) for name, t in tensors_of(given) if not t.requires_grad]
+    frozen = [(name, t) for name, t in frozen if is_sharded(t) or _is_plain(t)]
+    return [(name, t) for name, t in frozen if buffers or isinstance(t, nn.Parameter)]
+
+
+def check_same(named: Named, inner: torch.optim.Optimizer) -> None:
+    """Raises a ConfigError unless the inner optimizer steps exactly these parameters."""
+    given = {id(p) for _, p in named}
+    stepped = {id(p) for g in inner.param_groups for p in g["params"] if p.requires_grad}
+    missing = [name for name, p in named if id(p) not in stepped]
+    if missing and any(is_sharded(p) for _, p in named) and stepped - given:
+        raise ConfigError(
+            f"the inner optimizer steps whole tensors instead of {', '.join(missing[:5])}: it was "
+            "made while FSDP2 modules held whole weights, as after an evaluation. Call reshard() "
+            "of each such module, then make the optimizer"
+        )
+    if missing:
+        raise ConfigError(
+            f"the inner optimizer does not step {', '.join(missing[:5])}: give it the same "
+            "parameters as LocalSGD, or freeze those with requires_grad_(False)"
+        )
+    if stepped - given:
+        raise ConfigError(
+            f"the inner optimizer steps {len(stepped - given)} tensors that LocalSGD was not "
+            "given: they would become different on each rank; give both the same parameters"
+        )
+    bad = [f"{name} ({p.dtype})" for name, p in named if not p.is_floating_point()]
+    if bad or not named:
+        raise ConfigError(
+            f"LocalSGD averages floating-point parameters, but got {', '.join(bad) or 'none'}"
+        )
+
+
+def check_model(named: Named) -> None:
+    """Raises a ConfigError unless training can start from this model: finite, floating-point."""
+    if not sum(t.numel() for _, t in named):
+        raise ConfigError("the model has no parameters that require a gradient")
+    for name, t in named:
+        if not t.is_floating_point():
+            raise ConfigError(f"{name!r} of the model is {t.dtype}; give floating-point parameters")
+    check_finite(named)
+
+
+def check_finite(named: Named) -> None:
+    """Raises a ConfigError if a parameter holds a NaN, an infinity, or no values at all."""
+    for name, t in named:
+        held = local(t)
+        if type(held) in (Tensor, nn.Parameter) and held.is_meta:
+            raise ConfigError(
+                f"{name!r} of the model is on the meta device and holds no values yet: call "
+                "model.to_empty(device=...) and load or initialise its weights first"
+            )
+        if not piecewise.is_finite(held):
+            raise ConfigError(f"{name!r} of the model holds a NaN or an infinity")
+
+
+def unwrapped(described: list[list[str]]) -> list[list[str]]:
+    """Returns descriptions of tensors with the names they have in the unwrapped model.
+
+    `torch.compile`, activation checkpointing and `DistributedDataParallel` put prefixes before the
+    names of the tensors they wrap.
+
+    Example:
+        >>> unwrapped([["_orig_mod.weight", "(3,)"], ["module.bias", "(1,)"]])
+        [['weight', '(3,)'], ['bias', '(1,)']]
+    """
+    return [[unwrapped_name(name), *rest] for name, *rest in described]
+
+
+WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
+"""Prefixes that wrappers put into tensor names, anywhere in a model."""
+
+
+def unwrapped_name(name: str) -> str:
+    """Returns a tensor's name without the prefixes of wrappers."""
+    for wrapper in WRAPPERS:
+        name = name.replace(wrapper, "")
+    while name.startswith("module."):
+        name = name.removeprefix("module.")
+    return name
+
+
+def described(named: Named, part: str, site: Site | None = None) -> list[list[str]]:
+    """Returns name, shape, dtype and part of each tensor, in the form that ranks compare.
+
+    Args:
+        named: the tensors.
+        part: the part of the model: "parameter", "buffer" or "frozen".
+        site: if it has several ranks, adds which entries this rank exchanges.
+    """
+    info = [[n, str(tuple(t.shape)), str(t.dtype).removeprefix("torch."), part] for n, t in named]
+    if site is None or site.size == 1:
+        return info
+    parts = [site.part(t) for _, t in named]
+    kinds = {True: "entries", False: "cells"}
+    return [[*i, f"{kinds[p.by_rows]} {p.low}:{p.high}"] for i, p in zip(info, parts, strict=True)]
+
+
+def summed(frozen: Named) -> list[list[str]]:
+    """Returns `described` for each tensor that no round moves, with its checksum."""
+    parts = ["frozen" if isinstance(t, nn.Parameter) else "buffer" for _, t in frozen]
+    return [
+        [*described([named], part)[0], f"{piecewise.checksum(local(named[1])):08x}"]
+        for named, part in zip(frozen, parts, strict=True)
+    ]
+
+
+def _is_plain(t: Tensor) -> bool:
+    plain = type(t) in (Tensor, nn.Parameter)
+    return plain and t.layout == torch.strided and not t.is_quantized and not t.is_meta

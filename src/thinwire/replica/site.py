@@ -1,0 +1,482 @@
+"""A site: the ranks that hold one replica of the model together, joined by a fast network.
+
+What the papers call a worker is a site here. Each of its S ranks is responsible for a part of every
+tensor, and runs the rounds of that part with its counterparts: the ranks of other sites that are
+responsible for the same part.
+
+                site 0               site 1
+    rank 0      rows 0:9     <-->    rows 0:9        one group, with its own rounds
+    rank 1      rows 9:17    <-->    rows 9:17       another
+
+Where the model is sharded, as by FSDP2 or tensor parallel, a rank's part is its shard. Where
+several ranks of a site hold copies of a tensor, each is responsible for some rows, and copies them
+to the others after each round. So the slow network carries each entry once a site.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from thinwire.base import flat, host
+from thinwire.base.flat import Spans
+from thinwire.errors import (
+    ConfigError,
+    DivergedError,
+    FrameError,
+    NonFiniteError,
+    ThinwireError,
+    TransportError,
+)
+from thinwire.exchange.consensus import Info, decide, first_problem, mismatch
+from thinwire.exchange.failure import ModelChanged
+from thinwire.transport.base import CommCoroutine, Recv, Send, at_site, sendrecv
+from thinwire.wire.body import Reader
+from thinwire.wire.frame import BUFFER_PART, HEADER, WATCH_PART, Address, Kind, seal, unseal
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.tensor import DTensor
+
+Named = Sequence[tuple[str, Tensor]]
+KEPT = (ConfigError, FrameError)
+"""Errors that keep their class when another rank of the site raises them too."""
+LONG = 1 << 26
+"""The largest message, in bytes, that ranks of a site exchange to agree."""
+BLOCK = 1 << 24
+"""Entries that a site's ranks copy at a time, so that nobody needs a second whole model."""
+
+
+@dataclass(frozen=True)
+class Part:
+    """The part of a tensor that one rank of a site is responsible for.
+
+    Args:
+        copies: the ranks of the site that hold the same entries, this one included.
+        cuts: how these ranks divide the rows: where each one's begin, and where the last end.
+        low: the first entry of this part, if the tensor's parts are laid one after another.
+        high: the end of this part, in the same order.
+        whole: entries of the whole tensor.
+        by_rows: whether the part is whole rows, and so contiguous in the tensor itself.
+    """
+
+    copies: tuple[int, ...]
+    cuts: tuple[int, ...]
+    low: int
+    high: int
+    whole: int
+    by_rows: bool
+
+
+@dataclass(frozen=True, eq=False)
+class Site:
+    """This rank's place in its site; by default it holds a replica alone.
+
+    Args:
+        rank: this rank's number in the site.
+        size: the site's number of ranks.
+        ranks: the global ranks of the site, in order.
+        group: the process group of these ranks.
+    """
+
+    rank: int = 0
+    size: int = 1
+    ranks: tuple[int, ...] = ()
+    group: dist.ProcessGroup | None = None
+    _parts: dict[Any, Part] = field(default_factory=dict, repr=False)
+
+    def part(self, p: Tensor) -> Part:
+        """Returns the part of a tensor that this rank is responsible for.
+
+        Raises:
+            ConfigError: the tensor is on ranks outside the site.
+        """
+        key = tuple(p.shape), getattr(p, "device_mesh", None), getattr(p, "placements", None)
+        if key not in self._parts:
+            self._parts[key] = self._part(*key)
+        return self._parts[key]
+
+    def piece(self, p: Tensor, held: Tensor | None = None) -> Tensor:
+        """Returns a view of the entries of a tensor that this rank is responsible for.
+
+        Args:
+            p: the tensor.
+            held: a view into this, instead of what this rank holds of `p`.
+        """
+        held = local(p) if held is None else held
+        return held if self.size == 1 else self._rows(p, self.rank, held)
+
+    def pieces(self, named: Named) -> list[Tensor]:
+        """Returns `piece` of each of these tensors."""
+        return [self.piece(p) for _, p in named]
+
+    def spans(self, named: Named) -> Spans:
+        """Returns the layout of the pieces of these tensors, one after another."""
+        if self.size == 1:
+            return Spans.of_tensors([(name, local(p)) for name, p in named])
+        parts = [self.part(p) for _, p in named]
+        return Spans(
+            tuple(name for name, _ in named),
+            tuple(tuple(self.piece(p).shape) for _, p in named),
+            tuple((part.low, part.high, part.whole) for part in parts),
+        )
+
+    def broadcast_in_site(
+        self, tensors: Sequence[Tensor], at: Address, held: Sequence[Tensor] | None = None
+    ) -> CommCoroutine[None]:
+        """Makes the site's copies of each tensor equal again, after each rank wrote to its piece.
+
+        Args:
+            tensors: the tensors, the same on all ranks of the site.
+            at: run and round of the messages; its rank is ignored.
+            held: what this rank holds of each, if it is not in the tensors themselves.
+        """
+        if self.size == 1:
+            return
+        alike: dict[tuple[int, ...], list[_Copy]] = defaultdict(list)
+        for tensor, own in zip(tensors, held or map(local, tensors), strict=True):
+            alike[self.part(tensor).copies].append((tensor, own))
+        # All ranks with copies of a tensor must reach it in the same order: first the tensors with
+        # most copies.
+        for copies in sorted(alike, key=lambda ranks: (-len(ranks), ranks)):
+            if len(copies) > 1:
+                for block in _blocks(alike[copies]):
+                    yield from at_site(self._share(block, copies, at))
+
+    def whole(self, p: Tensor, piece: Tensor, at: Address) -> CommCoroutine[Tensor]:
+        """Returns a whole tensor, put together from the pieces of all ranks of the site.
+
+        Args:
+            p: the tensor whose shape and layout it has.
+            piece: float32, this rank's entries of it.
+            at: run and round of the messages; its rank is ignored.
+        """
+        if self.size == 1:
+            return piece.view(p.shape)
+        held = torch.empty_like(local(p), dtype=torch.float32)
+        own = self.piece(p, held)
+        own.copy_(piece.view(own.shape))
+        yield from self.broadcast_in_site([p], at, [held])
+        made = held_as(p, held)
+        return cast("DTensor", made).full_tensor() if is_sharded(p) else made
+
+    def _share(
+        self, block: list[_Copy], copies: tuple[int, ...], at: Address
+    ) -> CommCoroutine[None]:
+        rows = {rank: [self._rows(p, rank, own) for p, own in block] for rank in copies}
+        others = [rank for rank in copies if rank != self.rank]
+        own = Address(at.run, at.round, self.rank, BUFFER_PART)
+        frame = seal(Kind.VECTOR, own, host.bytes_of(flat.read(rows[self.rank])))
+        entries = {rank: sum(t.numel() for t in rows[rank]) for rank in copies}
+        bound = HEADER + 4 * max(entries.values())
+        recvs = tuple(Recv(rank, bound) for rank in others)
+        frames = yield from sendrecv(tuple(Send(rank, frame, bound) for rank in others), recvs)
+        for rank, theirs in zip(others, frames, strict=True):
+            _, body = unseal(theirs, Address(at.run, at.round, rank, BUFFER_PART), Kind.VECTOR)
+            reader = Reader(body, f"frame from rank {rank} of this site, round {at.round}")
+            flat.write(reader.floats(entries[rank], "rows"), rows[rank])
+            reader.end()
+
+    def _rows(self, p: Tensor, rank: int, held: Tensor) -> Tensor:
+        part = self.part(p)
+        if len(part.copies) == 1:
+            return held
+        number = part.copies.index(rank)
+        low, high = part.cuts[number : number + 2]
+        held = held.detach()
+        return (held.view(1) if held.dim() == 0 else held).narrow(axis(held.shape), low, high - low)
+
+    def _part(
+        self, shape: tuple[int, ...], mesh: DeviceMesh | None, placements: tuple[Any, ...] | None
+    ) -> Part:
+        held, offset, copies = shape, (0,) * len(shape), tuple(range(self.size))
+        if mesh is not None and placements is not None:
+            held, offset = _place(shape, mesh, placements)
+            copies = self._copies(mesh, placements)
+        low, high = _span(shape, held, offset)
+        rows, c = (held[axis(held)] if held else 1), len(copies)
+        cuts = tuple(rows * number // c for number in range(c + 1))
+        number = copies.index(self.rank)
+        cut = cuts[number : number + 2]
+        first, last = (low + row * (high - low) // max(rows, 1) for row in cut)
+        return Part(copies, cuts, first, last, math.prod(shape), _by_rows(shape, held))
+
+    def _copies(self, mesh: DeviceMesh, placements: tuple[Any, ...]) -> tuple[int, ...]:
+        """Returns the ranks of the site that hold the same entries of a DTensor as this one."""
+        there = mesh.mesh.flatten().tolist()
+        if not set(there) <= set(self.ranks):
+            raise ConfigError(
+                f"a tensor of the model is on ranks {there}, but this site is ranks "
+                f"{list(self.ranks)}: give site= the mesh of all ranks that hold one replica"
+            )
+        own = mesh.get_coordinate()
+        assert own is not None
+        alike = mesh.mesh[
+            tuple(
+                slice(None) if p.is_replicate() else c for p, c in zip(placements, own, strict=True)
+            )
+        ]
+        at = [self.ranks.index(rank) for rank in alike.flatten().tolist()]
+        # A mesh over some of the site's ranks has parallel ones over the rest.
+        places = sorted(self.ranks.index(rank) for rank in there)
+        shifts, left = [], set(range(self.size))
+        while left:
+            shift = min(left) - places[0]
+            beside = {place + shift for place in places}
+            if not beside <= left:
+                raise ConfigError(
+                    f"a tensor of the model is on ranks {there}, which are not a row of this "
+                    f"site's ranks {list(self.ranks)}; make both of one DeviceMesh"
+                )
+            shifts.append(shift)
+            left -= beside
+        return tuple(sorted(place + shift for place in at for shift in shifts))
+
+
+R = TypeVar("R")
+
+
+def fail_together(coroutine: CommCoroutine[R], site: Site, at: Address) -> CommCoroutine[R]:
+    """Runs a coroutine with other sites; if it fails on one rank of this site, it fails on all.
+
+    So no rank of a site applies what another could not. The counterparts in the other sites have
+    exchanged the same messages, and end in the same way.
+
+    Price: 2 steps of some bytes inside the site.
+
+    Args:
+        coroutine: this rank's; each other rank of the site runs the same for its part.
+        site: this rank's site.
+        at: run and round of the messages; its rank is ignored.
+
+    Raises:
+        NonFiniteError: on some rank of the site, and no rank has another error.
+        ThinwireError: the error of the first rank that has another one.
+    """
+    if site.size == 1:
+        return (yield from coroutine)
+    result: R | None = None
+    error: Exception | None = None
+    try:
+        result = yield from coroutine
+    except Exception as problem:
+        error = problem
+    infos = yield from all_in_site(_to_json(error), site, at, problems=True)
+    worse = [info for info in infos if info and info.get("kind") != NonFiniteError.__name__]
+    if worse:
+        # All ranks raise the same kind of error, so that they all try again, or none does.
+        if error is not None and _to_json(error)["kind"] == worse[0].get("kind"):
+            raise error
+        rank = infos.index(worse[0])
+        raise _from_json(worse[0], rank) from error
+    if any(info.get("changed") for info in infos):
+        raise ModelChanged(at.round) from error
+    found = [(rank, name) for info in infos for rank, name in info.get("found", [])]
+    if found:
+        raise NonFiniteError(list(dict.fromkeys(found)), at.round) from error
+    return cast(R, result)
+
+
+def first_error(
+    error: Exception | None, site: Site, at: Address
+) -> CommCoroutine[Exception | None]:
+    """Returns the error of the first rank of this site that has one, the same on all its ranks."""
+    if site.size == 1:
+        return error
+    infos = yield from all_in_site(_to_json(error), site, at)
+    return next((_from_json(info, rank) for rank, info in enumerate(infos) if info), None)
+
+
+def difference_in_site(infos: list[Info]) -> str | None:
+    """Returns which setting or tensor wrongly differs between the ranks of a site, or None.
+
+    Args:
+        infos: each rank's handshake info with its `shares`, in rank order.
+    """
+    sound = [(rank, info) for rank, info in enumerate(infos) if "problem" not in info]
+    for rank, info in sound:
+        ours, theirs = (
+            {"settings": i["settings"], "tensors": [t[:4] for t in i["tensors"]]}
+            for i in (sound[0][1], info)
+        )
+        if (found := mismatch(ours, theirs)) is not None:
+            return (
+                f"in one site, rank {rank} differs from rank {sound[0][0]} in {found.name}: "
+                f"{found.theirs} against {found.mine}; all ranks must be given the same"
+            )
+    if len(sound) < len(infos):
+        return None
+    for number, tensor in enumerate(infos[0]["tensors"][: len(infos[0]["shares"])]):
+        shares = sorted({tuple(info["shares"][number]) for info in infos})
+        ends = [0, *(high for _, high, _ in shares)]
+        if [low for low, _, _ in shares] != ends[:-1] or ends[-1] != shares[0][2]:
+            held = ", ".join(f"{low}:{high}" for low, high, _ in shares)
+            return (
+                f"the ranks of this site do not hold each entry of tensor {tensor[0]!r} once: they "
+                f"hold {held} of {shares[0][2]} entries"
+            )
+    return None
+
+
+def all_in_site(
+    own: Info, site: Site, at: Address, problems: bool = False
+) -> CommCoroutine[list[Info]]:
+    """Returns the infos of all ranks of this site, in rank order.
+
+    Args:
+        own: this rank's info, as JSON.
+        site: this rank's site.
+        at: run and round of the messages; its rank is ignored.
+        problems: whether a rank may send {"problem": text} instead.
+
+    Raises:
+        FrameError: a rank's info cannot be read.
+    """
+    here = replace(at, rank=site.rank, part=WATCH_PART)
+    verdict = yield from at_site(decide(own, lambda infos: {"heard": infos}, here, site.size, LONG))
+    infos = list(verdict["heard"])
+    if not problems and (found := first_problem(infos)["problem"]) is not None:
+        raise FrameError(f"in this site, {found}")
+    return infos
+
+
+def _to_json(error: Exception | None) -> Info:
+    if error is None:
+        return {}
+    if isinstance(error, NonFiniteError):
+        changed = {"changed": True} if isinstance(error, ModelChanged) else {}
+        found = {"found": error.found, "text": str(error)[:4000]}
+        return {"kind": NonFiniteError.__name__, **found, **changed}
+    if isinstance(error, DivergedError):
+        given = [error.ranks, error.tensor, error.round]
+        return {"kind": DivergedError.__name__, "given": given}
+    kind = next((k.__name__ for k in KEPT if isinstance(error, k)), TransportError.__name__)
+    text = str(error) if isinstance(error, ThinwireError) else f"{type(error).__name__}: {error}"
+    return {"kind": kind, "text": text[:4000]}
+
+
+def _from_json(info: Info, rank: int) -> ThinwireError:
+    if info.get("kind") == DivergedError.__name__:
+        return DivergedError(*info["given"])
+    kind = next((k for k in KEPT if k.__name__ == info.get("kind")), TransportError)
+    text = info.get("text") or info.get("problem")
+    return kind(
+        text if kind is ConfigError else f"rank {rank} of this site could not continue: {text}"
+    )
+
+
+def local(p: Tensor) -> Tensor:
+    """Returns the part of a tensor that this rank holds, in its own memory."""
+    if not is_sharded(p):
+        return p
+    with torch.no_grad():
+        return cast("DTensor", p).to_local()
+
+
+def held_as(p: Tensor, held: Tensor) -> Tensor:
+    """Returns a tensor that is spread over the ranks of a site as `p` is.
+
+    Args:
+        p: the tensor whose layout it gets.
+        held: this rank's part of the new tensor.
+    """
+    if not is_sharded(p):
+        return held
+    sharded = cast("DTensor", p)
+    made = module_of_dtensor().DTensor.from_local(
+        held, sharded.device_mesh, sharded.placements, run_check=False, shape=p.shape,
+        stride=p.stride(),
+    )  # fmt: skip
+    return cast(Tensor, made)
+
+
+def is_sharded(p: Tensor) -> bool:
+    """Returns whether a tensor is spread over a mesh of ranks, as a DTensor."""
+    module = module_of_dtensor()
+    return module is not None and isinstance(p, module.DTensor)
+
+
+def module_of_dtensor() -> Any:
+    """Returns torch's module with DTensor, or None if the program has not imported it."""
+    # Importing it takes a second. Before torch 2.5 it has the second of these names.
+    modules = map(sys.modules.get, ("torch.distributed.tensor", "torch.distributed._tensor"))
+    return next((module for module in modules if hasattr(module, "DTensor")), None)
+
+
+def axis(shape: Sequence[int]) -> int:
+    """Returns the axis along which a tensor's rows are counted: the first longer than one."""
+    return next((number for number, n in enumerate(shape) if n > 1), 0)
+
+
+def cells_of(p: Tensor) -> tuple[slice, ...]:
+    """Returns which cells of the whole tensor this rank holds, as a slice for each axis."""
+    if not is_sharded(p):
+        return ()
+    sharded = cast("DTensor", p)
+    held, offset = _place(tuple(p.shape), sharded.device_mesh, sharded.placements)
+    return tuple(slice(low, low + n) for low, n in zip(offset, held, strict=True))
+
+
+def span_of(p: Tensor) -> tuple[int, int, bool]:
+    """Returns which entries of a DTensor this rank holds.
+
+    Returns:
+        The first entry and the end, counted as if the tensor's parts lay one after another, and
+        whether they are whole rows, and so contiguous in the tensor itself.
+    """
+    sharded = cast("DTensor", p)
+    held, offset = _place(tuple(p.shape), sharded.device_mesh, sharded.placements)
+    low, high = _span(tuple(p.shape), held, offset)
+    return low, high, _by_rows(tuple(p.shape), held)
+
+
+def _by_rows(shape: tuple[int, ...], held: tuple[int, ...]) -> bool:
+    after = axis(shape) + 1
+    return held[after:] == shape[after:]
+
+
+def _span(
+    shape: tuple[int, ...], held: tuple[int, ...], offset: tuple[int, ...]
+) -> tuple[int, int]:
+    low, entries = 0, math.prod(shape)
+    for n, size, start in zip(shape, held, offset, strict=True):
+        low, entries = low + entries * start // max(n, 1), entries * size // max(n, 1)
+    return low, low + entries
+
+
+def _place(
+    shape: tuple[int, ...], mesh: DeviceMesh, placements: tuple[Any, ...]
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Returns the shape of this rank's part of a DTensor, and its offset in the whole."""
+    if any(placement.is_partial() for placement in placements):
+        raise ConfigError(
+            f"a tensor of the model is placed {placements}: partial sums cannot be parameters"
+        )
+    utils = import_module(f"{module_of_dtensor().__name__}._utils")
+    held, offset = utils.compute_local_shape_and_global_offset(shape, mesh, placements)
+    return tuple(held), tuple(offset)
+
+
+_Copy = tuple[Tensor, Tensor]
+"""A tensor, and this rank's part of it."""
+
+
+def _blocks(tensors: list[_Copy]) -> list[list[_Copy]]:
+    blocks: list[list[_Copy]] = []
+    room = 0
+    for tensor, held in tensors:
+        if tensor.numel() > room or not blocks:
+            blocks.append([])
+            room = BLOCK
+        blocks[-1].append((tensor, held))
+        room -= tensor.numel()
+    return blocks

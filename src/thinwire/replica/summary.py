@@ -1,0 +1,183 @@
+"""What the log says of a run: at its start what it will send, and at its end what it has sent."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from typing import Protocol
+from weakref import finalize
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.stats import Stats
+from thinwire.base.flat import Spans
+from thinwire.base.schedules import H_at, Timed
+from thinwire.base.units import format_size
+from thinwire.compress import ByTensor, Compressor, TwoLevel
+from thinwire.replica.settings import Settings
+from thinwire.wire.frame import HEADER
+
+LOG = logging.getLogger("thinwire")
+
+
+class Summarized(Protocol):
+    """What `announce` needs to know of a worker."""
+
+    settings: Settings
+    stats: Stats
+
+    @property
+    def spans(self) -> Spans: ...
+
+    @property
+    def anchor(self) -> Tensor: ...
+
+    @property
+    def residual(self) -> Tensor | None: ...
+
+
+def announce(run: Summarized, workers: str) -> Summary:
+    """Logs what `workers`, such as "4 workers", are about to send, and later what they sent."""
+    settings, d = run.settings, run.spans.d
+    H, C = H_at(settings.H, 0), settings.compressor
+    first, later = (format_size(expected_bytes(c, run.spans)) for c in (C.in_round(0), C.settled))
+    size = later if first == later else f"{first}, falling to {later} by round {C.changes[-1]}"
+    when = (
+        f"{settings.H.seconds:g} seconds" if isinstance(settings.H, Timed) else f"{H} local steps"
+    )
+    about = "up to" if _may_shrink_much(C, run.spans) else "about"
+    LOG.info(
+        "%s train %s parameters. After every %s each sends an update of %s %s; "
+        "uncompressed it would have %s. Method: %r, %r",
+        workers, f"{d:,}", when, about, size, format_size(4 * d), C, settings.exchange,
+    )  # fmt: skip
+    summary = Summary(run)
+    finalize(run, summary.ended, run.stats, os.getpid())
+    return summary
+
+
+def expected_bytes(C: Compressor, spans: Spans) -> int:
+    """Returns about how long the frame of an update is, without compressing one.
+
+    The positions of k entries of n take about log2 C(n, k) bits; `nbytes` allows for a bitmap.
+    Codes count at their full width, though entropy coding may shorten them.
+
+    Args:
+        C: the compressor of one round.
+        spans: the tensors.
+
+    Example:
+        >>> from thinwire import Sign, TopK
+        >>> expected_bytes(TopK(density=0.01) >> Sign(), Spans.of(1_000_000))
+        11379
+    """
+    if isinstance(C, ByTensor):
+        runs = C.runs(spans)
+        return HEADER + sum(expected_bytes(run.compressor, run.spans) - HEADER for run in runs)
+    most = HEADER + C.nbytes(spans)
+    if not C.sends_index:
+        return most
+    at = C.layout(spans)
+    domains = zip(at.domains.diff().tolist(), at.domain_counts.tolist(), strict=True)
+    nats = sum(math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1) for n, k in domains)
+    return most - max(0, at.index_bytes - math.ceil(nats / math.log(2) / 8))
+
+
+def _may_shrink_much(C: Compressor, spans: Spans) -> bool:
+    """Whether entropy coding may make frames far shorter than `expected_bytes`."""
+    each = [run.compressor for run in C.runs(spans)] if isinstance(C, ByTensor) else [C]
+    # TwoLevel fits its levels so that all four codes are frequent.
+    return any(
+        c.quantizer.coding == "smallest" and not isinstance(c.quantizer, TwoLevel) for c in each
+    )
+
+
+class Summary:
+    """Checks at each `sync()` if a run has sent enough to learn; logs the result when it ends.
+
+    Args:
+        run: of this worker, before its first round.
+
+    Attributes:
+        sends_gradients: whether the program also sends whole gradients at every step.
+    """
+
+    def __init__(self, run: Summarized) -> None:
+        self._start: Tensor | None = sampled(run.anchor)
+        self._problem: str | None = None
+        self.sends_gradients = False
+
+    def forget_start(self) -> None:
+        """Stops judging: after a checkpoint was loaded, how far the model has moved is unknown."""
+        self._start = None
+
+    def look(self, run: Summarized) -> None:
+        """Judges the run as if it ended here."""
+        if run.residual is not None and self._start is not None:
+            now, left = sampled(run.anchor), sampled(run.residual)
+            C, rounds = run.settings.compressor, run.stats.rounds
+            self._problem = too_much_unsent(self._start, now, left, C, rounds)
+
+    def ended(self, stats: Stats, process: int) -> None:
+        """Logs what a run has sent, and whether that was too little."""
+        if not stats.rounds or process != os.getpid():
+            return
+        more = ", gradients that DistributedDataParallel sent not counted"
+        LOG.info("training ended after %r%s", stats, more if self.sends_gradients else "")
+        if self._problem is not None:
+            LOG.warning(self._problem)
+
+
+# A warning at the end of a run that has sent too little of what its workers learned. Error
+# feedback keeps what a round leaves out. If a run ends before most of that was sent, the model
+# knows little of what its workers learned, and nothing else would show it.
+
+MOST = 0.5
+"""A run was too short if its residual is longer than this times the way that the model moved."""
+ENTRIES = 1 << 16
+"""The most entries of a vector that are compared, evenly spread: they show as much as all."""
+
+
+def sampled(vector: Tensor) -> Tensor:
+    """Returns a copy of at most 65536 entries of a vector, always the same ones.
+
+    Example:
+        >>> sampled(torch.arange(200_000.0))[:3].tolist()
+        [0.0, 4.0, 8.0]
+    """
+    return vector[:: -(-len(vector) // ENTRIES) or 1].clone()
+
+
+def too_much_unsent(
+    start: Tensor, end: Tensor, residual: Tensor, compressor: Compressor, rounds: int
+) -> str | None:
+    """Returns a warning, with what to change, if a run has sent too little to learn; else None.
+
+    Args:
+        start: what was `sampled` of the model before the first round.
+        end: of the model now.
+        residual: of this worker's residual now.
+        compressor: of the run.
+        rounds: how many the run had.
+    """
+    moved, left = (float(torch.linalg.vector_norm(v.double())) for v in (end - start, residual))
+    if not rounds or not left > MOST * moved:
+        return None
+    unsent = f"{left / moved:.1f} times as large as" if moved else "more than"
+    return (
+        f"this run was too short for its compressor: after {rounds} rounds, this worker's "
+        f"residual (what it has not sent yet) is {unsent} all that the model has learned. "
+        f"{_way_out(compressor)}"
+    )
+
+
+def _way_out(C: Compressor) -> str:
+    if isinstance(C, ByTensor) or C.thins or not C.sparsifier.drops:
+        return "Take more rounds, with fewer local steps each (H), or send more in each of them"
+    density = getattr(C.sparsifier, "density", None) or 0.01
+    return (
+        f"Let the first rounds send more: {type(C.sparsifier).__name__}(density={density:g}, "
+        f"thinning=0.75) in place of {C.sparsifier!r}"
+    )

@@ -1,0 +1,104 @@
+"""Warnings about local steps that no round has sent, when a program saves its model or ends."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import nn
+
+from thinwire.base.log import warn
+
+LOG = logging.getLogger("thinwire")
+
+
+@dataclass(eq=False)
+class Unsent:
+    """Counts local steps that no round has sent yet, and warns if they are about to be lost.
+
+    Args:
+        steps: how many.
+        saved: whether the optimizer's state has been saved since the last of them.
+        exported: whether the model has been saved since, and the optimizer's state has not.
+        warned: whether the program was warned of that.
+        reads_agreed: whether `model.state_dict()` now returns the model that all agree on.
+        process: the one that made the optimizer; a forked child does not count.
+    """
+
+    steps: int = 0
+    saved: bool = False
+    exported: bool = False
+    warned: bool = False
+    reads_agreed: Callable[[], bool] = bool
+    process: int = field(default_factory=os.getpid)
+
+    def stepped(self) -> None:
+        """Counts a local step; warns if the model was saved just before it."""
+        self.warn_of_export()
+        self.steps, self.saved = self.steps + 1, False
+
+    def sent(self) -> None:
+        """Resets the count after a round has sent the steps."""
+        self.warn_of_export()
+        self.steps, self.saved = 0, False
+
+    def state_saved(self) -> None:
+        """Notes that the optimizer's state, which holds these steps, was saved."""
+        self.saved, self.exported = True, False
+
+    def model_saved(self, pickled: bool = False) -> None:
+        """Notes that the program has read the model's state, perhaps to save it.
+
+        Args:
+            pickled: whether the module itself was pickled, with this rank's own parameters.
+        """
+        if self.steps and not self.saved and os.getpid() == self.process:
+            self.exported = pickled or not self.reads_agreed()
+
+    def warn_of_export(self) -> None:
+        """Warns if the model was saved between two rounds."""
+        if self.exported and not self.warned:
+            self.warned = True
+            warn(
+                f"the model was saved after {self.steps} local steps that no round has sent: it "
+                "is this rank's alone. Save it inside `with optimizer.agreed_model():`, on all "
+                "ranks of a site. To resume later, save each rank's optimizer.state_dict(), too"
+            )
+        self.exported = False
+
+    def ended(self) -> None:
+        """Warns, when the optimizer is gone, that local steps are lost with it."""
+        failed = hasattr(sys, "last_value") or sys.exc_info()[0] is not None
+        if not self.steps or self.saved or failed or os.getpid() != self.process:
+            return
+        LOG.warning(
+            "the optimizer ended with %d local steps that no round has sent: the ranks' models "
+            "differ by them. Call optimizer.sync() on all ranks after the last step", self.steps,
+        )  # fmt: skip
+
+
+class SaveHook:
+    """Lets `Unsent` know when a module's state is read; in a copy of the module it does nothing.
+
+    Hooks are pickled and copied with their module, and a copy must work without thinwire.
+    """
+
+    def __init__(self, unsent: Unsent) -> None:
+        self._unsent = unsent
+
+    def __call__(self, module: nn.Module, prefix: str, keep_vars: bool) -> None:
+        """Notes that the module's state is being read."""
+        self._unsent.model_saved()
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        """Returns a callable that accepts any three arguments and does nothing."""
+        return slice
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Notes that the module is being pickled; the unpickled hook does nothing."""
+        self._unsent.model_saved(pickled=True)
+        return type, (slice(None),)

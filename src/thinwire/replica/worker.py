@@ -1,0 +1,387 @@
+"""What one worker keeps between rounds: settings, its place, its model, and their state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from thinwire import kernels
+from thinwire.algorithm.fragments import Fragment, check_length, fragments_of, joined, whole_model
+from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.stats import Stats
+from thinwire.base import flat, host
+from thinwire.base.arguments import of_kind
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
+from thinwire.compress import ByTensor
+from thinwire.errors import ConfigError
+from thinwire.exchange import ExchangeState, RoundContext
+from thinwire.kernels.selfcheck import usable
+from thinwire.replica.buffers import SharedBuffers, named_buffers
+from thinwire.replica.changes import Change, TrackedModel, carried
+from thinwire.replica.membership import Membership, Place
+from thinwire.replica.parameters import (
+    Given,
+    check_finite,
+    check_same,
+    described,
+    named_frozen,
+    named_parameters,
+    summed,
+)
+from thinwire.replica.settings import OWNER, Settings
+from thinwire.replica.site import Named, Site, fail_together
+from thinwire.replica.summary import Summary, announce
+from thinwire.replica.unsent import Unsent
+from thinwire.transport import CommCoroutine, DistributedTransport
+from thinwire.wire.frame import CALLED, Address
+
+R = TypeVar("R")
+
+
+class Worker:
+    """One worker, as it is between two rounds. A round reads it, and changes it at its end.
+
+    Only its own methods change it.
+
+    Args:
+        given: the model or its parameters.
+        inner: the optimizer that takes the local steps.
+        settings: how its rounds work.
+        members: its place among the others.
+
+    Raises:
+        ConfigError: the settings are wrong, or do not fit the model.
+
+    Attributes:
+        tracked: the tensors that the rounds move.
+        shared: the buffers that all workers share.
+        spans: how this worker's part of those tensors is laid out.
+        parts: the fragments of the model that take turns; one if each round moves all of it.
+        state: the anchor, and what exchange and outer step keep.
+        ahead: whether the model holds local steps that no round has sent, or a late one will bring.
+        change: what the program has changed in the model since the last round.
+        lr: the learning rate when the last round began.
+        refused: rounds that have failed one after another because of a NaN or an infinity.
+        stats: bytes so far, by kind of frame.
+        agreed_settings, tensors: as plain data, what all ranks must share.
+        frozen: the tensors that no round moves, and `sums` their checksums.
+        reads_own: whether `state_dict` of the model returns this worker's own tensors.
+        summary: logs the end of the run, on the first rank.
+    """
+
+    def __init__(
+        self, given: Given, inner: torch.optim.Optimizer, settings: Settings, members: Membership
+    ) -> None:
+        self.given, self.inner, self.settings = given, inner, settings
+        self.stats, self.unsent = Stats(), Unsent()
+        self.summary: Summary | None = None
+        self.change: Change | None = None
+        self.ahead, self.refused, self.reads_own = False, 0, False
+        self.state = RoundState(host.empty(0), {}, {}, 0)
+        self.start(members)
+
+    def start(self, members: Membership) -> None:
+        """Checks settings and model, and starts at round 0 from its parameters, in that place."""
+        given, settings, site = self.given, self.settings, members.site
+        self.members = members
+        of_kind(OWNER, "optimizer", self.inner, torch.optim.Optimizer)
+        settings.check(site.size)
+        named, buffers = named_parameters(given), named_buffers(given, settings.buffers)
+        check_same(named, self.inner)
+        check_finite(named)
+        # A worker that joins a run later has buffers that have seen other data.
+        alone = members.fixed and not members.has_peers
+        self.frozen: Named = [] if alone else named_frozen(given, buffers=members.fixed)
+        self.sums = summed(self.frozen)
+        self.tensors = described(named, "parameter", site) + described(buffers, "buffer", site)
+        self.agreed_settings = settings.to_json(members.N, site.size)
+        if isinstance(settings.compressor, ByTensor):
+            settings.compressor.check([name for name, _ in named])
+        self.tracked = TrackedModel(given, self.inner, site)
+        self.lay_out(self.tracked.named)
+        on_device = settings.exchange.on_device and settings.outer_on == "model"
+        # If the device cannot run its kernels, this shows now and not in the first round.
+        self.device = usable(flat.common_device(self.params) if on_device else host.CPU)
+        kernels.active(self.device)
+        if isinstance(members.transport, DistributedTransport):
+            members.transport.work_on(self.device)
+        self.shared = SharedBuffers(buffers, site, settings.buffers, self.device)
+        self.lr = self.learning_rate()
+        self.restart(flat.read(self.params, device=self.device))
+
+    def configure(self, **changed: Any) -> None:
+        """Changes settings during a run.
+
+        Raises:
+            ConfigError: the new ones are wrong, or do not fit together; nothing is changed.
+        """
+        settings = replace(self.settings, **changed)
+        settings.check(self.site.size)
+        settings.exchange.check(settings.compressor, self.spans)
+        self.settings = settings
+
+    def announce(self, workers: str) -> None:
+        """Logs what these workers, such as "4 workers", will send; and at the end what they did."""
+        self.summary = announce(self, workers)
+
+    def count_in(self, stats: Stats) -> None:
+        """Counts bytes and rounds in these counters from now on."""
+        self.stats = stats
+
+    # Its place among the others.
+
+    @property
+    def site(self) -> Site:
+        """The ranks that hold this replica."""
+        return self.members.site
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """This worker's rank and N among the workers that make every call together."""
+        return self.members.together[:2]
+
+    @property
+    def at_site(self) -> Address:
+        """This rank's address in messages inside its site."""
+        return Address(self.members.site_run, self.round, self.site.rank)
+
+    @property
+    def has_others(self) -> bool:
+        """Whether this worker trains one model with others."""
+        return self.members.has_peers or self.site.size > 1
+
+    @property
+    def notes(self) -> list[str]:
+        """What the exchange has chosen for this group by itself, and why."""
+        return self.notes_for(self.members.N)
+
+    def notes_for(self, N: int) -> list[str]:
+        """Returns what the exchange chooses by itself for a round of N workers, and why."""
+        return self.settings.exchange.notes_for(self.settings.compressor, N)
+
+    def run_coroutine(self, coroutine: CommCoroutine[R]) -> R:
+        """Runs a coroutine over this worker's transports; see `Membership.run_coroutine`."""
+        return self.members.run_coroutine(coroutine, self.stats)
+
+    def abort(self) -> None:
+        """Ends the waits of a round that runs in another thread."""
+        self.members.abort()
+
+    def fail_together(self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
+        """Runs a coroutine with other sites; if it fails on a rank of this site, it does on all."""
+        return fail_together(coroutine, self.site, self.at_site)
+
+    # Its model.
+
+    @property
+    def named(self) -> Named:
+        """The tensors that the rounds move, as this rank holds them."""
+        return self.tracked.named
+
+    @property
+    def params(self) -> list[Tensor]:
+        """This rank's parts of those tensors, in the model's own memory."""
+        return self.site.pieces(self.named)
+
+    def lay_out(self, named: Named) -> None:
+        """Sets the tensors that the rounds move from now on."""
+        settings, spans = self.settings, self.site.spans(named)
+        check_length(spans.sizes, settings.fragments)
+        settings.exchange.check(settings.compressor, spans)
+        self.spans: Spans = spans
+        self.tracked.take(named)
+        sizes = [p.numel() for _, p in named]
+        self.parts: tuple[Fragment, ...] = whole_model(spans)
+        if settings.state_in_parts:
+            self.parts = fragments_of(spans, sizes, settings.fragments)
+
+    def note_change(self, change: Change) -> None:
+        """Keeps a change by the program, which the next round reports to the other workers."""
+        self.change = change
+
+    def take_change(self, change: Change) -> None:
+        """Makes the rounds continue with the tensors that the program trains now."""
+        state = carried(self.state, self.named, change)
+        self.lay_out(change.named)
+        self.state, self.change = state, None
+
+    def start_again(self) -> None:
+        """Starts at round 0 from what the model holds now, its frozen tensors and buffers, too."""
+        self.sums = summed(self.frozen)
+        self.shared.begin()
+        self.restart(flat.read(self.params, out=self.state.anchor))
+
+    def restart(self, anchor: Tensor) -> None:
+        """Starts at round 0 from these parameters."""
+        self.write(anchor)
+        # This frees the old state before the new one is made.
+        self.state = RoundState(anchor, {}, {}, 0)
+        exchange, outer, ctx = self.settings.exchange, self.settings.outer, self.ctx()
+        if not self.settings.state_in_parts:
+            self.state = RoundState(anchor, exchange.init(ctx), outer.init(anchor), 0)
+            return
+        dtypes = {"residual": getattr(torch, self.settings.residual)}
+        held = joined(self.parts, lambda p: exchange.init(replace(ctx, spans=p.spans)), dtypes)
+        outer_state = joined(self.parts, lambda p: outer.init(anchor[p.entries]), {})
+        self.state = RoundState(anchor, held, outer_state, 0)
+
+    def write(self, anchor: Tensor) -> None:
+        """Writes a vector into the parameters."""
+        flat.write(anchor, self.params)
+        self.tracked.written()
+
+    def write_anchor(self) -> None:
+        """Writes the anchor into the parameters, unless local steps were done since the round."""
+        if not self.ahead:
+            self.write(self.state.anchor)
+
+    def broadcast_in_site(self) -> CommCoroutine[None]:
+        """Copies the part that each rank of this site has written to the site's other ranks."""
+        if self.site.size > 1:
+            tensors = [*(p for _, p in self.named), *self.shared.whole]
+            yield from self.site.broadcast_in_site(tensors, self.at_site)
+            self.tracked.written()
+
+    def learned(self) -> Tensor:
+        """Returns how far local steps have moved the parameters from the anchor, (d,) float32."""
+        return flat.difference(self.state.anchor, self.params)
+
+    def learning_rate(self) -> float:
+        """Returns the highest learning rate of the inner optimizer's groups."""
+        return max((float(g["lr"]) for g in self.inner.param_groups if "lr" in g), default=0.0)
+
+    def state_of(self, model: nn.Module) -> dict[str, Any]:
+        """Returns a model's state as this worker holds it, with its local steps."""
+        exported, self.reads_own = self.unsent.exported, True
+        try:
+            return model.state_dict()
+        finally:
+            self.unsent.exported, self.reads_own = exported, False
+
+    def detach(self) -> None:
+        """Makes `state_dict` of the model return what the model holds, since no round follows."""
+        self.reads_own = True
+
+    # The state of its rounds.
+
+    def stepped(self) -> None:
+        """Notes a local step, which no round has sent yet."""
+        self.ahead = True
+        if self.members.is_first and self.members.has_peers:
+            self.unsent.stepped()
+
+    def all_sent(self) -> None:
+        """Notes that the model holds no local steps any more that a round would have to send."""
+        self.ahead = False
+        self.unsent.sent()
+
+    def count_round(self, refused: bool) -> None:
+        """Counts the rounds that have failed in a row because of a NaN or an infinity."""
+        self.refused = self.refused + 1 if refused else 0
+
+    def store(self, state: RoundState, lr: float | None = None, ahead: bool | None = None) -> None:
+        """Sets the state of its rounds, and leaves the model alone.
+
+        Args:
+            state: the new state.
+            lr: the learning rate when the last round began; None keeps it.
+            ahead: whether the model holds local steps; None keeps that.
+        """
+        self.state = state
+        self.lr = self.lr if lr is None else lr
+        self.ahead = self.ahead if ahead is None else ahead
+
+    @property
+    def round(self) -> int:
+        """Rounds done."""
+        return self.state.round
+
+    @property
+    def anchor(self) -> Tensor:
+        """The parameters all workers hold since the last round, (d,) float32; do not write.
+
+        It lives on the parameters' CUDA device where they share one, and else on the CPU.
+        """
+        return self.state.anchor
+
+    @property
+    def agreed(self) -> Tensor:
+        """This rank's part of the agreed model, (d,) float32: a master's own, else the anchor."""
+        return self.settings.exchange.agreed(self.state.anchor, self.state.exchange_state)
+
+    @property
+    def residual(self) -> Tensor | None:
+        """What this worker has not sent yet, (d,) float32, or None where feedback is off."""
+        held = self.state.exchange_state.get("residual")
+        return None if held is None else held.float()
+
+    def books(self) -> dict[str, Tensor]:
+        """Returns this worker's books so far; see `Ledger`.
+
+        Raises:
+            ConfigError: this worker has no ledger.
+        """
+        if self.settings.ledger is None:
+            raise ConfigError("this worker keeps no books; give LocalSGD a ledger=Ledger()")
+        exchange, held = self.settings.exchange, self.state.exchange_state
+        return self.settings.ledger.closed(exchange, held, self.members.N)
+
+    def key(self, round: int | None = None, rank: int | None = None) -> Key:
+        """Returns the key of this worker's RNG in a round; by default the next, at its own rank."""
+        round = self.round if round is None else round
+        rank = self.members.rank if rank is None else rank
+        return Key(self.settings.seed, round, rank, shard=self.site.rank)
+
+    def ctx(
+        self, part: Fragment | None = None, called: bool = False, place: Place | None = None
+    ) -> RoundContext:
+        """Returns the context of the next round.
+
+        Args:
+            part: the fragment that it moves; None for the whole model.
+            called: whether `sync()` started it, and not the H-th local step.
+            place: this worker's place in it; None for its usual one.
+        """
+        settings, (rank, N, run) = self.settings, place or self.members.place
+        if called and settings.in_step and self.members.fixed:
+            # If another rank reaches this round by its H-th step, this mark shows it, and the error
+            # can say so.
+            run ^= CALLED
+        spans = self.spans if part is None else part.spans
+        return RoundContext(
+            rank, N, self.round, self.key(rank=rank), settings.compressor, spans, run,
+            H=settings.H, called=called, device=self.device, fragments=settings.fragments,
+            rate=getattr(self.members.transport, "rate", 0.0),
+        )  # fmt: skip
+
+    def capture(self) -> tuple[RoundState, Tensor]:
+        """Returns (round state, shared buffers), which `restore` accepts."""
+        return self.state, self.shared.agreed
+
+    def restore(self, state: RoundState, buffers: Tensor) -> None:
+        """Continues from a state that another worker made; local steps count from 0 again.
+
+        Args:
+            state: the round state to take over.
+            buffers: (b,) float32, the model's shared buffers; empty where buffers stay local.
+        """
+        self.write(state.anchor)
+        self.shared.write(buffers)
+        self.state, self.change = state, None
+        self.all_sent()
+
+    def fast_forward(self, round: int, exchange_state: ExchangeState) -> None:
+        """Jumps to a round, with these values in place of the exchange's first ones.
+
+        Args:
+            round: the current round, for a worker that joins late or again.
+            exchange_state: values by name, as the exchange keeps them for each fragment.
+        """
+        for part in self.parts:
+            own = part.of(self.state)
+            own = replace(own, round=round, exchange_state={**own.exchange_state, **exchange_state})
+            self.state = part.into(self.state, own, in_place=True)

@@ -1,0 +1,1 @@
+"""Runs the rounds of a worker between its local steps, in any kind of group."""

@@ -1,0 +1,435 @@
+"""Lets programs read the model that all workers agree on, between two rounds.
+
+Between rounds a worker's parameters hold local steps of its own. Where all replicas are equal after
+each round, every worker still has the agreed model, as the anchor. So it can be evaluated, saved or
+exported without another round:
+
+    with optimizer.agreed_model():    the parameters are the agreed ones, then this worker's again
+    model.state_dict()                between rounds: copies of the agreed tensors
+
+What this worker has learned since is saved in its own state (`LocalSGD.state_dict`). A trainer
+loads one model and one optimizer for all ranks, before that state or after it; `AgreedModel` then
+puts back what belongs to this worker.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
+from typing import Any
+from weakref import WeakValueDictionary, ref
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.base import flat, host, piecewise
+from thinwire.errors import ConfigError
+from thinwire.replica.parameters import Given, unwrapped_name
+from thinwire.replica.site import Named, held_as, local
+from thinwire.runtime.consistency import agreed_by_all
+from thinwire.runtime.modes import Modes
+from thinwire.runtime.runner import RoundRunner
+
+LEARNED = "learned"
+"""The key in a worker's state that holds what its model has learned since the last round."""
+
+
+@dataclass
+class Aside:
+    """This worker's own tensors, kept while the model holds the agreed ones.
+
+    Args:
+        own: copies of them.
+        shown: (d,) float32, what the parameters hold meanwhile.
+        versions: the parameters' version counters, summed, after `shown` was written.
+        changed: whether the program had written to the parameters since the last step.
+        common: whether all workers see the same model.
+    """
+
+    own: list[Tensor]
+    shown: Tensor
+    versions: int
+    changed: bool
+    common: bool
+
+
+@dataclass
+class Own:
+    """This worker's own tensors and optimizer state, while a checkpoint for all ranks is loaded.
+
+    They are kept until its next local step.
+
+    Args:
+        inner: the state of its inner optimizer, if it was loaded from a checkpoint.
+        held: its own value of each tensor, by the tensor's identity.
+    """
+
+    inner: dict[str, Any] | None = None
+    held: dict[int, Tensor] = field(default_factory=dict)
+
+
+class AgreedModel:
+    """Shows the agreed model in place of a worker's own.
+
+    Args:
+        runner: the worker's runner.
+        given: what `LocalSGD` was given; if a module, its `state_dict` returns agreed tensors.
+        modes: the train and eval modes of the inner optimizer.
+    """
+
+    def __init__(self, runner: RoundRunner, given: Given, modes: Modes) -> None:
+        self._runner, self._worker, self._modes = runner, runner.worker, modes
+        worker = self._worker
+        self._depth = 0
+        self._aside: Aside | None = None
+        self._own: Own | None = None
+        self._versions_at_step: int | None = None
+        self._laid_out: tuple[Named, dict[int, slice], bool] = ([], {}, True)
+        self._module = given if isinstance(given, nn.Module) else None
+        if self._module is None or worker.members.is_simulated:
+            return
+        hooks = StateHook(self), BeforeLoadHook(self), AfterLoadHook(self)
+        for module in self._module.modules():
+            module._register_state_dict_hook(hooks[0])  # type: ignore[no-untyped-call]
+            module._register_load_state_dict_pre_hook(hooks[1], with_module=True)  # type: ignore[no-untyped-call]
+            module.register_load_state_dict_post_hook(hooks[2])  # type: ignore[no-untyped-call]
+        self_ = ref(self)
+        worker.unsent.reads_agreed = lambda: (me := self_()) is not None and me.in_states
+
+    # In the parameters themselves.
+
+    @contextmanager
+    def shown(self, mean: bool) -> Iterator[None]:
+        """Puts the agreed model into the parameters; see `LocalSGD.agreed_model`."""
+        if self._depth == 0:
+            self._show(mean)
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+            if self._depth == 0:
+                self._hide()
+
+    def check_hidden(self, call: str) -> None:
+        """Raises a ConfigError if training is about to continue inside `agreed_model()`."""
+        if self._depth:
+            raise ConfigError(
+                f"{call} was called inside agreed_model(), where the model holds what all workers "
+                "agree on, without this one's local steps since: leave the `with` block first"
+            )
+
+    def _show(self, mean: bool) -> None:
+        runner, worker = self._runner, self._worker
+        runner.finish_begun()
+        apart = mean and not worker.settings.exchange.replicates
+        if not (worker.ahead or apart):
+            return
+        agreed = runner.run_coroutine(agreed_by_all(worker)) if apart else worker.agreed
+        # If the host keeps the anchor, the device has no room for a second model.
+        there = host.CPU if worker.settings.outer_on == "cpu" else None
+        own = [t.detach().to(there or t.device, copy=True) for t in self._tensors()]
+        changed = self.program_wrote
+        flat.write(agreed, worker.site.pieces(worker.named))
+        worker.shared.write(worker.shared.agreed)
+        if not self._each_once:
+            runner.run_coroutine(worker.broadcast_in_site())
+        worker.tracked.written()
+        self._aside = Aside(
+            own, agreed, self._versions(), changed, apart or worker.settings.in_step
+        )
+
+    def _hide(self) -> None:
+        aside, self._aside = self._aside, None
+        if aside is None or not self._still_shown(aside):
+            # The program has loaded other weights meanwhile: training continues from them.
+            return
+        with torch.no_grad():
+            for tensor, own in zip(self._tensors(), aside.own, strict=True):
+                flat.once_each(tensor).copy_(flat.once_each(own, like=tensor))
+        self._worker.tracked.written()
+        self._modes.restored()
+        if not aside.changed:
+            self._versions_at_step = self._versions()
+
+    def _still_shown(self, aside: Aside) -> bool:
+        if self._versions() == aside.versions:
+            return True
+        # A program may have swapped averages in and out again, which also raises the versions.
+        pieces = self._worker.site.pieces(self._worker.named)
+        parts = torch.split(aside.shown, [p.numel() for p in pieces])
+        return all(
+            piecewise.equal(part.view(p.shape), p) for part, p in zip(parts, pieces, strict=True)
+        )
+
+    def _tensors(self) -> list[Tensor]:
+        """Returns this rank's local tensors of the parameters, and the shared buffers."""
+        return [*(local(p) for _, p in self._worker.named), *self._worker.shared.tensors]
+
+    def _versions(self) -> int:
+        return sum(p._version for _, p in self._worker.named)
+
+    # In the module's `state_dict`.
+
+    @property
+    def in_states(self) -> bool:
+        """Whether `state_dict` of the module now returns agreed tensors in place of its own."""
+        worker = self._worker
+        if worker.reads_own or not worker.has_others or not (self._depth or worker.ahead):
+            return False
+        # Tensors of which several ranks of a site hold copies are agreed on in parts. To read them
+        # these ranks would have to communicate, but a program may save on one rank alone.
+        return self._aside is not None or self._each_once
+
+    @property
+    def differs_in_states(self) -> bool:
+        """Whether `state_dict` now returns different models on different workers."""
+        worker = self._worker
+        if not worker.has_others or (self._aside is not None and self._aside.common):
+            return False
+        own_models = not worker.settings.in_step and worker.members.fixed
+        return own_models or (worker.ahead and not self.in_states)
+
+    def of(self, tensor: Tensor) -> Tensor | None:
+        """Returns a copy of a tensor as all workers agree on it, or None if no round moves it."""
+        if (entries := self._layout[0].get(id(tensor))) is None:
+            return self._worker.shared.agreed_of(tensor)
+        if self._aside is not None:
+            return tensor.detach().clone()
+        self._runner.finish_begun()
+        held = torch.empty_like(local(tensor).detach())
+        return held_as(tensor, held.copy_(self._worker.agreed[entries].view(held.shape)))
+
+    @property
+    def _layout(self) -> tuple[dict[int, slice], bool]:
+        """Each tensor's place in the anchor, and whether no other rank of the site has a copy."""
+        named, site = self._worker.named, self._worker.site
+        if self._laid_out[0] is not named:
+            ends = accumulate((piece.numel() for piece in site.pieces(named)), initial=0)
+            entries = {id(p): slice(*at) for (_, p), at in zip(named, pairwise(ends), strict=True)}
+            once = site.size == 1 or all(len(site.part(p).copies) == 1 for _, p in named)
+            self._laid_out = named, entries, once
+        return self._laid_out[1:]
+
+    @property
+    def _each_once(self) -> bool:
+        return self._layout[1]
+
+    # In the state that a worker saves, and the checkpoints that a program loads beside it.
+
+    def learned(self) -> dict[str, Any]:
+        """Returns what this worker's model holds apart from the agreed one, for its own state."""
+        worker = self._worker
+        if not worker.has_others or not worker.members.fixed:
+            # Workers that do not wait for this one will have continued by the time it returns.
+            return {}
+        tensors = self._aside.own if self._aside else self._tensors()
+        held, shared = tensors[: len(worker.named)], tensors[len(worker.named) :]
+        parts = {
+            "parameters": held if worker.ahead or not worker.settings.in_step else [],
+            "shared": shared,
+            "buffers": [b for _, b in self._own_buffers()],
+        }
+        names = {"buffer_names": [name for name, _ in self._own_buffers()]}
+        copies = {part: [t.detach().clone() for t in each] for part, each in parts.items()}
+        return {LEARNED: {**copies, **names}}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Restores in the model what this worker had learned when it saved this state."""
+        self._aside = None
+        self._own = Own(state["inner"])
+        if not self._worker.members.fixed and not self._each_once:
+            self._own.held = {id(p): local(p).detach().clone() for _, p in self._worker.named}
+        if (learned := state.get(LEARNED)) is None:
+            return
+        worker, buffers = self._worker, dict(self._own_buffers())
+        saved = dict(zip(learned["buffer_names"], learned["buffers"], strict=True))
+        pairs = [
+            *zip([p for _, p in worker.named], learned["parameters"], strict=False),
+            *zip(worker.shared.tensors, learned["shared"], strict=False),
+            *((buffers[name], value) for name, value in saved.items() if name in buffers),
+        ]
+        self._own.held = {id(tensor): value for tensor, value in pairs}
+        self._put_back([tensor for tensor, _ in pairs])
+
+    @property
+    def program_wrote(self) -> bool:
+        """Whether the program has written to the parameters since the last step or round."""
+        return self._versions_at_step not in (None, self._versions())
+
+    def stepped(self) -> None:
+        """Notes a local step or a round: weights loaded later are the program's own choice."""
+        self._own, self._versions_at_step = None, self._versions()
+
+    def model_is_loaded(self, module: nn.Module) -> None:
+        """Keeps a module's tensors between two rounds, before something is loaded into it.
+
+        Programs load averages to evaluate them, and then load what `state_dict` had returned.
+        """
+        if self._own is None and self.in_states and self._aside is None:
+            self._own = Own()
+        if self._own is not None and self._own.inner is None:
+            for p in module._parameters.values():
+                if p is not None and id(p) in self._layout[0] and id(p) not in self._own.held:
+                    self._own.held[id(p)] = local(p).detach().clone()
+
+    def model_loaded(self, module: nn.Module) -> None:
+        """Restores this worker's own tensors, if the agreed ones were loaded over them."""
+        if self._own is None:
+            return
+        own = [p for p in module._parameters.values() if p is not None]
+        if self._own.inner is not None and not self._worker.members.fixed:
+            self._put_back_agreed(own)
+        if not self._own.held:
+            return
+        # Gossip workers share no model, so a checkpoint for all ranks does not hold theirs.
+        resumed = self._own.inner is not None
+        if not resumed or (self._worker.settings.in_step and self._worker.members.fixed):
+            for p in own:
+                agreed = self.of(p)
+                if agreed is not None and not torch.equal(local(agreed), local(p).detach()):
+                    # These are other weights, which the program wants to continue from.
+                    return
+        self._put_back([*own, *(b for b in module._buffers.values() if b is not None)])
+
+    def inner_loaded(self, inner: torch.optim.Optimizer) -> None:
+        """Restores this worker's own moments, if another rank's were loaded over them."""
+        own, self._own = self._own, None
+        if own is None or own.inner is None:
+            self._own = own
+        elif same_moment(inner.state_dict(), own.inner):
+            inner.load_state_dict(copy.deepcopy(own.inner))
+            self._own = own
+
+    def _put_back_agreed(self, tensors: Iterable[Tensor]) -> None:
+        """Undoes the loading of a checkpoint's model: the group has trained on since."""
+        if not self._each_once:
+            # Other ranks of this site hold parts of these tensors; `_own.held` has them whole.
+            return
+        with torch.no_grad():
+            for tensor in tensors:
+                if (agreed := self.of(tensor)) is not None:
+                    local(tensor).copy_(local(agreed))
+        self._worker.tracked.written()
+
+    def _put_back(self, tensors: Iterable[Tensor]) -> None:
+        assert self._own is not None
+        with torch.no_grad():
+            for tensor in tensors:
+                if (own := self._own.held.get(id(tensor))) is not None:
+                    held = local(tensor)
+                    flat.once_each(held).copy_(flat.once_each(own, like=held))
+        self._worker.tracked.written()
+
+    def _own_buffers(self) -> Named:
+        """Returns the buffers that rounds do not share, with names as without wrappers."""
+        if self._module is None:
+            return []
+        shared = {id(b) for b in self._worker.shared.tensors}
+        named = self._module.named_buffers()
+        return [(unwrapped_name(name), b) for name, b in named if id(b) not in shared]
+
+
+def same_moment(one: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Returns whether two optimizer states are of the same step of a run, on whatever ranks.
+
+    Settings and counters are then equal; moments differ between ranks.
+
+    Example:
+        >>> groups = {"param_groups": [{"lr": 0.1, "params": [0]}]}
+        >>> third = {"state": {0: {"step": torch.tensor(3.0), "exp_avg": torch.ones(2)}}, **groups}
+        >>> fourth = {"state": {0: {"step": torch.tensor(4.0), "exp_avg": torch.ones(2)}}, **groups}
+        >>> same_moment(third, third), same_moment(third, fourth)
+        (True, False)
+    """
+    return bool(_counters(one) == _counters(other))
+
+
+def _counters(state: dict[str, Any]) -> Any:
+    groups = [{n: _plain(v) for n, v in g.items() if n != "params"} for g in state["param_groups"]]
+    held = [
+        {n: _plain(v) for n, v in own.items() if not isinstance(v, Tensor) or v.dim() == 0}
+        for own in state["state"].values()
+        if isinstance(own, dict)
+    ]
+    return groups, held
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return value.tolist()
+    return list(value) if isinstance(value, tuple) else value
+
+
+class _OfThisModel:
+    """A hook of one module; it does nothing in a copy of the module or after unpickling.
+
+    There a callable replaces it that accepts any arguments, and needs no thinwire.
+    """
+
+    def __init__(self, agreed: AgreedModel) -> None:
+        # The optimizer must be freed when the program drops it, though the model lives on.
+        self._agreed = ref(agreed)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        return nullcontext().__exit__
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (nullcontext(), "__exit__")
+
+
+class StateHook(_OfThisModel):
+    """Replaces tensors in a module's `state_dict` by those that all workers agree on."""
+
+    def __init__(self, agreed: AgreedModel) -> None:
+        super().__init__(agreed)
+        self._into: Any = None
+        self._made: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
+
+    def __call__(self, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
+        """Replaces this module's own tensors in `state`."""
+        if (agreed := self._agreed()) is None or not agreed.in_states:
+            return
+        if self._into is None or self._into() is not state:
+            # Tied weights stay one tensor in the state, too.
+            self._into, self._made = ref(state), WeakValueDictionary()
+        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+            held = state.get(prefix + name)
+            if tensor is None or held is None or held is tensor:
+                # With keep_vars=True the program asks for the parameters themselves.
+                continue
+            copied = self._made.get(id(tensor))
+            if copied is None:
+                copied = agreed.of(tensor)
+            if copied is not None:
+                state[prefix + name] = self._made[id(tensor)] = copied
+
+
+class BeforeLoadHook(_OfThisModel):
+    """Lets `AgreedModel` know that a module's state is about to be loaded."""
+
+    def __call__(self, module: nn.Module, *_: Any) -> None:
+        """Passes it on."""
+        if (agreed := self._agreed()) is not None:
+            agreed.model_is_loaded(module)
+
+
+class AfterLoadHook(_OfThisModel):
+    """Lets `AgreedModel` know that a module's state was loaded."""
+
+    def __call__(self, module: nn.Module, _: Any) -> None:
+        """Passes it on."""
+        if (agreed := self._agreed()) is not None:
+            agreed.model_loaded(module)
+
+
+# Optimizers with two modes, such as schedule-free ones, which evaluate with other weights.  Their
+# `eval()` puts an average into the model. Their `train()` restores the training weights, except for
+# the last bits, which would then differ between ranks. `Modes` restores them exactly.
+
+
+# How training ends: with one model on all ranks, even if the program has put it there.
+#

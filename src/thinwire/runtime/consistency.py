@@ -1,0 +1,187 @@
+"""What all ranks do together between two rounds, by a few small messages.
+
+They compare replicas, adopt what the program has changed in the model, or compute the exact mean.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor
+
+from thinwire.algorithm.one_round import RoundState
+from thinwire.base import flat, piecewise
+from thinwire.base.flat import Spans
+from thinwire.errors import ConfigError
+from thinwire.exchange.chain import adopt, average
+from thinwire.exchange.consensus import (
+    HELLO_BOUND,
+    SHORT,
+    Held,
+    Info,
+    compare,
+    decide,
+    digest,
+    digests,
+)
+from thinwire.replica.changes import Change, compare_changes
+from thinwire.replica.membership import Place
+from thinwire.replica.site import Named, all_in_site
+from thinwire.replica.worker import Worker
+from thinwire.transport import CommCoroutine
+from thinwire.wire.frame import WATCH_PART, Address
+
+
+def decide_together(
+    worker: Worker,
+    own: Info,
+    judge: Callable[[list[Info]], Info],
+    when: int,
+    long: bool = False,
+    place: Place | None = None,
+) -> CommCoroutine[Info]:
+    """Sends `own` to rank 0, which judges all ranks' infos, and returns the verdict on every rank.
+
+    Args:
+        worker: this worker; all others must call this, too.
+        own: its info, as JSON of at most 4 KB.
+        judge: runs on rank 0; see `thinwire.exchange.consensus.decide`.
+        when: a number that is equal on all ranks, such as the round.
+        long: raises the limit from 4 KB to 64 MB.
+        place: this worker's place among those that decide; None for all that it can ask.
+    """
+    (rank, N, run), most = place or worker.members.together, HELLO_BOUND if long else SHORT
+    at = Address(run, when, rank, WATCH_PART)
+    if worker.site.size == 1:
+        return (yield from decide(own, judge, at, N, most))
+    # Each rank collects the infos of its counterparts in the other sites, then the ranks of this
+    # site exchange these. So all of them judge the same list.
+    most = min(HELLO_BOUND, most * N)
+    part = yield from worker.fail_together(decide(own, lambda infos: {"all": infos}, at, N, most))
+    site = yield from all_in_site(part, worker.site, worker.at_site)
+    everybody = [info for each in zip(*(p["all"] for p in site), strict=True) for info in each]
+    return dict(json.loads(json.dumps(judge(everybody))))
+
+
+def mean_of(worker: Worker, own: Tensor, place: Place | None = None) -> CommCoroutine[Tensor]:
+    """Overwrites `own`, (d,) float32, with the exact mean over all workers; all ranks run it."""
+    return (yield from worker.fail_together(average(own, worker.ctx(place=place))))
+
+
+def agreed_by_all(worker: Worker) -> CommCoroutine[Tensor]:
+    """Returns this rank's part of the model that the run has reached; every rank must run it.
+
+    That is the anchor, or the mean of all workers' models where each has its own.
+    """
+    if worker.settings.exchange.replicates or worker.members.together.N == 1:
+        return worker.agreed
+    return (yield from mean_of(worker, worker.agreed.clone()))
+
+
+# Whether replicas are equal.
+
+
+def compare_at_times(worker: Worker, place: Place | None = None) -> CommCoroutine[None]:
+    """Compares the replicas after every so many rounds, as `Watch` is set."""
+    every = worker.settings.watch.compare
+    if every and worker.round and worker.round % every == 0:
+        yield from compare_replicas(worker, place)
+
+
+def compare_replicas(worker: Worker, place: Place | None = None) -> CommCoroutine[None]:
+    """Raises a DivergedError if replicas that must be equal are not."""
+    place = place or worker.members.together
+    if place.N < 2 or worker.settings.exchange.sync_mode != "synchronous":
+        return
+    held, shared = _alike(worker), worker.shared
+    if shared:
+        # Once local steps are done, each rank's own buffers differ, as they should.
+        held["shared buffers"] = (shared.agreed if worker.ahead else shared.read(), shared.spans)
+    yield from worker.fail_together(compare(held, worker.ctx(place=place)))
+
+
+def _alike(worker: Worker) -> Held:
+    """Returns the tensors that must hold the same bits on all ranks between rounds, by name."""
+    parts = worker.parts
+    if len(parts) == 1:
+        return _alike_in(worker, worker.state, worker.spans)
+    return {
+        f"{name} of fragment {part.number}": held
+        for part in parts
+        for name, held in _alike_in(worker, part.of(worker.state), part.spans).items()
+    }
+
+
+def _alike_in(worker: Worker, state: RoundState, spans: Spans) -> Held:
+    exchange, ctx = worker.settings.exchange, replace(worker.ctx(), spans=spans)
+    alike = exchange.alike(state.anchor, state.exchange_state, ctx)
+    if exchange.replicates:
+        alike |= {f"{name} of the outer step": v for name, v in state.outer.items()}
+    return {name: (tensor, spans) for name, tensor in alike.items()}
+
+
+def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
+    """Raises a ConfigError if this site's copies of a tensor differ after local steps.
+
+    Each rank sends only its own rows, so what the others have learned about them would be lost.
+    Price: a hash of these tensors, at round 0 and the powers of two.
+
+    Args:
+        worker: this worker.
+        copies: the tensors of which each rank of the site holds a copy, by name.
+    """
+    if worker.site.size == 1 or not copies or worker.round & (worker.round - 1):
+        return
+    own = {"held": [digest(p) for _, p in copies]}
+    infos = yield from all_in_site(own, worker.site, worker.at_site)
+    for (name, _), *hashes in zip(copies, *(info["held"] for info in infos), strict=True):
+        if len(set(hashes)) > 1:
+            raise ConfigError(
+                f"round {worker.round}: the ranks of a site hold copies of tensor {name!r} that "
+                "differ after local steps. Let them take the same steps: wrap the module in "
+                "DistributedDataParallel(model, process_group=mesh['gpus'].get_group()), or "
+                "leave out site=, so that each rank is a worker of its own"
+            )
+
+
+def checksum_of(tensors: Sequence[Tensor], device: torch.device) -> int:
+    """Returns a checksum of the values of these tensors, computed on that device."""
+    total = 0
+    for tensor in tensors:
+        for piece in piecewise.pieces(tensor) if tensor.numel() else ():
+            values = flat.read([piece], device=device)
+            total = crc32(digests(values, Spans.of(len(values))).encode(), total)
+    return total
+
+
+# What the program has changed in the model.
+
+
+def follow_changes(worker: Worker) -> CommCoroutine[None]:
+    """Takes over what programs have changed in their models; all ranks call it after such a round.
+
+    Raises:
+        ConfigError: the ranks' changes differ; on every rank, naming rank and tensor.
+    """
+    old = worker.named
+    change = worker.change or Change(old, worker.state.anchor, site=worker.site)
+    yield from worker.fail_together(_compare_changes(worker, change))
+    left = [tensor for _, tensor in change.left(old)]
+    worker.take_change(change)
+    yield from worker.site.broadcast_in_site(left, worker.at_site)
+
+
+def _compare_changes(worker: Worker, change: Change) -> CommCoroutine[None]:
+    old, (rank, N), run = worker.named, worker.place, worker.members.run
+    at = Address(run, worker.round, rank, WATCH_PART)
+    verdict = yield from decide(change.to_json(old), compare_changes, at, N, HELLO_BOUND)
+    if verdict["error"] is not None:
+        raise ConfigError(verdict["error"])
+    if verdict["apart"]:
+        # Frozen after local steps, which differ between ranks: all take rank 0's values.
+        for _, tensor in change.left(old):
+            yield from adopt(worker.site.piece(tensor), run, rank, N)

@@ -1,0 +1,90 @@
+"""How training ends: with one model on all ranks, even if the program has put it there.
+
+Trainers may put other weights into the model after the last step: averages of earlier ones, or the
+best checkpoint. A round would take the difference for something learned, and compress it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from thinwire.base import flat, piecewise
+from thinwire.errors import ConfigError, NonFiniteError
+from thinwire.exchange.chain import broadcast
+from thinwire.exchange.consensus import Info
+from thinwire.replica.membership import Place
+from thinwire.replica.worker import Worker
+from thinwire.runtime.consistency import checksum_of, decide_together, mean_of
+from thinwire.transport import CommCoroutine
+from thinwire.wire.frame import BUFFER_PART
+
+
+def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[bool]:
+    """Gives all ranks the weights that programs put into the model; returns whether any did.
+
+    Args:
+        worker: this worker; all others of `place` must call this, too.
+        written: whether its program has put other weights into the model since the last step.
+        place: its place among the workers that end together.
+    """
+    info = {"written": written, "sum": checksum_of(worker.params, worker.device)}
+    way = (yield from decide_together(worker, info, judge, worker.round, place=place))["way"]
+    if way == "round":
+        return False
+    if way == "differ":
+        raise ConfigError(
+            "some ranks have put other weights into the model since the last step, but rank 0 has "
+            "not: load the same checkpoint on all ranks, or on none"
+        )
+    if way != "same":
+        yield from _check_finite(worker, way == "mean" or place.rank == 0, place)
+    shared = yield from worker.fail_together(
+        worker.shared.round(worker.ctx(place=place), mend=True)
+    )
+    # The old anchor is not needed any more. If the exchange fails, the model still holds the
+    # program's weights, and `finish()` can be called again.
+    anchor = flat.read(worker.params, out=worker.anchor)
+    if way == "mean":
+        yield from mean_of(worker, anchor, place)
+    elif way == "first":
+        yield from worker.fail_together(
+            broadcast(anchor, place.run, BUFFER_PART, place.rank, place.N)
+        )
+    worker.restore(replace(worker.state, anchor=anchor), shared)
+    yield from worker.broadcast_in_site()
+    return True
+
+
+def _check_finite(worker: Worker, sent: bool, place: Place) -> CommCoroutine[None]:
+    """Raises a NonFiniteError on all ranks if parameters that are to be `sent` are not finite."""
+    named = zip(worker.spans.names, worker.params, strict=True) if sent else ()
+    broken = next((name[:500] for name, p in named if not piecewise.is_finite(p)), None)
+    own = {} if broken is None else {"found": [place.rank, broken]}
+    first = yield from decide_together(
+        worker,
+        own,
+        lambda infos: next((i for i in infos if "found" in i), {}),
+        worker.round,
+        place=place,
+    )
+    if first:
+        rank, name = first["found"]
+        raise NonFiniteError([(rank, name)], worker.round)
+
+
+def judge(infos: list[Info]) -> Info:
+    """Returns how the ranks end, given whether each one's program has written to the model.
+
+    Example:
+        >>> judge([{"written": True, "sum": 1}, {"written": True, "sum": 2}])
+        {'way': 'mean'}
+    """
+    wrote = [info.get("written") is True for info in infos]
+    if not any(wrote):
+        return {"way": "round"}
+    if len({info.get("sum") for info in infos}) == 1:
+        return {"way": "same"}
+    if all(wrote):
+        return {"way": "mean"}
+    # This happens when a checkpoint is on the first machine's disk alone.
+    return {"way": "first" if wrote[0] else "differ"}

@@ -1,0 +1,238 @@
+"""`Group`: how a worker reaches the others. Rounds are the same in every kind of group.
+
+A new kind must implement `connect`, `join` and `run`. The other methods have defaults that are
+safe for workers that come and go. The kinds are in process/, elastic/, bucket/ and hub/.
+"""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+from weakref import finalize, ref
+
+import torch
+from torch import nn
+
+from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.stats import Stats
+from thinwire.base.log import show_log
+from thinwire.errors import ConfigError
+from thinwire.exchange.bound import FEWEST
+from thinwire.replica.changes import Change
+from thinwire.replica.connect import SiteGroup
+from thinwire.replica.membership import Membership
+from thinwire.replica.parameters import Given, gathers_weights, tensors_of
+from thinwire.replica.settings import Settings
+from thinwire.replica.unsent import SaveHook
+from thinwire.replica.worker import Worker
+from thinwire.runtime.consistency import checksum_of
+from thinwire.runtime.handshake import refuse
+from thinwire.runtime.round import Round
+from thinwire.transport import CommCoroutine
+
+LOG = logging.getLogger("thinwire")
+GROUP = "elastic"
+"""The key of a `state_dict` that holds what `Group.save` returned."""
+Options = Mapping[str, Any]
+"""The arguments of `LocalSGD` that make its `Settings`, as the program gave them."""
+
+
+class Group(ABC):
+    """The workers that train one model together, as one of them sees them.
+
+    Attributes:
+        name: this worker's, as the log calls it; empty where its rank says all.
+        global_ranks: the workers' ranks in `torch.distributed`, if they have any.
+    """
+
+    name = ""
+    global_ranks: Sequence[int] = ()
+    _entered: ref[Worker] | None = None
+    _sent_first = _warned_of_bound = False
+
+    # What each kind implements.
+
+    @abstractmethod
+    def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
+        """Returns this rank's place and transports, and keeps its errors as their `problem`."""
+
+    @abstractmethod
+    def join(self, worker: Worker) -> None:
+        """Compares the worker's settings with the others'; it then holds the group's model."""
+
+    @abstractmethod
+    def run(self, round: Round) -> CommCoroutine[None]:
+        """Runs `round.attempt` until one counts, or gives the worker the state of the others."""
+
+    # What a kind may change.
+
+    def settings_for(self, options: Options) -> Settings:
+        """Returns the settings of a worker whose program has given these arguments."""
+        return Settings.of(options)
+
+    def check(self, worker: Worker) -> None:  # noqa: B027
+        """Raises a ConfigError, with the way out, if this kind cannot train as the worker would."""
+
+    def before_step(self, worker: Worker) -> None:  # noqa: B027
+        """Is called before each local step, and before `sync()`."""
+
+    def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
+        """Takes over what a program has changed in the model between two rounds, or refuses it.
+
+        Args:
+            worker: is about to take a local step.
+            change: what has changed.
+            fresh: whether it has taken no step yet.
+
+        Raises:
+            ConfigError: the other workers cannot follow.
+        """
+        raise ConfigError(
+            f"round {worker.round}: {change.described(worker.spans.names)} since LocalSGD was "
+            f"made, which the other workers of {self!r} cannot follow. Load, freeze or add weights "
+            "before LocalSGD is made, in a new run"
+        )
+
+    def keep_written(self, worker: Worker, written: bool) -> bool:
+        """Ends training with weights that the program has put into the model, if it has.
+
+        Args:
+            worker: has no round on its way.
+            written: whether its program has done so since the last step.
+
+        Returns:
+            Whether the model now holds such weights. If not, a last round sends the local steps.
+        """
+        if written:
+            worker.all_sent()
+            # The anchor stays the group's: a further step finds the model changed.
+            worker.tracked.look_again()
+        return written
+
+    def leave(self, worker: Worker) -> None:  # noqa: B027
+        """Tells the others that this worker takes part no more."""
+
+    def save(self) -> dict[str, Any] | None:
+        """Returns what `resume` needs of the group in a worker's `state_dict`, as plain data."""
+        return None
+
+    def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
+        """Returns the state from which a worker continues that has joined, and loads a saved one.
+
+        Args:
+            worker: holds the group's model.
+            state: the state of its rounds then.
+            saved: the whole `state_dict`.
+        """
+        return state
+
+    # What all kinds share.
+
+    def enter(
+        self, given: Given, inner: torch.optim.Optimizer, options: Options, site: SiteGroup
+    ) -> tuple[Group, Worker]:
+        """Makes a worker and joins it; returns it with the group that runs its rounds.
+
+        Raises:
+            ConfigError: settings disagree with each other or with another rank's; on every rank.
+        """
+        given, problem = listed(given)
+        self._check_free(given)
+        settings = self.settings_for(options)
+        members = self.connect(given, site, settings)
+        members.problem = problem or members.problem
+        with members.keeping_problem():
+            members.check()
+            worker = Worker(given, inner, settings, members)
+            self.check(worker)
+        self._join_or_refuse(members, None if members.problem else worker)
+        if isinstance(given, nn.Module) and not members.is_simulated:
+            given.register_state_dict_pre_hook(SaveHook(worker.unsent))  # type: ignore[no-untyped-call]
+        finalize(worker, worker.unsent.ended)
+        self._entered, self._sent_first = ref(worker), False
+        return self, worker
+
+    def _join_or_refuse(self, members: Membership, worker: Worker | None) -> None:
+        real = not members.is_simulated and (members.site.size == 1 or members.inside is not None)
+        if members.has_peers and real:
+            show_log()
+        if worker is None:
+            if real:
+                members.run_coroutine(refuse(members), Stats())
+            members.check()
+            return
+        self.join(worker)
+        if members.has_peers and real and members.is_first:
+            self._announce(worker)
+
+    def _announce(self, worker: Worker) -> None:
+        members = worker.members
+        most = "" if members.fixed else "up to "
+        worker.announce(f"{most}{members.size} workers" if members.size else "a hub's workers")
+
+    def _check_free(self, given: Given) -> None:
+        """Raises a ConfigError if another optimizer trains other tensors in this group."""
+        other = None if self._entered is None else self._entered()
+        own = {id(p) for _, p in tensors_of(given)}
+        if other is not None and not any(id(p) in own for _, p in other.named):
+            raise ConfigError(
+                f"{self!r} already serves another LocalSGD, and one group trains one set of "
+                "tensors. Give each optimizer a group of its own, or call leave() on the other"
+            )
+
+    def release(self) -> None:
+        """Lets another optimizer use this group."""
+        self._entered = None
+
+    def first_checksum(self, round: Round) -> int | None:
+        """Returns a checksum of the first update that this worker sends; None for later ones."""
+        if self._sent_first or not (round.local_steps and round.lr):
+            return None
+        self._sent_first = True
+        # All workers began from the same anchor, so the parameters tell as much as the update.
+        return checksum_of(round.read, round.worker.device)
+
+    def note_workers(self, worker: Worker, n: int) -> None:
+        """Warns once if a round has n workers, and these are too few for the exchange's bound."""
+        bounded = getattr(worker.settings.exchange, "bound", None) is not None
+        if bounded and 1 < n < FEWEST and not self._warned_of_bound and worker.members.is_first:
+            self._warned_of_bound = True
+            LOG.warning(
+                "round %d has %d workers, of which nobody can say whose update is too long: the "
+                "bound does nothing in rounds of fewer than %d", worker.round, n, FEWEST,
+            )  # fmt: skip
+
+
+def listed(given: Given) -> tuple[Given, ConfigError | None]:
+    """Returns a module, or parameters as a list that can be read again; and what is wrong."""
+    for module in gathers_weights(given):
+        # An evaluation may have left whole parameters gathered; the rounds need the shards.
+        module.reshard()
+    if isinstance(given, nn.Module):
+        return given, None
+    try:
+        return tensors_of(given), None
+    except ConfigError as error:
+        return [], error
+
+
+def warn_of_twins(checksums: Mapping[Any, Any], log: logging.Logger = LOG) -> None:
+    """Warns of workers whose first updates are identical.
+
+    Args:
+        checksums: of these updates, by the rank or the name of the worker.
+        log: where the warning goes.
+    """
+    alike = defaultdict(list)
+    for worker, checksum in checksums.items():
+        alike[checksum].append(worker)
+    for twins in alike.values():
+        if len(twins) > 1:
+            log.warning(
+                "the first updates of workers %s are identical: they train on the same batches, so "
+                "all but one add nothing. Give each worker its own part of the data, or shuffle "
+                "with its own seed", twins,
+            )  # fmt: skip

@@ -1,0 +1,100 @@
+"""How a worker joins the others: they compare their settings, and start from one model."""
+
+from __future__ import annotations
+
+import json
+import logging
+from typing import Any
+
+from isal.isal_zlib import crc32
+
+from thinwire.errors import ConfigError
+from thinwire.exchange.chain import adopt, broadcast
+from thinwire.exchange.consensus import agree, digest, hello
+from thinwire.replica.membership import Membership
+from thinwire.replica.site import all_in_site, difference_in_site, fail_together, is_sharded, local
+from thinwire.replica.worker import Worker
+from thinwire.transport import CommCoroutine
+from thinwire.transport.base import at_site
+from thinwire.version import __version__
+from thinwire.wire.frame import Address
+
+LOG = logging.getLogger("thinwire")
+
+
+def join(worker: Worker) -> CommCoroutine[None]:
+    """Agrees with all ranks on the settings and starts from rank 0's parameters and buffers."""
+    members = worker.members
+    if members.site.size > 1:
+        yield from _join_site(worker)
+    members.run, equal, apart = yield from worker.fail_together(
+        agree(handshake(worker), *worker.place)
+    )
+    for number in apart:
+        yield from adopt(local(worker.frozen[number][1]), members.run, *worker.place)
+    if apart:
+        worker.shared.begin()
+    if not equal:
+        worker.restart((yield from broadcast(worker.state.anchor, members.run, 0, *worker.place)))
+    yield from worker.broadcast_in_site()
+    if members.is_first:
+        for note in worker.notes:
+            LOG.info(note)
+
+
+def join_site(worker: Worker) -> CommCoroutine[None]:
+    """Agrees with the ranks of this site, before they join a group as one worker.
+
+    Raises:
+        ConfigError: a rank's settings are broken, or the ranks' settings differ; on all ranks.
+    """
+    if worker.site.size > 1:
+        yield from _join_site(worker)
+    yield from worker.fail_together(_checked(worker.members))
+
+
+def refuse(members: Membership) -> CommCoroutine[None]:
+    """Takes part in the handshake for a rank that has a problem, so that nobody waits for it.
+
+    Raises:
+        ConfigError: always; the ranks that wait for this one raise it, too.
+    """
+    info, site, (rank, N, _) = {"problem": str(members.problem)}, members.site, members.together
+    if site.size > 1:
+        yield from all_in_site(info, site, Address(0, 0, 0), problems=True)
+    asks = members.fixed and (N > 1 or site.size > 1)
+    told: CommCoroutine[Any] = agree(info, rank, N) if asks else _checked(members)
+    yield from fail_together(told, site, Address(0, 0, site.rank))
+
+
+def _checked(members: Membership) -> CommCoroutine[None]:
+    members.check()
+    yield from ()
+
+
+def _join_site(worker: Worker) -> CommCoroutine[None]:
+    """Agrees with the ranks of this site; tensors that each holds whole start as rank 0's."""
+    site, members = worker.site, worker.members
+    held = [p for _, p in [*worker.named, *worker.frozen] if not is_sharded(p)]
+    info = {**handshake(worker), "shares": worker.spans.shares, "alike": [digest(p) for p in held]}
+    infos = yield from all_in_site(info, site, Address(0, 0, 0), problems=True)
+    if (error := difference_in_site(infos)) is not None:
+        members.problem = members.problem or ConfigError(error)
+    if members.problem is not None or any("problem" in info for info in infos):
+        return
+    members.site_run = crc32(json.dumps([info["tensors"] for info in infos]).encode())
+    alike = zip(*(info["alike"] for info in infos), strict=True)
+    apart = [p for p, hashes in zip(held, alike, strict=True) if len(set(hashes)) > 1]
+    for p in apart:
+        yield from at_site(adopt(p, members.site_run, site.rank, site.size))
+    if apart:
+        worker.start_again()
+
+
+def handshake(worker: Worker) -> dict[str, Any]:
+    """Returns what this worker sends to the others when it joins them, as JSON."""
+    if worker.members.problem is not None:
+        return {"problem": str(worker.members.problem)}
+    # `watch` may change from one start to the next, but must be equal on all ranks.
+    settings = {**worker.agreed_settings, "watch": worker.settings.watch.to_json()}
+    return hello(__version__, settings, worker.tensors, worker.state.anchor, worker.sums)

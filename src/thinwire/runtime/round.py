@@ -1,0 +1,496 @@
+"""`Round`: one round of one worker, from the model as it was when the round began.
+
+    round = Round.of(worker, number)     which tensors, and what they held
+    yield from round.attempt(place)      exchanges updates, and stores the result; a group runs it
+    round.apply()                        adds the local steps since to the result, in the model
+
+If local steps wait for the round, it reads and writes the model itself, and copies no parameters. A
+late round reads copies, for the model changes meanwhile. When it is applied, the local steps taken
+since are added to its result, the new anchor A':
+
+    p = A' + (p - p when it began)
+
+They are part of the next pseudo-gradient, so nothing is lost.
+
+A round that fails leaves the worker as it was. A group may attempt it more than once.
+
+Source: Streaming DiLoCo (arXiv 2501.18512), with tau = late and alpha = 0.
+Differs: training continues from the new anchor plus the steps since; the paper mixes models.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.algorithm import in_place
+from thinwire.algorithm.fragments import Fragment
+from thinwire.algorithm.ledger import Entry, Watched
+from thinwire.algorithm.nonfinite import apply_policy, reset_nonfinite_state
+from thinwire.algorithm.one_round import RoundState, one_round
+from thinwire.algorithm.stats import HeldBack, RoundReport
+from thinwire.base import flat, host
+from thinwire.base.flat import ALL
+from thinwire.base.schedules import Timed
+from thinwire.compress.pending import RESIDUAL_PART, rounded
+from thinwire.errors import FrameError, NonFiniteError
+from thinwire.exchange import Exchange, RoundContext
+from thinwire.exchange.base import ExcludingRanks
+from thinwire.exchange.consensus import decide, first_problem
+from thinwire.exchange.failure import ModelChanged
+from thinwire.outer import Outer
+from thinwire.replica.membership import Place
+from thinwire.replica.site import Named, all_in_site, is_sharded, local
+from thinwire.replica.worker import Worker
+from thinwire.runtime.clock import Weighted
+from thinwire.runtime.consistency import follow_changes
+from thinwire.transport import CommCoroutine
+from thinwire.transport.work import Work
+from thinwire.wire.frame import WATCH_PART
+
+LOG = logging.getLogger("thinwire")
+
+
+@dataclass(frozen=True, eq=False)
+class PendingRound:
+    """A finished round that is not committed yet, and can still be dropped.
+
+    Args:
+        state: the state of the part that the round moved, after it.
+        shared: (b,) float32, the agreed values of the model's shared buffers; None if the ranks
+            could not agree on them.
+        cleared: whether the residual was cleared before the round.
+        apply: if the round runs in place, overwrites the vectors of `state`, which are still those
+            before the round, and unless it is late the parameters.
+        entry: what the round adds to the ledger, if there is one.
+        skipped: whether a value was not finite, so that no worker's update was applied.
+        dropped: the ranks whose updates were left out, because they held such a value.
+        held: the workers whose updates were scaled down; see `RoundReport`.
+        before: the counters when the round began.
+    """
+
+    state: RoundState
+    shared: Tensor | None = None
+    cleared: bool = False
+    apply: Callable[[], None] | None = None
+    entry: Entry | None = None
+    skipped: bool = False
+    dropped: tuple[int, ...] = ()
+    held: HeldBack = ()
+    before: tuple[int, ...] = ()
+
+
+@dataclass(eq=False)
+class Round:
+    """A round that has begun.
+
+    Args:
+        worker: the worker that runs it.
+        number: the round's number.
+        local_steps: local steps since the round before.
+        called: whether `sync()` started it, and not the H-th local step.
+        left: local steps until it is applied; above 0 only if it is late.
+        lr: the learning rate when it began.
+        begun: this rank's values of each of `tensors` then; empty if local steps wait.
+        shared: (b,) float32, the shared buffers then; None if local steps wait.
+
+    Attributes:
+        params: of a late round: copies of the parameters that it reads; at its end, its result.
+        whole: of a late round: the result for each of `tensors`, without the local steps since.
+        taken: local steps since it began.
+        came_after: the value of `taken` when the round ended.
+        next_late: how late the next round may be, as all ranks have agreed.
+        place: this worker's place in the last attempt.
+        report: the round's report; None if the others ran the round without this worker.
+        work: its communication, which may run beside local steps.
+    """
+
+    worker: Worker
+    number: int
+    local_steps: int
+    called: bool = False
+    left: int = 0
+    lr: float = 0.0
+    begun: list[Tensor] = field(default_factory=list)
+    shared: Tensor | None = None
+    params: list[Tensor] = field(default_factory=list)
+    whole: list[Tensor] = field(default_factory=list)
+    taken: int = 0
+    came_after: int = 0
+    next_late: int = 0
+    place: Place | None = None
+    report: RoundReport | None = None
+    work: Work[RoundReport | None] = field(init=False)
+
+    @staticmethod
+    def of(worker: Worker, number: int, local_steps: int, late: int, called: bool) -> Round:
+        """Begins a round: keeps copies of what it reads, if local steps continue meanwhile."""
+        round = Round(worker, number, local_steps, called, late, worker.learning_rate())
+        if late:
+            tensors = round.tensors
+            round.begun = [local(t).detach().to(worker.device, copy=True) for _, t in tensors]
+            round.shared = worker.shared.read()
+            read = zip(round.trained, round.begun, strict=False)
+            round.params = [worker.site.piece(p, own) for (_, p), own in read]
+        return round
+
+    # What it reads and writes.
+
+    @property
+    def is_late(self) -> bool:
+        """Whether local steps continue meanwhile."""
+        return bool(self.begun)
+
+    @property
+    def part(self) -> Fragment:
+        """The part of the model that it moves."""
+        return self.worker.parts[self.number % len(self.worker.parts)]
+
+    @property
+    def shares_buffers(self) -> bool:
+        """Whether it also exchanges the model's shared buffers.
+
+        Once for all fragments is often enough. But a worker that catches up receives all that the
+        others have.
+        """
+        return self.part is self.worker.parts[-1] or self.worker.members.catches_up
+
+    @property
+    def tensors(self) -> Named:
+        """The tensors of the model that it writes to, shared buffers last."""
+        shared = self.worker.shared
+        buffers = list(zip(shared.spans.names, shared.whole, strict=True))
+        return [*self.trained, *(buffers if self.shares_buffers else [])]
+
+    @property
+    def trained(self) -> Named:
+        """Those of `tensors` that are parameters."""
+        named = self.worker.named
+        return named if self.worker.members.catches_up else named[self.part.tensors]
+
+    @property
+    def read(self) -> list[Tensor]:
+        """This rank's parts of the parameters that it moves, as they were when it began."""
+        if not self.is_late:
+            return self.worker.site.pieces(self.worker.named[self.part.tensors])
+        # If the worker may catch up, `params` holds all that it may receive.
+        return self.params[self.part.tensors] if self.worker.members.catches_up else self.params
+
+    @property
+    def weight(self) -> float:
+        """The factor on this worker's update in this round; see `Timed`."""
+        H = self.worker.settings.H
+        return H.weight(self.local_steps) if isinstance(H, Timed) else 1.0
+
+    def ctx(self) -> RoundContext:
+        """Returns the round's context: this worker's rank and key, and the agreed settings."""
+        return self.worker.ctx(self.part, self.called, self.place)
+
+    def state(self) -> RoundState:
+        """Returns the worker's state of the part that the round moves."""
+        return widened(self.part.of(self.worker.state))
+
+    def copies(self) -> Named:
+        """Returns its parameters of which each rank of this site holds a copy."""
+        now = self.begun or [local(p) for _, p in self.trained]
+        pairs = zip(self.trained, now, strict=False)
+        return [(name, held) for (name, p), held in pairs if not is_sharded(p)]
+
+    def delta(self) -> Tensor:
+        """Returns the pseudo-gradient of the part that it moves, as it counts, float32."""
+        delta = flat.difference(self.part.of(self.worker.state).anchor, self.read)
+        return delta if self.weight == 1 else delta * self.weight
+
+    def learned(self) -> Tensor:
+        """Returns what local steps had changed in all parameters when it began, (d,) float32."""
+        late = self.is_late
+        moved = flat.difference(self.worker.anchor, self.params) if late else self.worker.learned()
+        return moved if self.weight == 1 else moved * self.weight
+
+    def whole_of(self, part: Tensor) -> Tensor:
+        """Returns a vector over the part that it moves as one over all parameters, 0 elsewhere."""
+        whole = host.zeros(self.worker.spans.d, part.device)
+        whole[self.part.entries] = part
+        return whole
+
+    # Its communication, which may run in another thread than the local steps.
+
+    def attempt(
+        self,
+        place: Place | None = None,
+        outer: Outer | None = None,
+        exchange: Exchange | None = None,
+        confirm: Callable[[PendingRound], CommCoroutine[PendingRound]] | None = None,
+    ) -> CommCoroutine[RoundReport]:
+        """Exchanges updates, commits the result to the worker's state, and returns the report.
+
+        Args:
+            place: this worker's place among those that take part; None for its usual one.
+            outer: used in place of the agreed outer step.
+            exchange: used in place of the agreed exchange.
+            confirm: runs between exchange and commit, and returns what to commit. If it raises an
+                error, the worker stays as it was.
+        """
+        self.place = place
+        pending = yield from self._run(outer, exchange)
+        if confirm is not None:
+            pending = yield from confirm(pending)
+        # A program that catches Ctrl-C and saves must not find half of a round applied.
+        with in_place.uninterrupted():
+            report = self._commit(pending)
+        yield from self.broadcast_in_site()
+        self.report = yield from self._of_site(report)
+        return self.report
+
+    def _run(self, outer: Outer | None, exchange: Exchange | None) -> CommCoroutine[PendingRound]:
+        """Runs the round and returns its result, not yet committed.
+
+        Raises:
+            ConfigError: programs have changed their models since the last round, and differently.
+        """
+        worker, before = self.worker, self.worker.stats.counters()
+        outer, exchange = outer or worker.settings.outer, exchange or worker.settings.exchange
+        pending = yield from self._exchange_or_skip(outer, exchange)
+        if pending is None:
+            # All ranks have first taken over what the program has changed in the model.
+            pending = yield from self._exchange_or_skip(outer, exchange)
+        assert pending is not None
+        entry, exchange_state = pending.entry, pending.state.exchange_state
+        halved = worker.settings.residual != "float32" and "residual" in exchange_state
+        if halved and pending.apply is None:
+            residual = exchange_state["residual"]
+            kept = rounded(residual, self.ctx().key.of_part(RESIDUAL_PART))
+            exchange_state = {**exchange_state, "residual": kept}
+            entry = entry and entry.with_forgotten(residual - kept)
+        if worker.settings.state_in_parts:
+            entry = entry and entry.at(self.part.entries, worker.spans.d)
+        state = replace(pending.state, exchange_state=exchange_state)
+        return replace(pending, state=state, entry=entry, before=before)
+
+    def _exchange_or_skip(
+        self, outer: Outer, exchange: Exchange
+    ) -> CommCoroutine[PendingRound | None]:
+        """Runs the round; if a value is not finite, does what `Watch` is set to do.
+
+        Returns:
+            None if the ranks first had to take over a program's change of its model: run it again.
+        """
+        worker, settings = self.worker, self.worker.settings
+        began, cleared = self._cleared_at_drop()
+        books = Watched(exchange) if settings.ledger is not None else None
+        exchange = cast(Exchange, books or exchange)
+        if self.weight != 1:
+            exchange = cast(Exchange, Weighted(exchange, self.weight))
+        shared = unsent = None
+        try:
+            shared = yield from worker.fail_together(self._share_buffers())
+            pending = yield from worker.fail_together(self._exchange(began, exchange, outer))
+            worker.count_round(refused=False)
+        except ModelChanged:
+            yield from follow_changes(worker)
+            return None
+        except NonFiniteError as error:
+            unsent = None if books is None else self.delta()
+            pending = yield from self._without_nonfinite(
+                error, widened(began), exchange, shared is not None
+            )
+        if books is not None:
+            entry = Entry.nothing(len(began.anchor)) if pending.skipped else books.entry
+            if unsent is not None and (pending.skipped or self.ctx().rank in pending.dropped):
+                entry = entry.with_unsent(unsent)
+            entry = entry.after_reset(self.state().exchange_state if cleared else {})
+            pending = replace(pending, entry=entry)
+        held = () if pending.skipped else worker.stats.held_back()
+        return replace(pending, shared=shared, cleared=cleared, held=held)
+
+    def _exchange(
+        self, began: RoundState, exchange: Exchange, outer: Outer
+    ) -> CommCoroutine[PendingRound]:
+        worker, ctx, params = self.worker, self.ctx(), self.read
+        if worker.change is not None:
+            # The program may train other tensors now, so this rank sends no update of them.
+            ctx, params = replace(ctx, changed=True), [began.anchor]
+        if _may_overwrite(worker) and in_place.fits(exchange, outer):
+            apply = yield from in_place.receive(began, params, exchange, outer, ctx, self.is_late)
+            pending = PendingRound(replace(began, round=began.round + 1), apply=apply)
+        else:
+            pending = PendingRound(
+                (yield from one_round(widened(began), params, exchange, outer, ctx))
+            )
+        if worker.site.size > 1 and worker.settings.exchange.sync_mode == "synchronous":
+            # A rank that has received all frames cannot know whether the others have. If one has
+            # not, no rank applies the round.
+            verdict = yield from decide({}, first_problem, ctx.address(ctx.rank, WATCH_PART), ctx.N)
+            if verdict["problem"] is not None:
+                raise FrameError(verdict["problem"])
+        return pending
+
+    def _without_nonfinite(
+        self, error: NonFiniteError, began: RoundState, exchange: Exchange, can_exclude: bool
+    ) -> CommCoroutine[PendingRound]:
+        """Repeats the round without the ranks that hold a NaN or an infinity, or skips it."""
+        worker, ctx, settings = self.worker, self.ctx(), self.worker.settings
+        worker.count_round(refused=True)
+        excluded = yield from apply_policy(
+            error, settings.watch, worker.refused, can_exclude, self._reset_inner, ctx
+        )
+        if excluded:
+            if ctx.rank in excluded:
+                self._write(began.anchor)
+            rest = ExcludingRanks(exchange, excluded)
+            without = one_round(began, self.read, rest, settings.outer, ctx)
+            try:
+                return PendingRound((yield from worker.fail_together(without)), dropped=excluded)
+            except NonFiniteError as again:
+                if worker.site.rank == 0:
+                    LOG.warning("rank %d: %s. The round is skipped", ctx.rank, again)
+        return PendingRound(replace(began, round=began.round + 1), skipped=True)
+
+    def _reset_inner(self) -> int:
+        # While local steps continue, `apply` does this once the round is applied.
+        return 0 if self.is_late else reset_nonfinite_state(self.worker.inner)
+
+    def _share_buffers(self) -> CommCoroutine[Tensor]:
+        """Returns the values that the ranks agree on for the model's shared buffers."""
+        worker = self.worker
+        if not self.shares_buffers:
+            return worker.shared.agreed
+        mend = worker.settings.watch.nonfinite != "raise"
+        return (yield from worker.shared.round(self.ctx(), mend, self.shared))
+
+    def _cleared_at_drop(self) -> tuple[RoundState, bool]:
+        """Returns the state to begin with, and whether its residual was cleared for this round."""
+        state, before = self.part.of(self.worker.state), self.worker.lr
+        fraction = self.worker.settings.clear_residual_at_drop
+        dropped = fraction is not None and self.lr < before and self.lr <= fraction * before
+        if not dropped or "residual" not in state.exchange_state:
+            return state, False
+        return with_residual(state, torch.zeros_like(state.exchange_state["residual"])), True
+
+    # Its result.
+
+    def _commit(self, pending: PendingRound) -> RoundReport:
+        """Stores the round's result in the worker's state, and returns the round's report.
+
+        Local steps that have waited find it in the model; those that have not, after `apply`.
+        """
+        worker, before = self.worker, self.worker.state
+        if pending.apply is None:
+            self._write(pending.state.anchor)
+        else:
+            pending.apply()
+            if self.is_late:
+                # A copy: the next round may overwrite the anchor before this one is in the model.
+                self._write(pending.state.anchor.clone())
+            else:
+                worker.tracked.written()
+        if pending.shared is not None and self.shares_buffers:
+            if self.is_late:
+                worker.shared.keep(pending.shared)
+            else:
+                worker.shared.write(pending.shared)
+        if pending.cleared:
+            before = with_residual(before, torch.zeros_like(before.exchange_state["residual"]))
+        # The state may still be sent to a worker that catches up, or be undone: so it needs a copy.
+        overwrite = not worker.members.catches_up
+        worker.store(self.part.into(before, pending.state, overwrite), self.lr)
+        if worker.settings.ledger is not None and pending.entry is not None:
+            worker.settings.ledger.book(pending.entry)
+        # The group may go on with rounds that have no further steps of this worker.
+        local_steps, self.local_steps = self.local_steps, 0
+        uplink, sent, received, lost, repairs, mended = (
+            b - a for a, b in zip(pending.before, worker.stats.counters(), strict=True)
+        )
+        return RoundReport(
+            before.round, local_steps, uplink, sent, received, pending.cleared, lost,
+            repairs > 0, mended, pending.skipped, pending.dropped, held=pending.held,
+        )  # fmt: skip
+
+    def _write(self, anchor: Tensor) -> None:
+        """Writes the anchor of its part into the parameters, or where a late round keeps them."""
+        if self.is_late:
+            moved = self.part.tensors if self.worker.members.catches_up else ALL
+            self.params[moved] = flat.pieces(anchor, self.read)
+        else:
+            flat.write(anchor, self.read)
+            self.worker.tracked.written()
+
+    def restore(self, state: RoundState, buffers: Tensor) -> None:
+        """Takes the state of a worker that is ahead as this round's result."""
+        if not self.is_late:
+            self.worker.restore(state, buffers)
+            return
+        # Local steps continue; they are added to this state when the round is applied.
+        self.params = flat.pieces(state.anchor, self.params)
+        self.worker.store(state)
+        self.worker.shared.keep(buffers)
+
+    def broadcast_in_site(self) -> CommCoroutine[None]:
+        """Copies the part that each rank of this site has written to the site's other ranks."""
+        site, at = self.worker.site, self.worker.at_site
+        tensors = self.tensors
+        if not self.is_late:
+            if site.size > 1:
+                yield from site.broadcast_in_site([t for _, t in tensors], at)
+                self.worker.tracked.written()
+            return
+        came = self.params
+        if self.shares_buffers:
+            came = [*came, *flat.pieces(self.worker.shared.agreed, self.worker.shared.tensors)]
+        self.whole = came
+        if site.size > 1:
+            self.whole = [torch.empty_like(own, dtype=torch.float32) for own in self.begun]
+            for (_, t), own, piece in zip(tensors, self.whole, came, strict=True):
+                site.piece(t, own).copy_(piece)
+            yield from site.broadcast_in_site([t for _, t in tensors], at, self.whole)
+
+    def _of_site(self, report: RoundReport) -> CommCoroutine[RoundReport]:
+        """Returns one report for all ranks of this site together, the same on each of them.
+
+        Price: 2 steps of about a hundred bytes inside the site.
+        """
+        worker = self.worker
+        if worker.site.size == 1:
+            return report
+        # Sent under the finished round's number, so that nobody takes it for one of the next round.
+        own, at = report.counts(), replace(worker.at_site, round=report.round)
+        infos = yield from all_in_site(own, worker.site, at)
+        if any(info.keys() != own.keys() for info in infos):
+            raise FrameError(f"in this site, round {report.round}: a rank's counts cannot be read")
+        return report.of_all(infos)
+
+    def apply(self) -> None:
+        """Adds the local steps since it began to the round's result, in the model."""
+        if not self.is_late:
+            return
+        worker, report = self.worker, self.report
+        mend = report is not None and (report.skipped or bool(report.dropped))
+        if mend:
+            reset_nonfinite_state(worker.inner)
+        for (_, p), came, begun in zip(self.tensors, self.whole, self.begun, strict=True):
+            if came is not begun:
+                flat.carry(local(p), came, begun, mend)
+        worker.tracked.written()
+
+
+def _may_overwrite(worker: Worker) -> bool:
+    """Returns whether nobody needs the state and the parameters as they were before a round."""
+    kept = worker.settings.ledger or worker.members.catches_up
+    return not kept and worker.change is None and kernels.active(worker.device).name != "reference"
+
+
+def with_residual(state: RoundState, residual: Tensor) -> RoundState:
+    """Returns a state with this residual in place of its own."""
+    return replace(state, exchange_state={**state.exchange_state, "residual": residual})
+
+
+def widened(state: RoundState) -> RoundState:
+    """Returns a state with its residual as float32, as a round that is not in place needs it."""
+    residual = state.exchange_state.get("residual")
+    return state if residual is None else with_residual(state, residual.float())

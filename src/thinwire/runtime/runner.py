@@ -1,0 +1,355 @@
+"""RoundRunner: when the rounds of a worker begin and end between its local steps.
+
+    local steps   ....|....|....|....        late=2: a round is applied two steps after it began
+    on the wire        ==a   ==b   ==a       fragments=2: parts a and b take turns
+
+    LocalSGD.step() -> local_step_done() -> steps_beside() -> _begin(), which makes a `Round`
+
+By default local steps wait for each round. A late one runs in a thread. The coroutines here yield
+messages to send and to receive, and pieces of work; transport/run.py and transport/work.py carry
+them out.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from typing import Any, TypeVar
+
+from thinwire.algorithm.fragments import steps_to
+from thinwire.algorithm.stats import RoundReport
+from thinwire.base.schedules import H_at, Timed
+from thinwire.errors import ConfigError
+from thinwire.exchange.consensus import Info
+from thinwire.replica.worker import Worker
+from thinwire.runtime.clock import RoundClock
+from thinwire.runtime.consistency import decide_together
+from thinwire.runtime.group import Group
+from thinwire.runtime.round import Round
+from thinwire.runtime.state_dict import load, save
+from thinwire.transport import CommCoroutine
+from thinwire.transport.work import Await, Begin, Work, WorkCoroutine, WorkThread, inline
+
+R = TypeVar("R")
+LOOKS_BACK = 8
+"""For late="auto": how many of the last rounds decide how late the next ones may be."""
+SAVED = ("lr", "local_steps", "left", "taken", "next_late")
+"""The numbers of a round on its way that `state_dict` holds, besides its own."""
+
+
+class RoundRunner:
+    """Runs the rounds of one worker between its local steps.
+
+    `LocalSGD` has one. The code that steps the inner optimizer calls `local_step_done` after it.
+
+    Args:
+        worker: has joined its group.
+        group: that group.
+        on_round: called with a `RoundReport` after each round.
+
+    Attributes:
+        before_round: called before each round.
+        local: local steps since the last round began.
+        clock: measures the time since then, for `Timed`.
+    """
+
+    def __init__(
+        self, worker: Worker, group: Group, on_round: Callable[[RoundReport], None] | None
+    ) -> None:
+        self.worker, self.group, self.on_round = worker, group, on_round
+        self.before_round: Callable[[], None] | None = None
+        self.local, self.clock = 0, RoundClock()
+        self._on_way: deque[Round] = deque()
+        # For late="auto": the local steps this rank's last rounds needed, and what all agreed on.
+        self._needed: deque[int] = deque([1], maxlen=LOOKS_BACK)
+        self._agreed_late = 1
+        # Neither function refers to this object: else it, and its connections, would not be freed
+        # at once.
+        self._thread = WorkThread(worker.run_coroutine, worker.abort)
+
+    # Local steps, and the rounds that begin and end between them.
+
+    def run_coroutine(self, coroutine: CommCoroutine[R]) -> R:
+        """Runs a coroutine of this worker, after the rounds that have begun."""
+        return self._run(coroutine)
+
+    def _run(self, coroutine: WorkCoroutine[R]) -> R:
+        worker = self.worker
+        return worker.members.run_coroutine(self._thread.beside(coroutine), worker.stats)
+
+    def notice_changes(self) -> None:
+        """Finds what the program has changed in the model since the last local step.
+
+        Raises:
+            ConfigError: the workers of this group cannot take the change over, or not now.
+        """
+        worker, fresh = self.worker, self.worker.tracked.fresh
+        change = worker.tracked.look(worker.state.anchor, not worker.ahead, worker.change)
+        if change is None or change is worker.change:
+            return
+        try:
+            self.group.model_changed(worker, change, fresh)
+        except ConfigError:
+            # Else a program that catches the error would send its change as an update.
+            worker.tracked.look_again()
+            raise
+
+    def count_local_step(self) -> bool:
+        """Counts a local step; returns whether a round is due."""
+        worker, due = self.worker, self.worker.settings.due
+        self.local += 1
+        worker.stepped()
+        for each in self._on_way:
+            each.taken, each.left = each.taken + 1, each.left - 1
+        over = self.clock.is_over(worker)
+        over = over or (due is not None and due(self.local))
+        return over or self.local >= self._steps_of_round()
+
+    def local_step_done(self) -> None:
+        """Counts a local step, applies rounds that are over, and begins those that are due."""
+        self._run(self.steps_beside(self.count_local_step()))
+
+    def step_coroutine(self, over: bool) -> CommCoroutine[None]:
+        """Like `steps_beside`, for callers that cannot run a round beside local steps."""
+        return inline(self.steps_beside(over))
+
+    def steps_beside(self, over: bool) -> WorkCoroutine[None]:
+        """Applies the rounds that are over, and begins those that are due.
+
+        Args:
+            over: whether a round is due.
+        """
+        worker = self.worker
+        if self._on_way and isinstance(worker.settings.H, Timed):
+            # The step that applies a round never begins the next. Else a loop that ends at a number
+            # of rounds would end with one more on its way on some ranks, and not on others.
+            if over or self._applies_timed_round():
+                yield from self._apply_oldest()
+            return
+        while self._on_way and self._on_way[0].left <= 0:
+            yield from self._apply_oldest()
+        if not over and worker.settings.exchange.sync_mode == "scheduled":
+            state = worker.state
+            served = worker.settings.exchange.serve_step(
+                state.anchor, state.exchange_state, worker.ctx()
+            )
+            worker.store(replace(state, exchange_state=(yield from served)))
+        while over:
+            yield from self._begin(self._late_now())
+            # If H is less than the fragments, several of them are due at one step.
+            over = len(worker.parts) > 1 and self.local >= self._steps_of_round()
+
+    def sync(self) -> None:
+        """Applies the rounds on their way, then runs one of each fragment."""
+        self._run(self._sync(called=True))
+
+    def sync_coroutine(self, called: bool = True) -> CommCoroutine[None]:
+        """Like `sync`, as a coroutine.
+
+        Args:
+            called: whether `sync()` started this round, and not the H-th local step.
+        """
+        return inline(self._sync(called))
+
+    def _sync(self, called: bool) -> WorkCoroutine[None]:
+        while self._on_way:
+            yield from self._apply_oldest()
+        for _ in self.worker.parts:
+            yield from self._begin(0, called)
+        self.worker.all_sent()
+
+    def finish(self, written: bool) -> None:
+        """Runs what is left to do, so that all ranks end with one model.
+
+        Args:
+            written: whether the program has put other weights into the model since the last step.
+        """
+        self.finish_begun()
+        if not self.group.keep_written(self.worker, written):
+            if self.worker.ahead:
+                self.sync()
+            return
+        # The results of late rounds are older than these weights.
+        self._on_way.clear()
+        self.local = 0
+        if self.worker.summary is not None:
+            self.worker.summary.forget_start()
+
+    def finish_begun(self) -> None:
+        """Waits for the rounds on their way to end; later local steps apply them as usual."""
+        self._thread.finish()
+
+    def leave(self) -> None:
+        """Leaves the group, once the rounds on their way have ended."""
+        self._thread.finish()
+        self.group.leave(self.worker)
+        self.group.release()
+
+    @property
+    def applied(self) -> int:
+        """Rounds whose result is in the model."""
+        return self._on_way[0].number if self._on_way else self.worker.round
+
+    @property
+    def begun(self) -> int:
+        """Rounds begun."""
+        return self._on_way[-1].number + 1 if self._on_way else self.worker.round
+
+    def _steps_of_round(self) -> int:
+        """Returns the local steps after which the next round is due."""
+        settings, begun = self.worker.settings, self.begun
+        H = H_at(settings.H, begun // settings.fragments, self.worker.key(begun))
+        return steps_to(begun, H, settings.fragments)
+
+    def _applies_timed_round(self) -> bool:
+        """Whether the round on its way has ended, or must because the next step is `at_most`."""
+        return self._on_way[0].work.is_completed() or self.local + 1 >= self._steps_of_round()
+
+    def _late_now(self) -> int:
+        if self.worker.change is not None:
+            # All ranks must first take over what the program has changed, without local steps.
+            return 0
+        H, late = self.worker.settings.H, self.worker.settings.late
+        if isinstance(H, Timed) and late:
+            # A late round needs two steps: one that begins it, and one that applies it.
+            return H.at_most if H.at_most >= 2 * self.worker.settings.fragments else 0
+        return self._agreed_late if isinstance(late, str) else late
+
+    def _begin(self, late: int, called: bool = False) -> WorkCoroutine[None]:
+        """Begins a round; if `late` is 0, also finishes and applies it."""
+        round = Round.of(self.worker, self.begun, self.local, late, called)
+        round.work = Work(self._communicate(round))
+        self.local = 0
+        self._on_way.append(round)
+        if self.before_round is not None:
+            self.before_round()
+        if round.is_late:
+            self.clock.restart()
+            yield Begin(round.work)
+            return
+        try:
+            yield from round.work.inline()
+        except BaseException:
+            # The program was interrupted, or another worker of a simulation has failed.
+            self._drop(round)
+            raise
+        yield from self._apply_oldest()
+
+    def _drop(self, failed: Round) -> None:
+        """Forgets the rounds on their way after one has failed, for those after it fail, too.
+
+        What local steps have learned is still in the model. If they waited, the round is due again.
+        """
+        self._on_way.clear()
+        if not failed.is_late:
+            self.local += failed.local_steps
+
+    def _communicate(self, round: Round) -> CommCoroutine[RoundReport | None]:
+        try:
+            yield from self.group.run(round)
+            if self._agrees_on_late:
+                yield from self._agree_on_late(round)
+            return round.report
+        finally:
+            round.came_after = round.taken
+
+    @property
+    def _agrees_on_late(self) -> bool:
+        """Whether all ranks apply late rounds after the same number of steps."""
+        settings = self.worker.settings
+        return settings.late == "auto" and not isinstance(settings.H, Timed)
+
+    def _agree_on_late(self, round: Round) -> CommCoroutine[None]:
+        """Agrees with all ranks how late the next rounds may be: as late as the slowest needs."""
+        worker, settings = self.worker, self.worker.settings
+        most = H_at(settings.H, (round.number + 1) // settings.fragments)
+        own = {"needs": max(self._needed)}
+        verdict = yield from decide_together(worker, own, most_needed, worker.round)
+        round.next_late = min(max(1, int(verdict["needs"])), most)
+
+    def _apply_oldest(self) -> WorkCoroutine[None]:
+        """Waits for the oldest round on its way, and applies it with the local steps since."""
+        worker, round = self.worker, self._on_way[0]
+        there, waited = round.work.is_completed(), self._thread.waited
+        yield Await(round.work)
+        try:
+            report = round.work.wait()
+        except BaseException:
+            self._drop(round)
+            raise
+        self._on_way.popleft()
+        if self._agrees_on_late:
+            self._agreed_late = round.next_late
+        round.report = report
+        round.apply()
+        if round.is_late:
+            # If local steps had to wait for the round, it needed more than it got; how many is not
+            # known.
+            self._needed.append(round.came_after + 1 if there else 2 * round.taken)
+            report = report and replace(report, waited=self._thread.waited - waited)
+        elif len(worker.parts) == 1:
+            worker.all_sent()
+        self.clock.restart()
+        if report is not None:
+            self._report(report)
+
+    def _report(self, report: RoundReport) -> None:
+        """Reports a round to the log and to `on_round`, once it is applied."""
+        worker = self.worker
+        N = worker.members.N if worker.members.fixed else 0
+        worker.stats.count_round(worker.spans.d, N, report.local_steps)
+        if worker.site.rank == 0:
+            report.log(worker.members.rank)
+        if self.on_round is not None:
+            self.on_round(report)
+
+    # Its state, for programs that continue later.
+
+    def state_dict(self, copies: bool = True) -> dict[str, Any]:
+        """Returns this rank's state, with the rounds on their way, for which it first waits.
+
+        Args:
+            copies: False returns the worker's own tensors, which its next step or round overwrites.
+        """
+        self._thread.finish()
+        saved = save(self.worker, self.group, self.local, copies)
+        if not self.worker.settings.state_in_parts:
+            return saved
+        on_way = [
+            {
+                **{name: getattr(round, name) for name in SAVED},
+                "round": round.number,
+                "report": (report := round.work.wait()) and asdict(report),
+                "begun": [t.clone() if copies else t for t in round.begun],
+                "whole": [t.clone() if copies else t for t in round.whole],
+            }
+            for round in self._on_way
+        ]
+        return {**saved, "ahead": self.worker.ahead, "on_way": on_way}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restores this rank, with the rounds that were on their way; load the model's, too.
+
+        Raises:
+            ConfigError: it was saved under other settings, for other tensors or by another rank;
+                nothing is changed.
+        """
+        self._thread.finish()
+        local = load(self.worker, self.group, state_dict)
+        if local is None:
+            return
+        self.local = local
+        self._on_way.clear()
+        # A worker that the others do not wait for resumes from the agreed model, which has them.
+        for saved in state_dict.get("on_way", ()) if self.worker.members.fixed else ():
+            numbers = {name: saved[name] for name in SAVED}
+            begun, whole = ([t.clone() for t in saved[name]] for name in ("begun", "whole"))
+            round = Round(self.worker, saved["round"], begun=begun, whole=whole, **numbers)
+            round.work = Work.ended(saved["report"] and RoundReport(**saved["report"]))
+            self._on_way.append(round)
+
+
+def most_needed(infos: list[Info]) -> Info:
+    """Returns the most local steps that any rank's rounds need."""
+    return {"needs": max((int(info.get("needs", 1)) for info in infos), default=1)}

@@ -1,0 +1,235 @@
+"""What a checkpoint holds, and whether it fits the run that loads it."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.one_round import RoundState
+from thinwire.base import host, piecewise
+from thinwire.errors import ConfigError
+from thinwire.exchange import Exchange
+from thinwire.exchange.consensus import mismatch_with_saved, newer_defaults, show, without_memory
+from thinwire.replica.parameters import unwrapped
+from thinwire.replica.worker import Worker
+from thinwire.runtime.group import GROUP, Group
+
+LOG = logging.getLogger("thinwire")
+FORMAT = 1
+OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "stats"}
+"""Keys that a state may lack. Without "buffers" the model's own values count; "state" and
+"param_groups" are in "inner", too. States of older versions count bytes from 0, and lack what was
+learned since the last round, which the model's own state holds."""
+
+
+def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[str, Any]:
+    """Returns a worker's state as plain data and copies of tensors, to go on with the same numbers.
+
+    Args:
+        worker: between two rounds.
+        group: its group.
+        local: local steps since the last round began.
+        copies: False returns the worker's own tensors, which its next step or round overwrites.
+    """
+    kept = Tensor.clone if copies else Tensor.detach
+    worker.unsent.state_saved()
+    inner, state = worker.inner, worker.state
+    names = list(worker.spans.names)
+    saved: dict[str, Any] = {
+        "format": FORMAT,
+        "inner_class": type(inner).__name__,
+        "inner": copy.deepcopy(inner.state_dict()) if copies else inner.state_dict(),
+        "anchor": kept(state.anchor),
+        # The exchange's state: the residual, and what else it keeps.
+        "mem": {name: kept(tensor) for name, tensor in state.exchange_state.items()},
+        "outer": {name: kept(tensor) for name, tensor in state.outer.items()},
+        "round": state.round,
+        "settings": worker.agreed_settings,
+        "tensors": worker.tensors,
+        "rank": worker.members.rank,
+        "local": local,
+        "lr": worker.lr,
+        "stats": worker.stats.state_dict(),
+        **({} if names == _first_names(worker) else {"layout": names}),
+        **({} if (place := group.save()) is None else {GROUP: place}),
+        **({"buffers": kept(worker.shared.agreed)} if worker.shared else {}),
+    }
+    # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
+    return {**saved["inner"], **saved}
+
+
+def load(worker: Worker, group: Group, saved: dict[str, Any]) -> int | None:
+    """Restores a worker from what `save` returned; load the model's own state as well.
+
+    Returns:
+        The local steps since the last round; None if only the inner optimizer was restored.
+
+    Raises:
+        ConfigError: it was saved under other settings, for other tensors or by another rank;
+            nothing is changed.
+    """
+    fixed = worker.members.fixed
+    if isinstance(saved, dict) and saved.keys() == {"state", "param_groups"}:
+        load_inner(worker.inner, copy.deepcopy(saved))
+        LOG.warning(
+            "rank %d: this state holds the inner optimizer alone: the rounds start anew, and "
+            "updates that were not sent yet are lost. To keep them, save each rank's "
+            "LocalSGD.state_dict(), or use thinwire.Snapshots", worker.members.rank,
+        )  # fmt: skip
+        return None
+    with _laid_out_as(worker, saved):
+        own = save(worker, group, 0, copies=False)
+        if not fixed and isinstance(saved, dict):
+            # The group knows whose state this is, and what of it still counts.
+            own["rank"] = saved.get("rank")
+        check(saved, own, worker.settings.exchange)
+        load_inner(worker.inner, copy.deepcopy(saved["inner"]))
+    settings = own["settings"]
+    del own  # It would keep the old vectors alive.
+    if worker.members.is_first:
+        for name, new in newer_defaults(settings, saved["settings"]).items():
+            LOG.info(
+                "this state was saved with %s %s; the run continues with the default, %s",
+                name, show(saved["settings"][name]), show(new),
+            )  # fmt: skip
+    if fixed:
+        # This frees the old vectors, so that the new ones can take their memory.
+        worker.store(RoundState(host.empty(0), {}, {}, worker.round))
+    kept = _round_state(saved, worker.device)
+    state = group.resume(worker, kept, saved)
+    # If the others go on without a worker, its local steps since the last round are out of date.
+    local: int = saved["local"] if fixed else 0
+    worker.store(state, saved["lr"], fixed and saved.get("ahead", local > 0))
+    if "stats" in saved:
+        worker.stats.load_state_dict(saved["stats"])
+    if worker.shared and "buffers" in saved and state.anchor is kept.anchor:
+        worker.shared.keep(saved["buffers"].to(worker.device, copy=True))
+    worker.write_anchor()
+    if not fixed:
+        # The model that the program loaded may be older than the group's.
+        worker.shared.write(worker.shared.agreed)
+        worker.run_coroutine(worker.broadcast_in_site())
+    return local
+
+
+def load_inner(inner: torch.optim.Optimizer, state: dict[str, Any]) -> None:
+    """Restores the inner optimizer from its own `state_dict`.
+
+    Raises:
+        ConfigError: the state has other parameter groups.
+    """
+    try:
+        inner.load_state_dict(state)
+    except ValueError as error:
+        raise ConfigError(f"the inner optimizer refuses this state: {error}") from error
+
+
+def _first_names(worker: Worker) -> list[str]:
+    """Returns the tensors that the rounds moved when this worker was made."""
+    return [name for name, _, _, part, *_ in worker.tensors if part == "parameter"]
+
+
+@contextmanager
+def _laid_out_as(worker: Worker, saved: dict[str, Any]) -> Iterator[None]:
+    """Makes rounds move the tensors that they moved when `saved` was made; undone on an error."""
+    before, named = worker.state, worker.named
+    names = _first_names(worker)
+    if isinstance(saved, dict):
+        names = saved.get("layout", names)
+    if names != list(worker.spans.names):
+        worker.take_change(worker.tracked.change_to(names, worker.device))
+    try:
+        yield
+    except BaseException:
+        worker.lay_out(named)
+        worker.store(before)
+        raise
+
+
+def check(saved: dict[str, Any], own: dict[str, Any], exchange: Exchange) -> None:
+    """Checks that a saved state fits this worker.
+
+    Args:
+        saved: what `save` returned then.
+        own: what it would return now.
+        exchange: the run's exchange; it knows which fields its state has.
+
+    Raises:
+        ConfigError: something is missing or does not fit; nothing has been changed.
+    """
+    if not isinstance(saved, dict):
+        raise ConfigError(f"{saved!r} is not a state of LocalSGD")
+    missing = sorted(own.keys() - saved.keys() - OPTIONAL)
+    if missing:
+        raise ConfigError(f"this state lacks {', '.join(missing)}; it was not saved by LocalSGD")
+    for name in ("format", "inner_class", "settings", "tensors", "rank"):
+        if (difference := _difference(name, saved[name], own[name])) is not None:
+            raise ConfigError(f"this state was saved with {difference}")
+    for name in ("round", "local"):
+        if type(saved[name]) is not int or saved[name] < 0:
+            raise ConfigError(f"this state's {name} is {saved[name]!r}; expected a whole number")
+    _check_tensors("mem", saved["mem"], own["mem"], lambda name: exchange.state_field(name).late)
+    _check_tensors("outer", saved["outer"], own["outer"])
+    for name in ("anchor", *(saved.keys() & own.keys() & {"buffers"})):
+        _check_tensors(name, {name: saved[name]}, {name: own[name]})
+
+
+def _round_state(saved: dict[str, Any], device: torch.device) -> RoundState:
+    """Returns a copy of the saved round state: rounds overwrite it."""
+    return RoundState(
+        anchor=_at_home(saved["anchor"], device),
+        exchange_state={name: _at_home(tensor, device) for name, tensor in saved["mem"].items()},
+        outer={name: _at_home(tensor, device) for name, tensor in saved["outer"].items()},
+        round=saved["round"],
+    )
+
+
+def _difference(name: str, saved: Any, own: Any) -> str | None:
+    """Returns how a field that must be equal differs, with both values, or None."""
+    if name == "tensors" and isinstance(saved, list):
+        saved, own = unwrapped(saved), unwrapped(own)
+    if name == "settings" and isinstance(saved, dict) and saved.get("N") != own["N"]:
+        return (
+            f"{saved.get('N')} ranks, but this run has {own['N']}. Start as many, or use "
+            "thinwire.Snapshots, which divides updates that were not sent yet among other ranks"
+        )
+    if name == "settings":
+        saved, own = without_memory(saved), without_memory(own)
+    if name in ("tensors", "settings") and isinstance(saved, type(own)):
+        found = mismatch_with_saved({name: own}, {name: saved})
+        return found and f"{found.name} {found.theirs}; here it is {found.mine}"
+    return None if saved == own else f"{name} {saved!r}; here it is {own!r}"
+
+
+def _check_tensors(
+    part: str,
+    saved: Any,
+    own: dict[str, Tensor],
+    late: Callable[[str], bool] = lambda name: False,
+) -> None:
+    names = saved.keys() ^ own.keys() if isinstance(saved, dict) else own.keys()
+    if any(not late(name) for name in names) or not isinstance(saved, dict):
+        raise ConfigError(f"this state's {part} holds {list(saved)}; expected {list(own)}")
+    for name, tensor in saved.items():
+        like = own.get(name)
+        fits = isinstance(tensor, Tensor) and (
+            like is None or (tensor.shape, tensor.dtype) == (like.shape, like.dtype)
+        )
+        if not fits or not piecewise.is_finite(tensor):
+            raise ConfigError(
+                f"this state's {part} {name!r} has another shape or dtype, or is not finite"
+            )
+
+
+def _at_home(tensor: Tensor, device: torch.device) -> Tensor:
+    # Vectors of floats are kept with the parameters; numbers and flags on the host.
+    vector = tensor.dim() == 1 and tensor.is_floating_point()
+    if vector and tensor.dtype == torch.float32:
+        return host.empty(len(tensor), device=device).copy_(tensor.detach())
+    return tensor.to(device if vector else host.CPU, copy=True)

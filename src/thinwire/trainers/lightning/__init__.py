@@ -1,0 +1,42 @@
+"""Rounds in Lightning: `Trainer(strategy=ThinwireStrategy(**preset))`. It needs `lightning`."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Any
+
+from thinwire.errors import ConfigError
+from thinwire.trainers.lightning.strategy import Strategy
+
+NEEDED = (
+    "configure_ddp",
+    "lightning_module_state_dict",
+    "load_optimizer_state_dict",
+    "on_validation_start",
+    "remove_checkpoint",
+)
+"""Methods that a recent Lightning calls on its strategy; older versions did not need them."""
+
+
+def __getattr__(name: str) -> Any:
+    if name != "ThinwireStrategy":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    # Two packages have the same content, and a trainer accepts only strategies of its own package.
+    old = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
+    package = "pytorch_lightning" if old else "lightning.pytorch"
+    try:
+        base = importlib.import_module(f"{package}.strategies").DDPStrategy
+    except ModuleNotFoundError as error:
+        way_out = "pip install 'thinwire[lightning]'"
+        raise ConfigError(f"{package} cannot be imported ({error}): {way_out}") from error
+    if missing := [asked for asked in NEEDED if not hasattr(base, asked)]:
+        version = getattr(importlib.import_module(package), "__version__", "of this version")
+        raise ConfigError(
+            f"{package} {version} has no DDPStrategy.{missing[0]}, and ThinwireStrategy needs it; "
+            "2.4 and newer have it: pip install -U 'thinwire[lightning]'"
+        )
+    held = {"__module__": __name__, "__doc__": Strategy.__doc__, "package": package}
+    made = type(name, (Strategy, base), held)
+    globals()[name] = made
+    return made

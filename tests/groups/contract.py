@@ -1,0 +1,62 @@
+"""What each way of training promises. The tests hold each cell, and docs/groups.md prints them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from ways import WAYS
+
+YES, REFUSED = "yes", "refused"
+ALL = (YES,) * 4
+
+TABLE: dict[str, tuple[str, str, str, str]] = {
+    "the default preset": ALL,
+    "`agreed_model()` and `model.state_dict()` between rounds": ALL,
+    "export of the agreed model": ALL,
+    "the same weights loaded before step 1": (YES, YES, REFUSED, REFUSED),
+    "the same weights loaded between rounds": (YES, YES, REFUSED, "count as learned; a warning"),
+    "weights loaded on one worker alone": (
+        REFUSED,
+        REFUSED,
+        REFUSED,
+        "count as learned; a warning",
+    ),
+    "a layer frozen between rounds": (YES, REFUSED, REFUSED, REFUSED),
+    "frozen weights that differ": ("all take rank 0's", REFUSED, REFUSED, REFUSED),
+    "`finish()` with local steps left": ALL,
+    "`finish()` after all loaded the same weights": ALL,
+    "`finish()` after each loaded other weights": ("their mean",) * 2 + ("each keeps its own",) * 2,
+    "stop, and resume by `Snapshots`": ALL,
+    "stop, and resume by `state_dict`": ALL,
+    "`Timed`": ALL,
+    "`outer_on`, `residual`": ALL,
+    "a bound, with three workers": (YES, YES, YES, "`thinwire hub --bound`"),
+    "a bound, with two workers": (REFUSED,) + ("off; a warning",) * 2 + ("off",),
+    "a NaN on one worker": ("all raise",) * 2 + ("it raises; the others go on",) * 2,
+    '`Watch(nonfinite="skip")`': (YES, REFUSED, REFUSED, REFUSED),
+    "`late`": (YES, YES, YES, REFUSED),
+    "`fragments`": (YES, YES, REFUSED, REFUSED),
+    '`buffers="average"`': (YES, YES, REFUSED, REFUSED),
+    "a warning if workers train on the same batches": (YES, YES, YES, "in the hub's log"),
+    "`attach`": ALL,
+}
+
+
+def cell(row: str) -> Callable[[Any], Any]:
+    """Runs a test for each way, as `way`, with that way's entry of a row as `promise`."""
+    cases = pytest.mark.parametrize(
+        ("way", "promise"), list(zip(WAYS, TABLE[row], strict=True)), ids=WAYS
+    )
+    return lambda test: pytest.mark.network(cases(test))
+
+
+def markdown() -> str:
+    """Returns the table as docs/groups.md has it."""
+    rows = [("", *WAYS), ("---",) * 5, *((row, *cells) for row, cells in TABLE.items())]
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+if __name__ == "__main__":
+    print(markdown(), end="")

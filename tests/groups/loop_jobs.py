@@ -1,0 +1,217 @@
+"""Programs with a loop of their own. None of them asks in which way it trains."""
+
+from __future__ import annotations
+
+import copy
+import time
+from typing import Any
+
+import torch
+from torch import nn
+from ways import H, Me, net
+
+import thinwire as tw
+
+
+class Loop:
+    """A model, its optimizer, and batches of this worker's own."""
+
+    def __init__(
+        self, me: Me, model: nn.Module | None = None, lr: float = 0.05, data: int | None = None,
+        attach: bool = False, **settings: Any,
+    ) -> None:  # fmt: skip
+        self.me, self.model, self.steps = me, net() if model is None else model, 0
+        trained = [p for p in self.model.parameters() if p.requires_grad]
+        inner = torch.optim.SGD(trained, lr=lr, momentum=0.5)
+        settings = {**tw.qsparse_local_sgd(H=H), **settings, "group": me.group()}
+        self.optimizer = (tw.attach if attach else tw.LocalSGD)(self.model, inner, **settings)
+        self._stepped = inner if attach else self.optimizer
+        self.draws = torch.Generator().manual_seed(100 + (me.rank if data is None else data))
+        me.meet("joined")
+
+    def step(self, factor: float = 1.0, pause: float = 0.0) -> None:
+        x = torch.randn(8, 16, generator=self.draws)
+        self._stepped.zero_grad()
+        (factor * (self.model(x) - x[:, :2]).square().mean()).backward()
+        time.sleep(pause)
+        self._stepped.step()
+        self.steps += 1
+
+    def train(self, rounds: int, **how: float) -> list[float]:
+        while self.optimizer.round < rounds:
+            self.step(**how)
+        return self.held()
+
+    def held(self) -> list[float]:
+        return values(self.model.parameters())
+
+
+def values(tensors: Any) -> list[float]:
+    return torch.cat([t.detach().flatten() for t in tensors]).tolist()
+
+
+def loss_of(weights: list[float]) -> float:
+    model, x = net(), torch.randn(512, 16, generator=torch.Generator().manual_seed(1))
+    nn.utils.vector_to_parameters(torch.tensor(weights), model.parameters())
+    with torch.no_grad():
+        return float((model(x) - x[:, :2]).square().mean())
+
+
+def trains(me: Me, rounds: int = 20, **settings: Any) -> dict[str, Any]:
+    loop = Loop(me, **settings)
+    loop.train(rounds)
+    with loop.optimizer.agreed_model():
+        agreed = loop.held()
+    residual = loop.optimizer.worker.state.exchange_state["residual"]
+    return {"agreed": agreed, "residual": str(residual.dtype)}
+
+
+def is_made(me: Me, **settings: Any) -> None:
+    Loop(me, **settings)
+
+
+def reads_between_rounds(me: Me) -> dict[str, Any]:
+    loop = Loop(me)
+    agreed = loop.train(3)
+    loop.step()
+    own, state = loop.held(), values(loop.model.state_dict().values())
+    with loop.optimizer.agreed_model():
+        shown = loop.held()
+    return {"agreed": agreed, "own": own, "state": state, "shown": shown, "after": loop.held()}
+
+
+def exports(me: Me) -> dict[str, Any]:
+    from safetensors.torch import load_file
+
+    from thinwire.snapshots.export import export
+
+    loop, disk = Loop(me), disk_of(me)
+    with tw.Snapshots(disk / "snapshots") as snapshots:
+        snapshots.resume(loop.model, loop.optimizer)
+        for step in range(7):
+            loop.step()
+            snapshots.after_step()
+            if step == 5:
+                agreed = loop.held()
+        snapshots.export(disk / "live")
+    me.meet("saved")
+    export(disk / "snapshots", disk / f"later-{me.rank}")
+    files = [load_file(disk / name / "model.safetensors") for name in ("live", f"later-{me.rank}")]
+    names = list(loop.model.state_dict())
+    return {"agreed": agreed, "exported": [values(file[n] for n in names) for file in files]}
+
+
+def disk_of(me: Me) -> Any:
+    """Ranks of a process group write one set of snapshots; other workers each have their own."""
+    return me.folder / ("disk" if me.way == "process group" else f"disk-{me.rank}")
+
+
+def changes(me: Me, after: int, who: Any = (0, 1), freezes: bool = False) -> dict[str, Any]:
+    loop = Loop(me, lr=1e-4)
+    loop.train(after)
+    me.meet("trained")
+    if me.rank in who and freezes:
+        loop.model[0].requires_grad_(False)
+    elif me.rank in who:
+        loop.model.load_state_dict(net(seed=7).state_dict())
+    before = loop.steps
+    try:
+        return {"end": loop.train(after + 3)}
+    except tw.ConfigError as error:
+        return {"error": str(error), "steps": loop.steps - before}
+
+
+def has_frozen_weights(me: Me) -> list[float]:
+    model = net()
+    model[0].requires_grad_(False).bias.add_(me.rank)
+    if me.way in ("bucket", "hub") and me.rank:
+        me.meet("first")  # So that it is known whose weights count.
+    group = me.group()
+    inner = torch.optim.SGD(model[2].parameters(), lr=0.1)
+    tw.LocalSGD(model, inner, group=group, **tw.qsparse_local_sgd(H=H))
+    me.meet("first", 1)
+    return values(model[0].parameters())
+
+
+def finishes(me: Me, loads: Any = None) -> dict[str, Any]:
+    loop = Loop(me)
+    last = loop.train(3)
+    loop.step()
+    loaded = None if loads is None else net(loads[me.rank]).state_dict()
+    if loaded is not None:
+        loop.model.load_state_dict(loaded)
+    loop.optimizer.finish()
+    loop.optimizer.finish()
+    loop.optimizer.leave()
+    state = values(loop.model.state_dict().values())
+    return {"last": last, "end": loop.held(), "state": state, "round": loop.optimizer.round}
+
+
+def kept(loop: Loop) -> dict[str, Any]:
+    optimizer = loop.optimizer
+    momenta = values(s["momentum_buffer"] for s in optimizer.state.values())
+    return {"round": optimizer.round, "residual": optimizer.residual.tolist(), "momenta": momenta}
+
+
+def resumes_by_snapshots(me: Me, rounds: int) -> dict[str, Any]:
+    loop = Loop(me, net(me.life - 1))
+    with tw.Snapshots(disk_of(me), every=2) as snapshots:
+        began = snapshots.resume(loop.model, loop.optimizer, draws=loop.draws) and kept(loop)
+        me.meet("resumed")
+        while loop.optimizer.round < rounds:
+            loop.step()
+            snapshots.after_step()
+    return {"began": began, "ended": kept(loop), "model": loop.held()}
+
+
+def resumes_by_state_dict(me: Me, rounds: int) -> dict[str, Any]:
+    loop, file, began = Loop(me, net(me.life - 1)), me.folder / f"state-{me.rank}.pt", None
+    if file.exists():
+        saved = torch.load(file)
+        # Each order is right.
+        for part in ("model", "optimizer")[:: 1 if me.rank else -1]:
+            getattr(loop, part).load_state_dict(saved[part])
+        loop.draws.set_state(saved["draws"])
+        began = kept(loop)
+    me.meet("resumed")
+    loop.train(rounds)
+    states = {part: getattr(loop, part).state_dict() for part in ("model", "optimizer")}
+    torch.save({**copy.deepcopy(states), "draws": loop.draws.get_state()}, file)
+    return {"began": began, "ended": kept(loop), "model": loop.held()}
+
+
+def by_the_clock(me: Me) -> dict[str, Any]:
+    loop = Loop(me, H=tw.Timed(seconds=0.3))
+    return {"end": loop.train(4, pause=0.01 + 0.09 * me.rank), "steps": loop.steps}
+
+
+def is_bounded(me: Me, rates: list[float], bound: Any) -> list[float]:
+    # A hub has its bound itself.
+    settings = {} if me.way == "hub" else {"exchange": tw.Gather(bound=bound)}
+    loop = Loop(me, lr=rates[me.rank], **settings)
+    for round in range(1, 4):
+        # A hub compares an update with those that came before it.
+        for turn in range(me.N) if me.way == "hub" else [me.rank]:
+            if turn == me.rank:
+                loop.train(round)
+            if me.way == "hub":
+                me.meet(f"turn-{round}-{turn}")
+    return loop.held()
+
+
+def meets_a_nan(me: Me, **settings: Any) -> dict[str, Any]:
+    loop = Loop(me, **settings)
+    before = loop.train(2)
+    try:
+        loop.step(factor=float("nan") if me.rank else 1.0)
+        return {"end": loop.train(5)}
+    except tw.NonFiniteError as error:
+        kept = loop.optimizer.anchor.tolist() == before
+        loop.optimizer.leave()
+        return {"error": str(error), "kept": kept}
+
+
+def shares_buffers(me: Me) -> list[float]:
+    model = nn.Sequential(nn.BatchNorm1d(16, affine=False), *net())
+    Loop(me, model, buffers="average").train(3)
+    return model[0].running_mean.tolist()

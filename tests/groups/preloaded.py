@@ -1,0 +1,20 @@
+"""What the workers of `ways.py` have before they are forked: imports, and loaded kernels."""
+
+from contextlib import suppress
+
+import torch
+
+import thinwire as tw
+from thinwire.kernels import cpu
+
+with suppress(ImportError):
+    import torchft  # noqa: F401
+import loop_jobs  # noqa: F401
+
+torch.set_num_threads(1)
+cpu.warm()
+model = torch.nn.Linear(16, 32)
+optimizer = tw.LocalSGD(model, torch.optim.SGD(model.parameters(), 0.1), **tw.qsparse_local_sgd(1))
+for _ in range(2):
+    model(torch.ones(1, 16)).sum().backward()
+    optimizer.step()

@@ -1,0 +1,192 @@
+"""The four ways to train, each with real workers: processes that talk over loopback or a folder.
+
+A job is a function of a module that `preloaded.py` imports. It gets a `Me`, and returns plain data.
+Workers are forked from one process that has imported torch already, so each starts at once.
+"""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing.forkserver
+import os
+import pickle
+import sys
+import time
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import thinwire as tw
+
+WAYS = ("process group", "elastic", "bucket", "hub")
+H = 2
+
+
+def net(seed: int = 0) -> nn.Module:
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 2))
+
+
+@dataclass
+class Me:
+    """One worker of a run, as its job sees it."""
+
+    way: str
+    rank: int
+    N: int
+    folder: Path
+    address: str = ""
+    life: int = 0
+
+    def group(self) -> Any:
+        """Returns what to pass as `group=`: the one argument in which the four ways differ."""
+        if self.way == "elastic":
+            from thinwire.elastic import Quorum
+
+            return Quorum(self.address, self.N, f"w{self.rank}", host="127.0.0.1", deadline=20)
+        if self.way == "bucket":
+            return tw.Bucket(self.folder / "bucket", self.rank, self.N, wait=20)
+        if self.way == "hub":
+            return tw.HubGroup(self.address, worker=f"w{self.rank}", patience=20)
+        if not dist.is_initialized():
+            store = f"file://{self.folder}/store-{self.life}"
+            wait = timedelta(seconds=60)
+            dist.init_process_group("gloo", store, wait, self.N, self.rank)
+        return None
+
+    def meet(self, name: str, N: int | None = None) -> None:
+        """Waits until N workers, by default all, have come here."""
+        (self.folder / f"met-{self.life}-{name}-{self.rank}").touch()
+        end = time.monotonic() + 60
+        while len(list(self.folder.glob(f"met-{self.life}-{name}-*"))) < (N or self.N):
+            assert time.monotonic() < end, f"not all workers came to {name!r}"
+            time.sleep(0.01)
+
+
+@dataclass
+class Ended:
+    """How a worker's job ended: its value or its error, and what thinwire logged and warned."""
+
+    value: Any = None
+    error: str = ""
+    trace: str = ""
+    log: str = ""
+
+
+def _work(job: Callable[..., Any], me: Me, given: dict[str, Any], file: Path) -> None:
+    os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "TORCHFT_USE_OTEL": "false", "HF_HUB_OFFLINE": "1"}
+    torch.set_num_threads(1)
+    log, handler = logging.getLogger("thinwire"), logging.FileHandler(file.with_suffix(".log"))
+    log.addHandler(handler)
+    log.setLevel(logging.INFO)
+    warnings.showwarning = lambda message, *_: log.warning("%s", message)
+    try:
+        ended = Ended(job(me, **given))
+    except Exception as error:
+        ended = Ended(None, f"{type(error).__name__}: {error}", traceback.format_exc())
+    file.with_suffix(".part").write_bytes(pickle.dumps(ended))
+    file.with_suffix(".part").replace(file)
+    # Its connections, and perhaps the store of a process group, stay until the test ends it.
+    time.sleep(300)
+
+
+@dataclass
+class Run:
+    """A run in one of the four ways; its hub or lighthouse outlives its workers."""
+
+    way: str
+    N: int
+    folder: Path
+    address: str = ""
+    hub: Any = None
+    lives: int = field(default=0, init=False)
+
+    def start(
+        self, job: Callable[..., Any], ranks: Any = None, enough: int | None = None, **given: Any
+    ) -> list[Ended | None]:
+        """Runs a job on these ranks; returns how each ended, or None for one that still waits.
+
+        Args:
+            job: gets a `Me` and `given`.
+            ranks: by default all.
+            enough: after so many have ended, the others are killed; by default all must end.
+        """
+        context = multiprocessing.get_context("forkserver")
+        # The server of forks does not get this process's `sys.path`.
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", os.pathsep.join([os.environ["PYTHONPATH"], *sys.path]))
+            context.set_forkserver_preload(["preloaded"])
+            multiprocessing.forkserver.ensure_running()
+        ranks, self.lives = list(range(self.N) if ranks is None else ranks), self.lives + 1
+        files = [self.folder / f"end-{self.lives}-{rank}" for rank in ranks]
+        with ExitStack() as running:
+            workers = []
+            for rank, file in zip(ranks, files, strict=True):
+                me = Me(self.way, rank, self.N, self.folder, self.address, self.lives)
+                workers.append(context.Process(target=_work, args=(job, me, given, file)))
+                workers[-1].start()
+                running.callback(workers[-1].join)
+                running.callback(workers[-1].kill)
+            end = time.monotonic() + 180
+            while sum(file.exists() for file in files) < (enough or len(files)):
+                well = time.monotonic() < end and all(worker.is_alive() for worker in workers)
+                assert well, [_read(file) or file.with_suffix(".log").read_text() for file in files]
+                time.sleep(0.02)
+        return [_read(file) for file in files]
+
+    def values(self, job: Callable[..., Any], ranks: Any = None, **given: Any) -> list[Any]:
+        """Runs a job that must end well on all ranks; returns their values, and keeps `logs`."""
+        ended = self.start(job, ranks, **given)
+        assert [each.trace for each in ended if each.error] == []
+        self.logs = [each.log for each in ended]
+        return [each.value for each in ended]
+
+
+def _read(file: Path) -> Ended | None:
+    if not file.exists():
+        return None
+    ended = pickle.loads(file.read_bytes())
+    ended.log = file.with_suffix(".log").read_text()
+    return ended
+
+
+@contextmanager
+def run_of(
+    way: str, folder: Path, N: int = 2, there: int | None = None, **hub: Any
+) -> Iterator[Run]:
+    """Starts what a way needs beside its workers.
+
+    Args:
+        way: one of `WAYS`.
+        folder: for all files of the run.
+        N: workers.
+        there: how many of them a lighthouse waits for; by default all.
+        hub: as `live_hub.Live` takes them; by default for `net()`, with H = 2.
+    """
+    run = Run(way, N, folder)
+    with ExitStack() as servers:
+        if way == "elastic":
+            pytest.importorskip("torchft")
+            from thinwire.elastic import Lighthouse
+
+            lighthouse = servers.enter_context(Lighthouse(there or N, 2.0, "127.0.0.1:0"))
+            run.address = f"http://127.0.0.1:{lighthouse.address.rpartition(':')[2]}"
+        if way == "hub":
+            from live_hub import live
+
+            from thinwire.hub.settings import HubSettings
+
+            hub = {"settings": HubSettings(H=H), "model": net(), **hub}
+            run.hub = servers.enter_context(live(folder / "hub", **hub))
+            run.address = run.hub.address
+        yield run

@@ -1,0 +1,116 @@
+"""What a program reads, saves and judges between two rounds is the model that all agree on."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from agreed_program import PROGRAMS
+from runtime_cases import Run, momentum, net, same_bits, vector
+from two_ranks_of import two_ranks_of
+
+import thinwire as tw
+from thinwire.runtime.finish import judge
+
+SETTINGS = {
+    "plain": {},
+    "half": {"model": lambda: net(dtype=torch.bfloat16)},
+    "late": {"late": 1},
+    "fragments": {"late": 1, "fragments": 2, "residual": "bfloat16"},
+    "anchor on the host": {"outer_on": "cpu"},
+}
+
+
+@pytest.fixture(scope="module")
+def ranks() -> list[dict]:
+    return two_ranks_of("agreed_program.py")
+
+
+@pytest.mark.network
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_two_ranks(ranks: list[dict], program: str) -> None:
+    assert ranks[0][program]
+    assert ranks[0][program] == ranks[1][program]
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+def test_judging_shows_one_model_and_changes_nothing(name: str) -> None:
+    method = {"H": 4, "inner": momentum, **SETTINGS[name]}
+    once, again = Run(2, **method).steps(11), Run(2, **method)
+    for _ in range(11):
+        again.step()
+        seen = []
+        for model, optimizer in zip(again.nets, again.shells, strict=True):
+            with optimizer.agreed_model(), optimizer.agreed_model():
+                seen.append(vector(model))
+        same_bits(*seen)
+    for one, other in zip(once.nets, again.nets, strict=True):
+        same_bits(vector(other), vector(one))
+
+
+def test_what_is_loaded_inside_stays() -> None:
+    run = Run(2, H=4).steps(2)
+    with run.shells[0].agreed_model():
+        run.nets[0].load_state_dict(net(seed=5).state_dict())
+    same_bits(vector(run.nets[0]), vector(net(seed=5)))
+
+
+def test_training_inside_is_refused() -> None:
+    model = net()
+    optimizer = tw.LocalSGD(model, momentum(model.parameters()))
+    with optimizer.agreed_model():
+        for call in (optimizer.step, optimizer.sync, optimizer.finish):
+            with pytest.raises(tw.ConfigError, match="leave the `with` block first"):
+                call()
+    optimizer.sync()
+
+
+def test_an_optimizer_with_two_modes_goes_on_in_the_same_bits() -> None:
+    class TwoModes(torch.optim.SGD):
+        """Shows its weights times 1.1 in an evaluation."""
+
+        def scale(self, factor: float) -> None:
+            with torch.no_grad():
+                for p in self.param_groups[0]["params"]:
+                    p.mul_(factor)
+
+        def eval(self) -> None:
+            self.scale(1.1)
+
+        def train(self) -> None:
+            self.scale(1 / 1.1)
+
+    method = {"H": 2, "inner": lambda params: TwoModes(params, lr=0.1)}
+    once, again = Run(2, **method).steps(7), Run(2, **method)
+    for _ in range(7):
+        again.step()
+        for model, optimizer in zip(again.nets, again.shells, strict=True):
+            before = vector(model)
+            optimizer.eval()
+            assert not torch.equal(before, vector(model))
+            with optimizer.agreed_model():
+                pass
+            optimizer.train()
+            same_bits(vector(model), before)
+    same_bits(vector(again.nets[1]), vector(once.nets[1]))
+    run = Run(2, **method)
+    run.shells[0].eval()
+    run.nets[0].load_state_dict(net(seed=5).state_dict())
+    run.shells[0].train()
+    torch.testing.assert_close(vector(run.nets[0]), vector(net(seed=5)) / 1.1)
+    assert not hasattr(Run(2).shells[0], "eval")
+
+
+@pytest.mark.parametrize(
+    ("wrote", "way"),
+    [((0, 0), "round"), ((1, 1), "mean"), ((1, 0), "first"), ((0, 1), "differ")],
+)
+def test_all_ranks_end_training_in_one_way(wrote: tuple[int, int], way: str) -> None:
+    heard = [{"written": bool(each), "sum": rank} for rank, each in enumerate(wrote)]
+    assert judge(heard) == {"way": way}
+
+
+def test_a_model_that_holds_no_values_yet_is_refused_with_the_way_out() -> None:
+    with torch.device("meta"):
+        model = torch.nn.Linear(4, 1)
+    with pytest.raises(tw.ConfigError, match=r"call model.to_empty\(device="):
+        tw.LocalSGD(model, torch.optim.SGD(model.parameters(), lr=0.1))
