@@ -10,11 +10,10 @@ from typing import Any
 
 from thinwire.base.text import for_figure, for_html
 from thinwire.errors import ConfigError
-from thinwire.runs.merge import BYTES
+from thinwire.runs.merge import BYTES, CLASSES
 from thinwire_cli.output import size
 from thinwire_cli.report.series import (
     AXES,
-    CLASSES,
     NORMS,
     PERCENT,
     Series,

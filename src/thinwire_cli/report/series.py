@@ -12,7 +12,7 @@ from string import ascii_uppercase
 from thinwire.base.busiest import ddp_link, times_fewer
 from thinwire.base.text import brief, one_line
 from thinwire.runs import Run
-from thinwire.runs.merge import RANKS, settings_of
+from thinwire.runs.merge import CLASSES, RANKS, settings_of
 from thinwire.runs.run import Line, finite, names_of
 from thinwire_cli.report.mean import Point, arrived, compared, mean, mean_curve, shared_end
 
@@ -38,7 +38,6 @@ NO_METRIC = {*AXES, *NORMS, "t", "event", "method", "round", "rounds", "tokens",
 PERCENT = ("accuracy", "test_error", "top1", "top5", "error")
 FIRST = ("test_error", "accuracy", "top1", "bits_per_byte", "loss")
 """Metrics that a reader asks for first."""
-CLASSES = ("header", "index", "scale", "value")
 NAMED = 3
 """Runs that a note names; it counts the others."""
 
