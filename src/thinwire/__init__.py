@@ -23,7 +23,7 @@ def __getattr__(name: str) -> Any:
         return import_module(f"thinwire.{name}")
     names = import_module("thinwire.names")
     if name != "__all__" and name not in names.__all__:
-        near = import_module("thinwire.errors").close_to(name, names.__all__)
+        near = import_module("thinwire.base.arguments").close_to(name, names.__all__)
         guess = f"; did you mean {near}?" if near else ""
         raise AttributeError(f"module 'thinwire' has no attribute {name!r}{guess}")
     # Kept, since to look through the folder takes a millisecond each time.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from laws.law_cases import OUTERS, generator, same_bits, same_values
+from exchange.law_cases import OUTERS, generator, same_bits, same_values
 
 import thinwire as tw
 

@@ -7,7 +7,7 @@ import json
 from dataclasses import FrozenInstanceError, fields
 
 import pytest
-from laws.law_cases import (
+from exchange.law_cases import (
     COMPRESSORS,
     EXCHANGES,
     NAMES,

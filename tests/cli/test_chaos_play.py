@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from chaos.chaos_cases import check, family, player, scenario
+from cli.chaos_cases import check, family, player, scenario
 
 from thinwire.errors import ConfigError
 from thinwire_cli.chaos.hosts import check_allowed

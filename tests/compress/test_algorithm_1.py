@@ -13,8 +13,8 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
-from laws.talks import contexts, update_frames
-from laws.talks import one_round as talk
+from exchange.talks import contexts, update_frames
+from exchange.talks import one_round as talk
 
 import thinwire as tw
 from thinwire import QSGD, Key, Levels, RandK, Rotated, Sign, Ternary, TopK

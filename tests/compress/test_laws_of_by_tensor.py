@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from laws.law_cases import COMPRESSORS, EXCHANGES, PEERS, SPANS, each_case, same_bits
+from exchange.law_cases import COMPRESSORS, EXCHANGES, PEERS, SPANS, each_case, same_bits
 
 import thinwire as tw
 from thinwire import QSGD, Identity, Key, Sign, TopK

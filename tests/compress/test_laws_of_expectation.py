@@ -12,8 +12,8 @@ from statistics import NormalDist
 
 import pytest
 import torch
-from laws.law_cases import COMPRESSORS as ALL
-from laws.law_cases import generator, keys, same_bits
+from exchange.law_cases import COMPRESSORS as ALL
+from exchange.law_cases import generator, keys, same_bits
 from torch import Tensor
 
 import thinwire as tw

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 from hub_cases import Worker, core
-from virtual.test_simulate_sizes import asks, really_said
+from simulate.test_simulate_sizes import asks, really_said
 
 import thinwire as tw
 from thinwire import kernels

@@ -123,6 +123,7 @@ class Group:
             [params], inner, compressor=s.compressor, exchange=s.exchange, outer=s.outer,
             group=elastic, ledger=Ledger(), watch=s.watch,
         )  # fmt: skip
+        optimizer._warned_of_inner = True  # The simulation steps it, and runs the rounds itself.
         life = Life(
             number, optimizer, elastic, params, elastic.joining(optimizer.worker), len(self.lives)
         )

@@ -66,6 +66,7 @@ class Mesh(Group):
                 exchange=s.exchange, outer=s.outer, group=elastic, ledger=Ledger(), watch=s.watch,
                 site=tw.Seat(0, 1, shard, self.S),
             )  # fmt: skip
+            optimizer._warned_of_inner = True  # The simulation steps it.
             talk, born = elastic.joining(optimizer.worker), len(self.lives)
             life = Life(number * self.S + shard, optimizer, elastic, params, talk, born)
             life.shard = shard

@@ -14,8 +14,9 @@ from elastic.elastic_sim import Simulated
 import thinwire as tw
 from thinwire.elastic import Lighthouse, Quorum
 from thinwire.elastic.history import History
-from thinwire.elastic.meet import StateTransfer, decide
+from thinwire.elastic.meet import decide
 from thinwire.errors import ConfigError, FrameError
+from thinwire.runtime.catch_up import StateTransfer
 
 with_torchft = pytest.mark.skipif(
     find_spec("torchft") is None, reason="torchft is not installed (the elastic extra)"
@@ -114,14 +115,14 @@ def test_workers_on_the_same_rounds_and_other_bits_have_diverged() -> None:
 def test_a_record_is_read_back_to_the_bit_and_a_broken_one_is_refused() -> None:
     history = History().after((1, 7), ("a", "b"))
     momentum = {"momentum": torch.randn(5), "count": torch.tensor([3])}
-    record = StateTransfer(history, torch.randn(5), momentum, torch.randn(2))
+    record = StateTransfer(history.to_json(), torch.randn(5), momentum, torch.randn(2))
     like = StateTransfer(
         History(), torch.zeros(5), {k: v * 0 for k, v in momentum.items()}, torch.zeros(2)
     )
     frame = record.seal(9, 1)
     assert len(frame) <= record.max_bytes
     told = like.unseal(frame, 9, 1)
-    assert told.history == history
+    assert History.from_json(told.history) == history
     assert torch.equal(told.anchor, record.anchor)
     assert torch.equal(told.outer["momentum"], momentum["momentum"])
     assert torch.equal(told.outer["count"], momentum["count"])

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 
 import torch
-from laws.law_cases import generator
+from exchange.law_cases import generator
 from stage import End, Stage, Tamper
 from torch import Tensor
 

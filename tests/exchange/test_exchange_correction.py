@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from laws.law_cases import same_bits
+from exchange.law_cases import same_bits
 from peer_talks import Seen, contexts, near, run, to_their_ends, total
 from test_exchange_gossip import CURVES, GOALS, START, UNBIASED, D, N, alike, delta32, delta64, path
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 import torch
-from laws.law_cases import same_bits
+from exchange.law_cases import same_bits
 from peer_talks import Seen, contexts, near, run, total
 
 import thinwire as tw

@@ -7,7 +7,7 @@ from statistics import NormalDist
 
 import pytest
 import torch
-from laws.law_cases import same_bits
+from exchange.law_cases import same_bits
 from peer_talks import Seen, contexts, fine, identical, near, normal, round_of, run, total
 
 import thinwire as tw

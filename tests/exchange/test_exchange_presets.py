@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from laws.law_cases import same_bits
+from exchange.law_cases import same_bits
 from peer_talks import near
 from torch import Tensor
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 import torch
-from laws.law_cases import generator, same_bits
+from exchange.law_cases import generator, same_bits
 from peer_talks import End, contexts, fine, near, normal, round_of, total
 from torch import Tensor
 

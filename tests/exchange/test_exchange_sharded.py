@@ -6,8 +6,8 @@ import logging
 
 import pytest
 import torch
-from laws.law_cases import same_bits
-from laws.sized_runs import DEFAULT, digest, learn, model_of, trained, worker_of
+from exchange.law_cases import same_bits
+from exchange.sized_runs import DEFAULT, digest, learn, model_of, trained, worker_of
 from peer_talks import contexts, fine, near, normal, round_of, total
 from runtime_cases import close
 

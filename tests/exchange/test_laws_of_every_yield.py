@@ -15,7 +15,7 @@ from itertools import combinations
 
 import pytest
 import torch
-from laws.plain_sim import D, Fault, Group, Setting, each_way, every_fault, learned
+from exchange.plain_sim import D, Fault, Group, Setting, each_way, every_fault, learned
 
 import thinwire as tw
 from thinwire import QSGD, Choco, Identity, Sign, TopK

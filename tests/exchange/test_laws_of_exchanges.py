@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 import torch
-from laws.law_cases import EXCHANGES, generator, same_bits, same_values
-from laws.talks import End, body_of, contexts, one_round, update_frames
-from laws.test_laws_of_every_yield import SETTINGS
+from exchange.law_cases import EXCHANGES, generator, same_bits, same_values
+from exchange.talks import End, body_of, contexts, one_round, update_frames
+from exchange.test_laws_of_every_yield import SETTINGS
 from peer_talks import total
 
 import thinwire as tw

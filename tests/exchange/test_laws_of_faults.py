@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 from broken_frames import FAULTS, address_of, flip, reseal
-from laws.law_cases import EXCHANGES, generator, same_bits
-from laws.talks import End, contexts, one_round
+from exchange.law_cases import EXCHANGES, generator, same_bits
+from exchange.talks import End, contexts, one_round
 
 import thinwire as tw
 from thinwire import QSGD, Identity, RandK, Rotated, Sign, TopK

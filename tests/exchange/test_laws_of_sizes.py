@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from laws.law_cases import COMPRESSORS, generator, same_bits, same_values
-from laws.sized_runs import METHODS, digest, in_lock_step, trained
+from exchange.law_cases import COMPRESSORS, generator, same_bits, same_values
+from exchange.sized_runs import METHODS, digest, in_lock_step, trained
 from peer_talks import contexts, fine, normal, round_of, total
 from thresholds import FEW_PARTS, MEMORY, PIECES, SMALL, WIRE, shrunk
 
@@ -82,7 +82,7 @@ def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path, monkey
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(folders))
     make_key_file(tmp_path / "run.key")
     keys = [str(tmp_path / "run.key")] if N <= 3 else []
-    with LocalGroup(N, "laws.sized_runs:over_gloo", {"keys": keys}) as ranks:
+    with LocalGroup(N, "exchange.sized_runs:over_gloo", {"keys": keys}) as ranks:
         ended = list(ranks.messages(600))
     for name in METHODS:
         for rank, expected in enumerate(in_lock_step(name, N)):

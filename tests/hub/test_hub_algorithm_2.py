@@ -11,8 +11,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from laws.law_cases import same_bits
-from laws.talks import RUN, SEED
+from exchange.law_cases import same_bits
+from exchange.talks import RUN, SEED
 
 import thinwire as tw
 from thinwire.algorithm.one_round import RoundState, one_round

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from exchange.law_cases import same_bits
 from hub_cases import (
     PER_WORKER,
     RUN,
@@ -23,7 +24,6 @@ from hub_cases import (
 )
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from laws.law_cases import same_bits
 
 import thinwire as tw
 from thinwire.base.flat import Spans

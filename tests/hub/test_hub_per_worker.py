@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from exchange.law_cases import same_bits
 from hub_cases import PER_WORKER, SIGNTOPK, SPANS, Worker, core, first_model, told
-from laws.law_cases import same_bits
 from live_hub import join, live, train
 
 import thinwire as tw

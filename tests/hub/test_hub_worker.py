@@ -108,8 +108,8 @@ def test_who_says_nothing_does_not_hold_up_a_drain(tmp_path: Path) -> None:
     [
         ({"worker": 5}, "worker is 5"),
         ({"worker": "a\ud800"}, "a worker's name must consist of printable"),
-        ({"exchange": "hub"}, r"exchange is 'hub'; write Hub\(\)"),
-        ({"exchange": tw.Gather()}, "give a Hub"),
+        ({"exchange": "hub"}, "exchange is 'hub', but a hub has an exchange of its own"),
+        ({"exchange": tw.Gather(bound=1.0)}, "thinwire hub --bound"),
         ({"compressor": 3}, "compressor is 3"),
         ({"H": 4.5}, "H=4.5: give a whole number"),
         ({"patience": -1.0}, "patience is -1.0"),

@@ -10,7 +10,7 @@ import logging
 
 import pytest
 import torch
-from laws.plain_sim import Fault, Group, Setting, each_way, every_fault
+from exchange.plain_sim import Fault, Group, Setting, each_way, every_fault
 from torch import nn
 
 import thinwire as tw

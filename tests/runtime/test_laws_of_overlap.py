@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 import torch
-from laws.plain_sim import Fault, Group, Setting, each_way, every_fault
-from laws.test_laws_of_every_yield import SETTINGS, check
+from exchange.plain_sim import Fault, Group, Setting, each_way, every_fault
+from exchange.test_laws_of_every_yield import SETTINGS, check
 from torch import nn
 
 import thinwire as tw

@@ -10,7 +10,7 @@ import torch
 
 import thinwire as tw
 from thinwire.algorithm.stats import Stats
-from thinwire.replica.summary import Progress
+from thinwire.replica.summary import Summary
 
 
 def join(caplog, **settings) -> list[str]:
@@ -46,7 +46,7 @@ def test_a_run_that_could_not_learn_says_so_when_it_ends(caplog) -> None:
     C = tw.TopK(density=0.01)
     run = SimpleNamespace(anchor=torch.zeros(4), residual=None, stats=Stats())
     run.settings = SimpleNamespace(compressor=C)
-    progress, run.stats.rounds = Progress(run), 3
+    progress, run.stats.rounds = Summary(run), 3
     run.anchor = torch.ones(4)
     way_out = "Let the first rounds send more: TopK(density=0.01, thinning=0.75)"
     for unsent, said in ((0.4, []), (0.6, [way_out])):

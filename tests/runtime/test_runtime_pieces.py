@@ -12,7 +12,7 @@ from runtime_cases import Run, net, put, same_bits, sgd, vector
 import thinwire as tw
 from thinwire.base import host, piecewise
 from thinwire.exchange import chain
-from thinwire.runtime.finish import _take_written
+from thinwire.runtime.finish import take_written
 
 IN_PLACE = {"compressor": tw.TopK(k=5), "exchange": tw.Gather(), "H": 2}
 
@@ -25,7 +25,12 @@ def _pieces(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def finish(run: Run, written: list[bool]) -> None:
-    run.cluster.run([_take_written(s.worker, w) for s, w in zip(run.shells, written, strict=True)])
+    run.cluster.run(
+        [
+            take_written(s.worker, w, s.worker.members.place)
+            for s, w in zip(run.shells, written, strict=True)
+        ]
+    )
 
 
 @pytest.mark.usefixtures("_pieces")

@@ -181,7 +181,7 @@ def test_as_if_multiplies_what_is_sent_and_books_it() -> None:
         ({"late": 4}, "late='auto'"),
         ({"fragments": 9, "H": tw.Timed(seconds=1, at_most=8)}, "at_most=8"),
         ({"fragments": 2, "H": tw.Timed(seconds=1, as_if=8)}, "as_if"),
-        ({"exchange": tw.Asynchronous(), "outer": tw.Adopt()}, "rounds that all workers begin"),
+        ({"exchange": tw.Asynchronous(), "outer": tw.Adopt()}, "at which step each one sends"),
         ({"due": lambda local: False}, "due="),
     ],
 )

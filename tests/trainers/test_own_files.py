@@ -11,7 +11,7 @@ import torch
 
 import thinwire as tw
 from thinwire.huggingface import last_checkpoint
-from thinwire.replica.summary import Progress
+from thinwire.replica.summary import Summary
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.huggingface import OwnFiles
 from thinwire.trainers.rank_state import own_state, resume_rounds, write_own_state
@@ -103,7 +103,7 @@ def test_a_resumed_trainer_is_not_warned_of_a_short_run(tmp_path: Path, caplog) 
     for resumed in (False, True):
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
         rounds = tw.attach(model, inner, **tw.qsparse_local_sgd(H=1, density=0.01))
-        progress = rounds.worker.progress = Progress(rounds.worker)
+        progress = rounds.worker.summary = Summary(rounds.worker)
         assert not resumed or resume_rounds(rounds, str(tmp_path / "own.pt"))
         model(torch.ones(300)).sum().backward()
         inner.step()

@@ -95,7 +95,7 @@ def test_the_wrong_step_is_refused_and_detached_steps_are_plain_ones() -> None:
     model = net()
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     rounds = tw.attach(model, inner, **{**METHOD, "H": 1})
-    with pytest.raises(tw.ConfigError, match=r"call its step\(\)"):
+    with pytest.raises(tw.ConfigError, match=r"Call step\(\) on your own"):
         rounds.step()
     rounds.detach()
     gradients(model, 0)

@@ -16,16 +16,16 @@ from thinwire.transport.base import AllReduceOp, CommResult, CommStep, GroupOp
 from thinwire.wire.frame import BUFFER_PART, REPAIR_PART, Kind, kind_of, part_of
 
 REPAIR = "REPAIR"
+KEYS = {int(kind): kind.name for kind in Kind} | {Kind.UPDATE: "SAID", Kind.REPAIR_REQUEST: "PLEA"}
+"""The key under which each kind of frame is counted; programs and saved states know these."""
 UP = (
-    *(k.name for k in (Kind.UPDATE, Kind.ALARM, Kind.CHANGED, Kind.SILENCE)),
-    *(k.name for k in (Kind.REPAIR_REQUEST, Kind.NUMBER)),
+    *(KEYS[k] for k in (Kind.UPDATE, Kind.ALARM, Kind.CHANGED, Kind.SILENCE)),
+    *(KEYS[k] for k in (Kind.REPAIR_REQUEST, Kind.NUMBER)),
     REPAIR,
 )
 DOWN = (Kind.REPLY.name, Kind.MEAN.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
 LOST = "LOST"
 NOT_SUMS = ("shares", "held", "witness", "_d", "_N")
-KEYS = {int(kind): kind.name for kind in Kind} | {Kind.UPDATE: "SAID", Kind.REPAIR_REQUEST: "PLEA"}
-"""The key under which each kind of frame is counted; programs and saved states know these."""
 PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.algorithm.stats import UP, RoundReport, category_of
+from thinwire.algorithm.stats import KEYS, UP, RoundReport, category_of
 from thinwire.base.host import Bytes
 from thinwire.exchange.hub import Head
 from thinwire.optimizer import LocalSGD
@@ -19,7 +19,7 @@ from thinwire.wire.body import CLASSES, Reader
 from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, address_of, part_of
 from thinwire.wire.sections import sections
 
-PAYLOADS = (Kind.UPDATE.name, Kind.REPAIR_REQUEST.name)
+PAYLOADS = (KEYS[Kind.UPDATE], KEYS[Kind.REPAIR_REQUEST])
 
 
 class Measured:

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.algorithm.ledger import Ledger, fold
-from thinwire.algorithm.stats import category_of
+from thinwire.algorithm.stats import KEYS, category_of
 from thinwire.base.host import Bytes
 from thinwire.elastic import Quorum
 from thinwire.elastic.history import Attempt
@@ -148,7 +148,7 @@ class FaultyTransport:
         sources = [take.source for take in step.recvs]
         for at, (source, frame) in enumerate(zip(sources, frames, strict=True)):
             # Gossip continues if a message is missing, and asks again; any other kind must arrive.
-            may_drop = source != self.rank and category_of(frame) == Kind.UPDATE.name
+            may_drop = source != self.rank and category_of(frame) == KEYS[Kind.UPDATE]
             if may_drop and self._faults.lost():
                 frames[at] = b""
         return frames
