@@ -14,7 +14,7 @@ KINDS = ("safetensors", "dcp")
 
 def export(
     snapshots: Annotated[
-        str, typer.Argument(help="Folder or URL that tw.Snapshots or tw.Bucket writes to.")
+        str, typer.Argument(help="Folder or URL of tw.Snapshots or tw.Bucket, or a hub's --state.")
     ],
     folder: Annotated[Path, typer.Argument(help="Folder into which the model is written.")],
     step: Annotated[
@@ -29,13 +29,13 @@ def export(
         Path | None, typer.Option(help="Key file of the run, if its bucket is encrypted.")
     ] = None,
 ) -> None:
-    """Write the model of a snapshot, or of a run over a bucket, for other programs.
+    """Write the model of a snapshot, a bucket or a hub, for other programs.
 
     This is the model on which all workers agreed in their last round, without
     the local steps since then. Its parameters have the names that they have
     without any wrapper. If it is a model of transformers, from_pretrained loads
-    the folder. The model of a bucket can be read at any time, also while
-    workers train.
+    the folder; if it has adapters, PeftModel.from_pretrained does. A bucket or
+    a hub can be read at any time, also while workers train.
     """
     from thinwire_cli.output import echo
 
@@ -45,9 +45,17 @@ def export(
         raise ConfigError(f"{snapshots} is no folder; give the folder of the run's Snapshots")
     from thinwire.base.store import open_store
     from thinwire.bucket.reader import newest_model, settings_in
+    from thinwire.hub.reader import hub_model, is_hub_state
     from thinwire.snapshots.export import export as write
     from thinwire.snapshots.export import write_model
 
+    if "://" not in snapshots and is_hub_state(Path(snapshots)):
+        if step is not None:
+            raise ConfigError(f"--step {step}: a hub holds the newest model alone; leave it out")
+        updates, trained = hub_model(Path(snapshots))
+        write_model(folder, trained, kind, {"updates": updates})  # type: ignore[arg-type]
+        echo(f"{folder}: the trained parameters of the hub {snapshots} after {updates} updates")
+        return
     if settings_in(store := open_store(snapshots, key=key)) is not None:
         if step is not None:
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")
@@ -56,5 +64,5 @@ def export(
         echo(f"{folder}: the model of {snapshots} after {round} rounds")
         return
     first = write(snapshots, folder, step, kind)  # type: ignore[arg-type]
-    where = folder / "model.safetensors" if kind == "safetensors" else folder
+    where = folder / "model.safetensors" if (folder / "model.safetensors").exists() else folder
     echo(f"{where}: the model of {first.N} workers after step {first.step}")

@@ -215,3 +215,20 @@ def shares_buffers(me: Me) -> list[float]:
     model = nn.Sequential(nn.BatchNorm1d(16, affine=False), *net())
     Loop(me, model, buffers="average").train(3)
     return model[0].running_mean.tolist()
+
+
+def has_two_optimizers(me: Me) -> dict[str, Any]:
+    model, draws = net(), torch.Generator().manual_seed(me.rank)
+    both = [
+        tw.LocalSGD(own, kind(own, lr=0.05), group=me.group(), **tw.qsparse_local_sgd(H=H))
+        for kind, layer in ((torch.optim.SGD, model[0]), (torch.optim.AdamW, model[2]))
+        for own in [list(layer.parameters())]
+    ]
+    for _ in range(5):
+        agreed = values(model.parameters())
+        model.zero_grad()
+        model(torch.randn(8, 16, generator=draws)).square().mean().backward()
+        for optimizer in both:
+            optimizer.step()
+    saved = values(model.state_dict().values())
+    return {"agreed": agreed, "saved": saved, "own": values(model.parameters())}

@@ -59,6 +59,13 @@ def test_between_rounds_a_program_reads_the_agreed_model(way, promise, tmp_path)
         assert each["state"] == each["shown"] == each["agreed"] != each["own"] == each["after"]
 
 
+@pytest.mark.network
+def test_with_two_optimizers_on_one_model_a_save_holds_the_agreed_one(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        first, second = run.values(jobs.has_two_optimizers)
+    assert first["saved"] == second["saved"] == first["agreed"] != first["own"]
+
+
 @cell("export of the agreed model")
 def test_an_export_holds_the_agreed_model(way, promise, tmp_path) -> None:
     pytest.importorskip("safetensors")

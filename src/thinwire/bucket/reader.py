@@ -22,7 +22,7 @@ from thinwire.exchange import RoundContext
 from thinwire.exchange.partial_gather import mean_of_listed
 from thinwire.replica.parameters import unwrapped_name
 from thinwire.runtime.catch_up import StateTransfer
-from thinwire.snapshots.content import files_beside
+from thinwire.snapshots.beside import files_beside
 from thinwire.snapshots.export import Exported
 
 SETTINGS = "run.json"

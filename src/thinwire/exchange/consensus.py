@@ -208,7 +208,14 @@ def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | 
         for side in (root, other)
     )
     found = mismatch(ours, its)
-    return found and f"{head}{found.name}: {found.theirs} against {found.mine}{tail}"
+    if found is not None:
+        return f"{head}{found.name}: {found.theirs} against {found.mine}{tail}"
+    # Runs that earlier releases stored know nothing of quantized weights.
+    mine, theirs = root.get("quantized"), other.get("quantized")
+    if not (isinstance(mine, dict) and isinstance(theirs, dict)) or mine == theirs:
+        return None
+    name = next(name for name in (*mine, *theirs) if mine.get(name) != theirs.get(name))
+    return f"{head}the frozen, quantized tensor {name!r}; load the same base on all workers"
 
 
 class Mismatch(NamedTuple):

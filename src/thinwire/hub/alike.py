@@ -9,13 +9,18 @@ from typing import Any
 
 from isal.isal_zlib import crc32
 
+from thinwire.base.files import write_atomically
 from thinwire.base.host import Bytes
+from thinwire.errors import ConfigError
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.runtime.group import warn_of_twins
+from thinwire.snapshots.beside import KNOWN
 from thinwire.wire.frame import HEADER, address_of
 
 LOG = logging.getLogger("thinwire.hub")
 FILE = "frozen.json"
+FILES = "files.json"
+"""What the first worker sent for an export: the config of its model, or of its adapters."""
 MOST = 1024
 """How many first updates a hub remembers, and how many layouts of frozen weights."""
 
@@ -57,8 +62,8 @@ class Alike:
         if layout not in self._frozen and len(self._frozen) < MOST:
             self._frozen[layout] = [values, worker]
             try:
-                self._file.write_text(json.dumps(self._frozen))
-            except OSError as error:
+                write_atomically(self._file, json.dumps(self._frozen).encode())
+            except (OSError, ConfigError) as error:
                 LOG.warning("%s cannot be written: %s", self._file, error)
         known, first = self._frozen.get(layout, (values, worker))
         if known != values:
@@ -69,6 +74,15 @@ class Alike:
                 f"remove {FILE} from the hub's state and start the hub again",
             )
 
+    def keep_files(self, files: Any) -> None:
+        """Keeps what a worker sent for `thinwire export`, unless an earlier one has."""
+        file = self._file.with_name(FILES)
+        if files and not file.exists():
+            try:
+                write_atomically(file, json.dumps(files).encode())
+            except (OSError, ConfigError) as error:
+                LOG.warning("%s cannot be written: %s", file, error)
+
     def note_update(self, worker: str, frame: Bytes) -> None:
         """Warns if a worker's first update is identical to that of another."""
         if address_of(frame).round:
@@ -77,3 +91,12 @@ class Alike:
         if len(self._firsts) < MOST:
             self._firsts.setdefault(checksum, worker)
         warn_of_twins({self._firsts.get(checksum, worker): checksum, worker: checksum}, LOG)
+
+
+def files_in(folder: Path) -> dict[str, str]:
+    """Returns the files that a hub keeps for an export, by name; a worker chose their content."""
+    try:
+        kept = json.loads((folder / FILES).read_bytes())
+        return {name: kept[name] for name in KNOWN if isinstance(kept.get(name), str)}
+    except (FileNotFoundError, ValueError, AttributeError):
+        return {}

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import nn
 
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
@@ -25,6 +26,7 @@ from thinwire.hub.settings import Description, HubSettings
 from thinwire.outer import Adopt, Average
 from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup, ranks_within
+from thinwire.replica.frozen import quantized_sums
 from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import (
     Given,
@@ -40,6 +42,7 @@ from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import resumed
 from thinwire.runtime.group import Group, Options, listed
 from thinwire.runtime.round import Round
+from thinwire.snapshots.beside import files_beside
 from thinwire.transport import CommCoroutine
 from thinwire.wire.body import Reader
 
@@ -108,6 +111,7 @@ class HubGroup(Group):
         self._claimed: Description = {}
         self._transport: HubTransport | None = None
         self._warned_of_change = False
+        self.files: dict[str, str] = {}
 
     def __repr__(self) -> str:
         return f"HubGroup({self._line.endpoint.address!r}, worker={self.name!r})"
@@ -177,6 +181,7 @@ class HubGroup(Group):
 
         tensors = described(named_parameters(given), "parameter")
         about = {"settings": self._claimed, "tensors": tensors, "frozen": _frozen(given)}
+        about["files"] = files_beside(given) if isinstance(given, nn.Module) else self.files
         self._transport = hub = HubTransport(self._line, self.name, self._weight, about)
         return Membership(hub, hub.rank, N=0, size=0, fixed=False, run=hub.run)
 
@@ -261,5 +266,6 @@ def _chosen(options: Options) -> Description:
 def _frozen(given: Given) -> list[str] | None:
     """Returns hashes of the layout and the values of a model's frozen weights, if it has any."""
     sums = unwrapped(summed(named_frozen(given, buffers=False)))
+    sums += [list(named) for named in quantized_sums(given).items()]
     both = [tensor[:-1] for tensor in sums], sums
     return [sha256(json.dumps(part).encode()).hexdigest()[:16] for part in both] if sums else None

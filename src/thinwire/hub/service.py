@@ -410,7 +410,9 @@ class Service(HubServicer):
             raise Rejected(RejectCode.AGAIN, GOING)
         check_hello(hello, self.description)
         if hello.description:
-            self._alike.check_frozen(hello.worker, json.loads(hello.description).get("frozen"))
+            about = json.loads(hello.description)
+            self._alike.check_frozen(hello.worker, about.get("frozen"))
+            self._alike.keep_files(about.get("files"))
             return
         if hello.run != self.core.run:
             raise Rejected(

@@ -35,6 +35,7 @@ from thinwire.runtime.group import GROUP, Group, Options
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import Round
 from thinwire.runtime.state_dict import load, save
+from thinwire.snapshots.beside import files_beside
 from thinwire.transport.base import Alone, CommCoroutine, at_site
 from thinwire.wire.frame import BUFFER_PART
 
@@ -85,6 +86,8 @@ class HubSite(Group):
         """Joins the hub; the parameters of all ranks become the hub's, and so does their H."""
         worker.run_coroutine(join_site(worker))
         self._gather(worker)
+        if isinstance(worker.given, nn.Module):
+            self.hub.files = files_beside(worker.given)
         worker.run_coroutine(_on_first(worker, self._enter))
         own: dict[str, Any] = {}
         if (speaker := self.speaker) is not None:

@@ -204,7 +204,8 @@ def compare_changes(infos: list[Info]) -> Info:
                 f"rank {rank} and rank 0 no longer train the same model: they differ in {where}. "
                 f"Since the last round, on rank {rank} {info.get('what')}; on rank 0 "
                 f"{root.get('what')}. Load, freeze or add the same tensors on all ranks, between "
-                "two rounds"
+                "two rounds. Methods that write by each rank's own state, such as the pruning of "
+                "AdaLoRA, do not work with local steps"
             )
     return {"error": error, "apart": len({str(info.get("left")) for info in infos}) > 1}
 

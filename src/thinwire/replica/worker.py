@@ -22,6 +22,7 @@ from thinwire.exchange import ExchangeState, RoundContext
 from thinwire.kernels.selfcheck import usable
 from thinwire.replica.buffers import SharedBuffers, named_buffers
 from thinwire.replica.changes import Change, TrackedModel, carried
+from thinwire.replica.frozen import FrozenWatch, quantized_sums
 from thinwire.replica.membership import Membership, Place
 from thinwire.replica.parameters import (
     Given,
@@ -69,6 +70,8 @@ class Worker:
         stats: bytes so far, by kind of frame.
         agreed_settings, tensors: as plain data, what all ranks must share.
         frozen: the tensors that no round moves, and `sums` their checksums.
+        quantized: the checksums of quantized weights, which are not among `frozen`.
+        frozen_watch: finds writes to `frozen`.
         reads_own: whether `state_dict` of the model returns this worker's own tensors.
         summary: logs the end of the run, on the first rank.
     """
@@ -96,7 +99,8 @@ class Worker:
         # A worker that joins a run later has buffers that have seen other data.
         alone = members.fixed and not members.has_peers
         self.frozen: Named = [] if alone else named_frozen(given, buffers=members.fixed)
-        self.sums = summed(self.frozen)
+        self.sums, self.quantized = summed(self.frozen), {} if alone else quantized_sums(given)
+        self.frozen_watch = FrozenWatch(self.frozen, self.inner)
         self.tensors = described(named, "parameter", site) + described(buffers, "buffer", site)
         self.agreed_settings = settings.to_json(members.N, site.size)
         if isinstance(settings.compressor, ByTensor):
@@ -208,6 +212,31 @@ class Worker:
         state = carried(self.state, self.named, change)
         self.lay_out(change.named)
         self.state, self.change = state, None
+
+    def check_frozen(self, agreed: bool = False) -> None:
+        """Raises a ConfigError if the program has given this worker frozen weights of its own.
+
+        Args:
+            agreed: whether the model has held the agreed weights since the last call. What a
+                program computes from them is equal on all workers.
+        """
+        if not self.frozen_watch or self.settings.watch.frozen == "ignore":
+            return
+        if agreed and self.members.fixed:
+            self.frozen_watch.accept()
+        elif (name := self.frozen_watch.written()) is not None:
+            why = (
+                "while the model held local steps of this worker, so it now differs between "
+                "workers. Merge or copy weights right after a round, after optimizer.sync(), or "
+                "inside `with optimizer.agreed_model():`"
+                if self.members.fixed
+                else "and workers that are away or come later cannot follow. Merge weights before "
+                "LocalSGD is made, in a new run"
+            )
+            raise ConfigError(
+                f"rank {self.place[0]}, round {self.round}: the frozen tensor {name!r} was written "
+                f"to {why}. If each worker may have its own, give watch=tw.Watch(frozen='ignore')"
+            )
 
     def start_again(self) -> None:
         """Starts at round 0 from what the model holds now, its frozen tensors and buffers, too."""

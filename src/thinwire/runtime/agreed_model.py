@@ -26,6 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import flat, host, piecewise
+from thinwire.base.heap import objects_of
 from thinwire.errors import ConfigError
 from thinwire.replica.parameters import Given, unwrapped_name
 from thinwire.replica.site import Named, held_as, local
@@ -76,7 +77,7 @@ class AgreedModel:
 
     Args:
         runner: the worker's runner.
-        given: what `LocalSGD` was given; if a module, its `state_dict` returns agreed tensors.
+        given: what `LocalSGD` was given; `state_dict` of its modules returns agreed tensors.
         modes: the train and eval modes of the inner optimizer.
     """
 
@@ -89,22 +90,39 @@ class AgreedModel:
         self._versions_at_step: int | None = None
         self._laid_out: tuple[Named, dict[int, slice], bool] = ([], {}, True)
         self._module = given if isinstance(given, nn.Module) else None
-        if self._module is None or worker.members.is_simulated:
+        self._hooked = worker.members.is_simulated
+        if self._module is not None:
+            self._hook(self._module.modules())
+
+    def _hook(self, modules: Iterable[nn.Module]) -> None:
+        """Makes `state_dict` of these modules return agreed tensors."""
+        if self._hooked:
             return
+        self._hooked = True
         hooks = StateHook(self), BeforeLoadHook(self), AfterLoadHook(self)
-        for module in self._module.modules():
+        for module in modules:
             module._register_state_dict_hook(hooks[0])  # type: ignore[no-untyped-call]
             module._register_load_state_dict_pre_hook(hooks[1], with_module=True)  # type: ignore[no-untyped-call]
             module.register_load_state_dict_post_hook(hooks[2])  # type: ignore[no-untyped-call]
         self_ = ref(self)
-        worker.unsent.reads_agreed = lambda: (me := self_()) is not None and me.in_states
+        self._worker.unsent.reads_agreed = lambda: (me := self_()) is not None and me.in_states
+
+    def _hook_owners(self) -> None:
+        """Finds the modules of parameters that were given alone, as to one of two optimizers."""
+        if not self._hooked and self._worker.has_others:
+            own = {id(p) for _, p in self._worker.named}
+            # A module that is being made may have no parameters yet.
+            held = ((m, vars(m).get("_parameters", {})) for m in objects_of(nn.Module))
+            self._hook(m for m, params in held if any(id(p) in own for p in params.values()))
 
     # In the parameters themselves.
 
     @contextmanager
     def shown(self, mean: bool) -> Iterator[None]:
         """Puts the agreed model into the parameters; see `LocalSGD.agreed_model`."""
+        worker = self._worker
         if self._depth == 0:
+            worker.check_frozen(agreed=not worker.ahead)
             self._show(mean)
         self._depth += 1
         try:
@@ -113,6 +131,8 @@ class AgreedModel:
             self._depth -= 1
             if self._depth == 0:
                 self._hide()
+                if worker.members.fixed:
+                    worker.check_frozen(agreed=True)
 
     def check_hidden(self, call: str) -> None:
         """Raises a ConfigError if training is about to continue inside `agreed_model()`."""
@@ -239,6 +259,7 @@ class AgreedModel:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Restores in the model what this worker had learned when it saved this state."""
+        self._hook_owners()
         self._aside = None
         self._own = Own(state["inner"])
         if not self._worker.members.fixed and not self._each_once:
@@ -263,6 +284,7 @@ class AgreedModel:
     def stepped(self) -> None:
         """Notes a local step or a round: weights loaded later are the program's own choice."""
         self._own, self._versions_at_step = None, self._versions()
+        self._hook_owners()
 
     def model_is_loaded(self, module: nn.Module) -> None:
         """Keeps a module's tensors between two rounds, before something is loaded into it.

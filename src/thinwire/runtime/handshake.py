@@ -7,6 +7,7 @@ import logging
 from typing import Any
 
 from isal.isal_zlib import crc32
+from torch import nn
 
 from thinwire.errors import ConfigError
 from thinwire.exchange.chain import adopt, broadcast
@@ -34,6 +35,13 @@ def join(worker: Worker) -> CommCoroutine[None]:
         yield from adopt(local(worker.frozen[number][1]), members.run, *worker.place)
     if apart:
         worker.shared.begin()
+        worker.frozen_watch.accept()
+    frozen = [worker.frozen[n][0] for n in apart if isinstance(worker.frozen[n][1], nn.Parameter)]
+    if frozen and members.is_first:
+        LOG.info(
+            "%d frozen tensors differ between ranks, first %r: all have received rank 0's",
+            len(frozen), frozen[0],
+        )  # fmt: skip
     if not equal:
         worker.restart((yield from broadcast(worker.state.anchor, members.run, 0, *worker.place)))
     yield from worker.broadcast_in_site()
@@ -97,4 +105,5 @@ def handshake(worker: Worker) -> dict[str, Any]:
         return {"problem": str(worker.members.problem)}
     # `watch` may change from one start to the next, but must be equal on all ranks.
     settings = {**worker.agreed_settings, "watch": worker.settings.watch.to_json()}
-    return hello(__version__, settings, worker.tensors, worker.state.anchor, worker.sums)
+    own = hello(__version__, settings, worker.tensors, worker.state.anchor, worker.sums)
+    return own | ({"quantized": worker.quantized} if worker.quantized else {})

@@ -63,7 +63,7 @@ class RoundRunner:
         self._on_way: deque[Round] = deque()
         # For late="auto": the local steps this rank's last rounds needed, and what all agreed on.
         self._needed: deque[int] = deque([1], maxlen=LOOKS_BACK)
-        self._agreed_late = 1
+        self._agreed_late, self._loaded = 1, False
         # Neither function refers to this object: else it, and its connections, would not be freed
         # at once.
         self._thread = WorkThread(worker.run_coroutine, worker.abort)
@@ -85,6 +85,9 @@ class RoundRunner:
             ConfigError: the workers of this group cannot take the change over, or not now.
         """
         worker, fresh = self.worker, self.worker.tracked.fresh
+        if fresh or not worker.ahead or self._loaded:
+            worker.check_frozen(agreed=True)
+        self._loaded = False
         change = worker.tracked.look(worker.state.anchor, not worker.ahead, worker.change)
         if change is None or change is worker.change:
             return
@@ -218,6 +221,7 @@ class RoundRunner:
 
     def _begin(self, late: int, called: bool = False) -> WorkCoroutine[None]:
         """Begins a round; if `late` is 0, also finishes and applies it."""
+        self.worker.check_frozen(agreed=not self.worker.ahead)
         round = Round.of(self.worker, self.begun, self.local, late, called)
         round.work = Work(self._communicate(round))
         self.local = 0
@@ -339,7 +343,7 @@ class RoundRunner:
         local = load(self.worker, self.group, state_dict)
         if local is None:
             return
-        self.local = local
+        self.local, self._loaded = local, True
         self._on_way.clear()
         # A worker that the others do not wait for resumes from the agreed model, which has them.
         for saved in state_dict.get("on_way", ()) if self.worker.members.fixed else ():

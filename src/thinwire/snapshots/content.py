@@ -7,6 +7,7 @@ import json
 import logging
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
@@ -21,10 +22,21 @@ from thinwire.exchange import Exchange
 from thinwire.exchange.base import ExchangeState
 from thinwire.exchange.consensus import mismatch, mismatch_with_saved
 from thinwire.optimizer import LocalSGD
+from thinwire.replica.frozen import quantized_sums
 from thinwire.replica.parameters import unwrapped, unwrapped_name
 from thinwire.replica.site import is_sharded
+from thinwire.snapshots.beside import files_beside
 from thinwire.snapshots.draws import Draws
-from thinwire.snapshots.folder import File, RankFiles, Writer
+from thinwire.snapshots.folder import File, Folder, RankFiles, Writer
+from thinwire.snapshots.frozen import (
+    check_quantized,
+    digest_of,
+    file_of,
+    files_with,
+    frozen_in,
+    quantized_keys,
+    remove_unused,
+)
 from thinwire.snapshots.loader import ResumableLoader
 from thinwire.snapshots.shards import is_part, joined, part_of, spread
 from thinwire.version import __version__
@@ -33,6 +45,8 @@ LOG = logging.getLogger("thinwire")
 State = dict[str, Any]
 
 FORMAT = 1
+WITHOUT_FROZEN = 2
+"""The format of a snapshot that leaves frozen weights out; see frozen.py."""
 LENGTH = 8
 BUFFER = 1 << 20
 
@@ -83,27 +97,61 @@ class RunState:
         # As it will be read back: JSON turns tuples into lists.
         return dict(json.loads(json.dumps(head)))
 
-    def fill(self, step: int) -> Callable[[Writer], None]:
-        """Returns a function that writes the run, as it is now after `step` steps, to a file."""
-        state = self.state()
+    def writer(self, files: RankFiles, step: int) -> Callable[[], None]:
+        """Returns a function that writes the run as it is now, after `step` steps."""
+        worker, folder = self.optimizer.worker, files.folder
+        # With this worker's local steps: each worker writes its own.
+        model = self._without_quantized(worker.state_of(self.model))
+        keys = frozen_in(self.model, model, (p for _, p in worker.named))
+        frozen = {key: model.pop(key) for key in keys}
+        state, head = self.state(model), self.head(step)
         # With local steps since the last round, only the same number of workers can resume.
-        return filler({**self.head(step), "local": state["optimizer"]["local"]}, state)
+        head["local"] = state["optimizer"]["local"]
+        if quantized := worker.quantized or quantized_sums(self.model):
+            head |= {"format": WITHOUT_FROZEN, "quantized": quantized}
+        copied = None
+        if frozen:
+            head |= {"format": WITHOUT_FROZEN, "frozen": digest_of(frozen)}
+            if not files_with(folder, head["frozen"]):
+                copied = to_plain(frozen, "model", tied={})
+
+        def used() -> set[str]:
+            there = (File.of(name) for name in folder.names())
+            return {_head_in(files, file).get("frozen", "") for file in there if file}
+
+        def write() -> None:
+            if copied is not None:
+                folder.write(file_of(head["frozen"], files.rank, files.shard), filler({}, copied))
+            files.write(step, filler(head, state))
+            # Another rank may remove a snapshot while its head is read; the next one tries again.
+            with suppress(FileNotFoundError, SnapshotError):
+                if keys:
+                    remove_unused(folder, files.rank, files.shard, used)
+
+        return write
+
+    def _without_quantized(self, model: State) -> State:
+        left_out = quantized_keys(self.model, model)
+        return (
+            {key: value for key, value in model.items() if key not in left_out}
+            if left_out
+            else model
+        )
 
     def is_amid_round(self, files: RankFiles, file: File) -> bool:
         """Returns whether a snapshot was taken in the middle of a round."""
         # Earlier versions did not record this; by themselves they took no snapshots there.
         return bool(_head_in(files, file).get("local"))
 
-    def state(self) -> State:
-        """Returns copies of everything, on the host."""
+    def state(self, model: State) -> State:
+        """Returns copies of everything on the host, with these tensors of the model."""
         optimizer = self.optimizer.runner.state_dict(copies=False)
         # These entries are in "inner", too; do not copy them twice.
         for name in optimizer["inner"]:
             del optimizer[name]
         return {
             "optimizer": to_plain(optimizer, "optimizer"),
-            # With this worker's local steps: each worker writes its own.
-            "model": to_plain(self.optimizer.worker.state_of(self.model), "model", tied={}),
+            "model": to_plain(model, "model", tied={}),
             "parts": states_of(self.parts),
         }
 
@@ -121,14 +169,16 @@ class RunState:
             SnapshotError: a file is not whole.
         """
         rank, N = self.optimizer.worker.place
-        site, own, now = self.optimizer.worker.site, self.head(step), self.model.state_dict()
+        site, own = self.optimizer.worker.site, self.head(step)
+        now = self._without_quantized(self.model.state_dict())
         params = [p for group in self.optimizer.param_groups for p in group["params"]]
         first = site.rank == rank == 0
 
         def state_of_worker(number: int) -> State:
             """Returns the state that this rank's part of a replica had on that worker."""
             if parts == site.size:
-                return _state_in(files, File(step, old, number, parts, site.rank))
+                whole = number == rank % old
+                return _state_in(files, File(step, old, number, parts, site.rank), whole)
             each = (File(step, old, number, parts, part) for part in range(parts))
             states = [_state_in(files, file) for file in each]
             counts = summed_stats((s["optimizer"] for s in states), site.rank, site.size)
@@ -147,7 +197,11 @@ class RunState:
                 files, saved["thinwire"], saved["torch"], own["thinwire"], own["torch"],
             )  # fmt: skip
         state = state_of_worker(rank % old)
-        state["model"] = named_as(now, state["model"])
+        if "quantized" in saved:
+            sums = self.optimizer.worker.quantized or quantized_sums(self.model)
+            check_quantized(saved["quantized"], sums, str(files))
+        # Snapshots of format 1 hold quantized weights, which cannot be loaded.
+        state["model"] = named_as(now, self._without_quantized(state["model"]))
         check_model(state["model"], now, str(files))
         if first and parts != site.size:
             LOG.warning(
@@ -185,7 +239,9 @@ class RunState:
         own = self.model.state_dict()
         # The optimizer comes first: it may refuse the state, and then nothing has changed.
         self.optimizer.load_state_dict(state["optimizer"])
-        self.model.load_state_dict({n: spread(held, own[n]) for n, held in state["model"].items()})
+        model = {name: spread(held, own[name]) for name, held in state["model"].items()}
+        # `read` has compared the keys; only those of quantized weights are missing.
+        self.model.load_state_dict(model, strict=len(model) == len(own))
         for name, part in state["parts"].items():
             # Some programs also pass the byte counts as a part; the optimizer has restored them.
             if self.parts[name] is not self.optimizer.stats or "stats" not in state["optimizer"]:
@@ -235,9 +291,31 @@ def _head_in(files: RankFiles, file: File) -> Head:
         return head_of(content, file, str(files))
 
 
-def _state_in(files: RankFiles, file: File) -> State:
+def _state_in(files: RankFiles, file: File, with_frozen: bool = True) -> State:
     with files.open(file) as content:
-        return state_of(content)
+        head, state = head_of(content, file, str(files)), state_of(content)
+    if with_frozen:
+        state["model"] |= frozen_of(files.folder, head)
+    return state
+
+
+def frozen_of(folder: Folder, head: Head) -> State:
+    """Returns the frozen weights that a snapshot has left out, by their keys in the model's state.
+
+    Raises:
+        SnapshotError: their file is missing or damaged.
+    """
+    if "frozen" not in head:
+        return {}
+    for name in files_with(folder, head["frozen"]):
+        with suppress(FileNotFoundError), folder.open(name) as content:
+            if content is not None:
+                return state_of(content)
+    raise SnapshotError(
+        f"{folder}: the snapshot of step {head['step']} has its frozen weights in a file "
+        f"frozen-{head['frozen']}-*.tws, which is missing or damaged. Copy it there from where the "
+        "run wrote it, or from another machine of the run"
+    )
 
 
 def head_of(content: Content, file: File, where: str) -> Head:
@@ -283,11 +361,11 @@ def check_head(saved: Head, own: Head, where: str) -> None:
         where: the folder.
     """
     way_out = "give the same, or another folder"
-    if saved["format"] != own["format"]:
+    if saved["format"] not in (FORMAT, WITHOUT_FROZEN):
         raise ConfigError(
             f"{where} is written in format {saved['format']}, by thinwire {saved['thinwire']}; "
-            f"thinwire {own['thinwire']} reads format {own['format']}. Install that version, or "
-            "give another folder"
+            f"thinwire {own['thinwire']} reads formats {FORMAT} and {WITHOUT_FROZEN}. Install that "
+            "version, or give another folder"
         )
     # Name, shape, dtype and part of each; the entries that a rank has of it may change.
     mine, theirs = (
@@ -541,32 +619,3 @@ def _state_of(part: Part | torch.Generator, name: str) -> Any:
     return (
         part.get_state() if isinstance(part, torch.Generator) else to_plain(part.state_dict(), name)
     )
-
-
-# The files that `from_pretrained` of transformers reads beside a model's weights.
-
-
-def files_beside(model: nn.Module) -> dict[str, str]:
-    """Returns the text of each file that transformers needs beside the weights, by file name.
-
-    Args:
-        model: a model of transformers, wrapped or not; any other model needs no such files.
-
-    Example:
-        >>> files_beside(nn.Linear(1, 1))
-        {}
-    """
-    inner: Any = model
-    while (inside := getattr(inner, "module", getattr(inner, "_orig_mod", None))) is not None:
-        inner = inside
-    config: Any = getattr(inner, "config", None)
-    # The weights of a model with adapters do not fit the model that its config describes.
-    if not hasattr(inner, "save_pretrained") or not hasattr(config, "to_json_string"):
-        return {}
-    if hasattr(inner, "peft_config"):
-        return {}
-    held = {**json.loads(config.to_json_string()), "architectures": [type(inner).__name__]}
-    files = {"config.json": json.dumps(held, indent=2, sort_keys=True) + "\n"}
-    if (generation := getattr(inner, "generation_config", None)) is not None:
-        files["generation_config.json"] = generation.to_json_string()
-    return files

@@ -8,6 +8,8 @@ are the first worker's.
 from __future__ import annotations
 
 import importlib.util
+import json
+import logging
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -25,14 +27,17 @@ from thinwire.optimizer import LocalSGD
 from thinwire.replica.parameters import unwrapped_name
 from thinwire.replica.site import is_sharded
 from thinwire.runtime.consistency import agreed_by_all
-from thinwire.snapshots.content import files_beside, head_of, state_of
+from thinwire.snapshots.beside import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NOTES, files_beside
+from thinwire.snapshots.content import frozen_of, head_of, state_of
 from thinwire.snapshots.folder import File, Folder, folder_of
+from thinwire.snapshots.frozen import quantized_keys
 from thinwire.snapshots.shards import BY_ROWS, entries_of, is_part
 from thinwire.transport.base import CommCoroutine
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
 
+LOG = logging.getLogger("thinwire")
 Kind = Literal["safetensors", "dcp"]
 Model = dict[str, Tensor]
 State = dict[str, Any]
@@ -46,11 +51,12 @@ class Exported(Model):
     Args:
         state: plain tensors by name.
         files: by name, as `files_beside` returns them.
+        whole: False if the state lacks frozen weights and buffers, as that of a hub does.
     """
 
-    def __init__(self, state: Model, files: Mapping[str, str]) -> None:
+    def __init__(self, state: Model, files: Mapping[str, str], whole: bool = True) -> None:
         super().__init__(state)
-        self.files = files
+        self.files, self.whole = files, whole
 
 
 def export(
@@ -100,7 +106,10 @@ def agreed_now(model: nn.Module, optimizer: LocalSGD) -> CommCoroutine[Model]:
         if worker.members.is_first:
             trained[name] = whole.cpu()
         at = end
-    for name, value in worker.state_of(model).items():
+    state = worker.state_of(model)
+    for name in quantized_keys(model, state):
+        del state[name]
+    for name, value in state.items():
         whole = cast("DTensor", value).full_tensor() if is_sharded(value) else value
         if worker.members.is_first:
             # Only a gathered tensor must leave the device: most others are replaced by the anchor.
@@ -158,6 +167,8 @@ def agreed_model(there: Folder, first: File) -> Model:
             if content is None:
                 raise SnapshotError(f"{there}: {file.name} is cut short or altered")
             head, saved = head_of(content, file, str(there)), state_of(content)
+        if file.rank == 0:
+            saved["model"] |= frozen_of(there, head)
         # The residual and the inner optimizer's state are freed before the next file is read.
         rounds = {name: saved["optimizer"][name] for name in saved["optimizer"].keys() & NEEDED}
         return head, {"model": saved["model"], "optimizer": rounds}
@@ -269,9 +280,17 @@ def write_model(folder: str | Path, model: Model, kind: Kind, about: Mapping[str
         about: facts to store in the file; only safetensors has a place for them.
 
     Raises:
-        ConfigError: safetensors is not installed.
+        ConfigError: safetensors is not installed, or the model has quantized weights and no
+            adapters to write.
     """
-    target = Path(folder)
+    target, files = Path(folder), dict(getattr(model, "files", {}))
+    notes = json.loads(files.pop(NOTES, "{}"))
+    adapters = _adapters(model, notes.get("adapters", {})) if kind == "safetensors" else {}
+    if "quantized" in notes and not adapters:
+        raise ConfigError(
+            f"the weight {notes['quantized']!r} is quantized, and only its own library can write "
+            "it. Resume the run, and save the model inside `with optimizer.agreed_model():`"
+        )
     target.mkdir(parents=True, exist_ok=True)
     if kind == "dcp":
         from torch.distributed.checkpoint.state_dict_saver import save
@@ -288,6 +307,31 @@ def write_model(folder: str | Path, model: Model, kind: Kind, about: Mapping[str
     tensors = {name: value for name, value in model.items() if isinstance(value, Tensor)}
     # Other programs read the format: "pt" means that the tensors are PyTorch's.
     metadata = {"format": "pt", **{key: str(value) for key, value in about.items()}}
+    for name, (config, held) in adapters.items():
+        # As peft does it: the default adapter in the folder, and each other one in its own.
+        place = target if name == "default" else target / name
+        place.mkdir(exist_ok=True)
+        save_file(held, place / ADAPTER_WEIGHTS, metadata)
+        write_atomically(place / ADAPTER_CONFIG, f"{json.dumps(config, indent=2)}\n".encode())
+    if adapters and ("quantized" in notes or not getattr(model, "whole", True)):
+        return
     save_file(tensors, target / "model.safetensors", metadata)
-    for name, text in getattr(model, "files", {}).items():
+    for name, text in files.items():
         write_atomically(target / name, text.encode())
+
+
+def _adapters(model: Model, noted: Mapping[str, Any]) -> dict[str, tuple[Any, Model]]:
+    """Returns the config and the tensors of each adapter that peft can load, by name."""
+    found = {}
+    for name, adapter in noted.items():
+        # The name becomes that of a folder, and on a hub a worker has chosen it.
+        plain = name == Path(name).name and name != ".."
+        if plain and adapter is not None and set(adapter["keys"].values()) <= model.keys():
+            held = {key: model[own].clone() for key, own in adapter["keys"].items()}
+            found[name] = adapter["config"], held
+        else:
+            LOG.warning(
+                "the adapter %r is not written in peft's form: peft computes what it saves of it, "
+                "or it did not train. Resume the run, and call save_pretrained()", name,
+            )  # fmt: skip
+    return found

@@ -146,18 +146,18 @@ class RankFiles:
         self.rank, self.N, self.keep = rank, N, keep
         self.shards, self.shard = shards, shard
         self.complete: list[int] = []
-        self._folder = folder_of(where)
-        self.dead, self.claim, self.free = self._folder.dead, self._folder.claim, self._folder.free
+        self.folder = folder_of(where)
+        self.dead, self.claim, self.free = self.folder.dead, self.folder.claim, self.folder.free
 
     def __str__(self) -> str:
-        return str(self._folder)
+        return str(self.folder)
 
     def look(self) -> tuple[list[File], list[File]]:
         """Returns the files that this rank needs: first the whole ones, then the damaged ones."""
         seen: list[File] = []
         broken: list[File] = []
         for file in needed(self._files(), self.rank, self.N, self.shards, self.shard):
-            with self._folder.open(file.name) as content:
+            with self.folder.open(file.name) as content:
                 (broken if content is None else seen).append(file)
         return seen, broken
 
@@ -172,7 +172,7 @@ class RankFiles:
         Raises:
             SnapshotError: it is not whole any more.
         """
-        with self._folder.open(file.name, check) as content:
+        with self.folder.open(file.name, check) as content:
             if content is None:
                 raise SnapshotError(
                     f"{self}: {file.name} was complete before and is not any more; try again"
@@ -181,7 +181,7 @@ class RankFiles:
 
     def write(self, step: int, fill: Callable[[Writer], None]) -> None:
         """Writes this rank's file of that step, whole or not at all."""
-        self._folder.write(self.file(step).name, fill)
+        self.folder.write(self.file(step).name, fill)
 
     def file(self, step: int) -> File:
         """Returns this rank's file of that step."""
@@ -192,12 +192,12 @@ class RankFiles:
 
         Otherwise they and new files of the same name could form a set of two histories.
         """
-        for name in self._folder.names():
+        for name in self.folder.names():
             unfinished = name.endswith(".part")
             file = File.of(name.removesuffix(".part") + ".tws" if unfinished else name)
             mine = file is not None and file == self.file(file.step)
             if mine and file is not None and (unfinished or file.step > step):
-                self._folder.remove(name)
+                self.folder.remove(name)
 
     def completed(self, step: int) -> None:
         """Notes that the set of this step is complete, and removes all but the newest `keep`."""
@@ -209,12 +209,12 @@ class RankFiles:
             whose = file.rank % self.N, file.shard % self.shards
             if whose == (self.rank, self.shard) and file.step < self.complete[0]:
                 try:
-                    self._folder.remove(file.name)
+                    self.folder.remove(file.name)
                 except OSError as error:
                     LOG.warning("%s: could not remove %s: %s", self, file.name, error)
 
     def _files(self) -> list[File]:
-        return [file for name in self._folder.names() if (file := File.of(name)) is not None]
+        return [file for name in self.folder.names() if (file := File.of(name)) is not None]
 
 
 class Writer(Protocol):

@@ -286,7 +286,11 @@ class Snapshots:
             way_out = way_out if held else "there is no snapshot yet, so the run starts anew"
             LOG.warning("%s: %s, because %s; %s", files, lost, problem, way_out)
             return None
-        self._writing.do(self.step, lambda: files.write(self.step, run.fill(self.step)))
+
+        def write() -> None:
+            run.writer(files, self.step)()
+
+        self._writing.do(self.step, write)
         if run.optimizer.worker.members.is_first:
             LOG.info("%s: the run ended; its last snapshot is of step %d", files, self.step)
         return self._writing.trouble()
@@ -473,12 +477,12 @@ class Snapshots:
         self._writing.wait()
         step, files = self.step, self._files_of_rank
         try:
-            fill = self._run.fill(step)
-        except ConfigError as error:
+            write = self._run.writer(files, step)
+        except (ConfigError, OSError) as error:
             # The other ranks get this error in the next check.
             self._writing.fail(error)
             return
-        self._writing.start(step, lambda: files.write(step, fill))
+        self._writing.start(step, write)
 
 
 def all_or_raise(optimizer: LocalSGD, act: Callable[[], T]) -> CommCoroutine[T]:

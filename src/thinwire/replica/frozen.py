@@ -1,0 +1,109 @@
+"""Frozen weights: no round moves them, so they must be equal on all workers, and stay so.
+
+Workers compare their hashes when they join. Later a program may write to them, as when it merges
+adapters into the base, or lets a teacher follow the student. If the model holds local steps then,
+each worker writes something else. `FrozenWatch` finds that from samples, without a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor, nn
+
+from thinwire.base import host, piecewise
+from thinwire.replica.parameters import Given, tensors_of, unwrapped_name
+from thinwire.replica.site import Named, is_sharded, local
+
+SAMPLE = 256
+"""About so many entries of each tensor are watched. A merge or an average changes nearly all."""
+
+
+def is_quantized(t: Tensor) -> bool:
+    """Returns whether a weight is packed in a way that only its own library can read and load."""
+    if is_sharded(t) or t.is_meta:
+        return False
+    # torchao wraps plain tensors; bitsandbytes packs codes into a subclass of Parameter.
+    packed = type(t) not in (Tensor, nn.Parameter) and (
+        hasattr(t, "quant_state") or not t.is_floating_point()
+    )
+    return packed or t.is_quantized or hasattr(t, "__tensor_flatten__")
+
+
+def quantized_sums(given: Given) -> dict[str, str]:
+    """Returns a checksum of each frozen weight that is quantized, by its name without wrappers."""
+    held = [(name, t) for name, t in tensors_of(given) if not t.requires_grad and is_quantized(t)]
+    sums = {unwrapped_name(name): list(map(piecewise.checksum, _inside(t))) for name, t in held}
+    return {name: f"{crc32(repr(each).encode()):08x}" for name, each in sums.items()}
+
+
+def _inside(t: Tensor) -> Iterator[Tensor]:
+    """Yields the plain tensors that hold a quantized weight's codes and scales."""
+    if hasattr(t, "__tensor_flatten__"):
+        for name in t.__tensor_flatten__()[0]:
+            yield from _inside(getattr(t, name))
+    elif t.is_quantized:
+        yield t.int_repr()
+    else:
+        yield t.data.as_subclass(Tensor)
+
+
+class FrozenWatch:
+    """Finds out whether a program has written to weights that no round moves.
+
+    Args:
+        frozen: those of the model.
+        inner: what it may train at some time is not watched.
+    """
+
+    def __init__(self, frozen: Named, inner: torch.optim.Optimizer) -> None:
+        self._frozen = [(name, t) for name, t in frozen if isinstance(t, nn.Parameter)]
+        self._inner = inner
+        self._beside: list[tuple[str, Tensor]] = []
+        self._seen = self.samples()
+
+    def __len__(self) -> int:
+        return len(self._frozen) + len(self._beside)
+
+    def add(self, name: str, module: nn.Module) -> None:
+        """Also watches a module beside the model that must be equal, such as a reference model."""
+        known = {id(t) for _, t in self._frozen}
+        plain = (n for n in module.named_parameters(name) if not is_quantized(n[1]))
+        self._beside += [(n, t) for n, t in plain if id(t) not in known and not t.is_meta]
+        self._seen = self.samples()
+
+    def samples(self) -> dict[str, Tensor]:
+        """Returns some entries of each watched tensor, always the same ones, on the host."""
+        trained = {id(p) for group in self._inner.param_groups for p in group["params"]}
+        own = [(name, t) for name, t in self._frozen if not t.requires_grad]
+        watched = [(name, t) for name, t in (*own, *self._beside) if id(t) not in trained]
+        taken = {name: _sample(local(t).detach()) for name, t in watched if not t.is_meta}
+        samples: dict[str, Tensor] = {}
+        for kind in {(t.device, t.dtype) for t in taken.values()}:
+            # One copy for all tensors of a kind: each copy from a device is a wait.
+            alike = {name: t for name, t in taken.items() if (t.device, t.dtype) == kind}
+            whole = torch.cat(list(alike.values())).to(host.CPU)
+            samples |= zip(alike, whole.split([len(t) for t in alike.values()]), strict=True)  # type: ignore[no-untyped-call]
+        return {name: samples[name] for name in taken}
+
+    def written(self) -> str | None:
+        """Returns the name of a tensor that has changed since `accept`, if there is one."""
+        for name, now in self.samples().items():
+            before = self._seen.get(name)
+            # A cast to another dtype, as trainers make it, is the same on all workers.
+            if before is None or (before.dtype, before.shape) != (now.dtype, now.shape):
+                self._seen[name] = now
+            elif not torch.equal(before.view(torch.uint8), now.view(torch.uint8)):
+                return name
+        return None
+
+    def accept(self) -> None:
+        """Takes the present values as the ones that all workers hold."""
+        self._seen = self.samples()
+
+
+def _sample(t: Tensor) -> Tensor:
+    each = SAMPLE if t.dim() < 2 else int(SAMPLE**0.5)
+    return t[tuple(slice(None, None, max(1, n // each)) for n in t.shape)].reshape(-1)
