@@ -341,6 +341,8 @@ def all_in_site(
     Raises:
         FrameError: a rank's info cannot be read.
     """
+    if site.size == 1:
+        return [own]
     here = replace(at, rank=site.rank, part=WATCH_PART)
     verdict = yield from at_site(decide(own, lambda infos: {"heard": infos}, here, site.size, LONG))
     infos = list(verdict["heard"])
