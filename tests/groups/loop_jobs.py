@@ -18,7 +18,7 @@ class Loop:
 
     def __init__(
         self, me: Me, model: nn.Module | None = None, lr: float = 0.05, data: int | None = None,
-        attach: bool = False, **settings: Any,
+        attach: bool = False, together: bool = True, **settings: Any,
     ) -> None:  # fmt: skip
         self.me, self.model, self.steps = me, net() if model is None else model, 0
         trained = [p for p in self.model.parameters() if p.requires_grad]
@@ -27,7 +27,8 @@ class Loop:
         self.optimizer = (tw.attach if attach else tw.LocalSGD)(self.model, inner, **settings)
         self._stepped = inner if attach else self.optimizer
         self.draws = torch.Generator().manual_seed(100 + (me.rank if data is None else data))
-        me.meet("joined")
+        if together:
+            me.meet("joined")
 
     def step(self, factor: float = 1.0, pause: float = 0.0) -> None:
         x = torch.randn(8, 16, generator=self.draws)
@@ -119,6 +120,21 @@ def changes(me: Me, after: int, who: Any = (0, 1), freezes: bool = False) -> dic
         return {"end": loop.train(after + 3)}
     except tw.ConfigError as error:
         return {"error": str(error), "steps": loop.steps - before}
+
+
+def goes_on_without_one(me: Me) -> Any:
+    # Two of three make a quorum, and the third can join only while they train.
+    loop = Loop(me, lr=1e-5, together=False)
+    group = loop.optimizer.runner.group
+    while len(group.standing.history.names(loop.optimizer.round - 1)) < me.N:
+        loop.step(pause=0.05)
+    if me.rank == 0:
+        loop.model.load_state_dict(net(seed=7).state_dict())
+    try:
+        return loop.train(loop.optimizer.round + 3)
+    except tw.ConfigError as error:
+        group.close()
+        return str(error)
 
 
 def has_frozen_weights(me: Me) -> list[float]:

@@ -123,10 +123,10 @@ def test_weights_loaded_on_one_worker_split_no_replicas(way, promise, after, tmp
 @pytest.mark.network
 def test_an_elastic_group_goes_on_without_the_worker_that_loaded_weights(tmp_path) -> None:
     with run_of("elastic", tmp_path, N=3, there=2) as run:
-        odd, *others = run.values(jobs.changes, after=3, who=[0])
-    assert "Load weights before LocalSGD is made" in odd["error"]
-    assert others[0]["end"] == others[1]["end"]
-    assert apart(others[0]["end"], START) < 0.01
+        odd, *others = run.values(jobs.goes_on_without_one)
+    assert "Load weights before LocalSGD is made" in odd
+    assert others[0] == others[1]
+    assert apart(others[0], START) < 0.1 * apart(LOADED, START)
 
 
 @cell("frozen weights that differ")

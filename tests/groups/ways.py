@@ -179,7 +179,7 @@ def run_of(
             pytest.importorskip("torchft")
             from thinwire.elastic import Lighthouse
 
-            lighthouse = servers.enter_context(Lighthouse(there or N, 2.0, "127.0.0.1:0"))
+            lighthouse = servers.enter_context(Lighthouse(there or N, 60.0, "127.0.0.1:0"))
             run.address = f"http://127.0.0.1:{lighthouse.address.rpartition(':')[2]}"
         if way == "hub":
             from live_hub import live
