@@ -99,6 +99,7 @@ from thinwire.topology import (
     Torus,
 )
 from thinwire.trainers.attach import attach
+from thinwire.trainers.order import own_order
 from thinwire.trainers.per_rank import PerRank
 from thinwire.transport.emulated import Paced
 from thinwire.transport.groups import init_process_group
@@ -205,6 +206,7 @@ __all__ = [
     "join",
     "local_sgd",
     "marsit",
+    "own_order",
     "qprsgd_gossip",
     "qprsgd_ring",
     "qsparse_async",

@@ -266,6 +266,16 @@ class LocalSGD(torch.optim.Optimizer):
         return self.runner.applied
 
     @property
+    def position(self) -> int:
+        """Local steps that the run has taken: this worker's, and those of the rounds it missed.
+
+        Take the learning rate and the end of your loop from it. A worker that starts late, or was
+        away, then has the rate of the others, and ends with them. With `Timed`, a missed round
+        counts as many steps as this worker's own last one.
+        """
+        return self.runner.position
+
+    @property
     def anchor(self) -> Tensor:
         """A copy of the parameters that all workers hold since the last round, (d,) float32.
 

@@ -41,6 +41,13 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     '`buffers="average"`': (YES, YES, REFUSED, REFUSED),
     "a warning if workers train on the same batches": (YES, YES, YES, "in the hub's log"),
     "`attach`": ALL,
+    "Trainer, Lightning, Accelerate: one model, from different batches": ALL,
+    "their checkpoints hold the agreed model; stop and resume": ALL,
+    "their best model at the end": (YES, YES, YES, "each worker its own best"),
+    "Trainer and Lightning with `Timed`": (REFUSED,) * 2
+    + ("each its own schedule; a warning",) * 2,
+    "Accelerate with `Timed`": ALL,
+    "a second `train()` or `fit`": ALL,
 }
 
 

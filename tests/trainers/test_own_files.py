@@ -13,7 +13,7 @@ import thinwire as tw
 from thinwire.huggingface import last_checkpoint
 from thinwire.replica.summary import Summary
 from thinwire.trainers.attach import Attached
-from thinwire.trainers.huggingface import OwnFiles
+from thinwire.trainers.huggingface.checkpoints import OwnFiles
 from thinwire.trainers.rank_state import own_state, resume_rounds, write_own_state
 
 

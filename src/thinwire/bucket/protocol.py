@@ -55,7 +55,7 @@ from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import StateTransfer, catch_up, resumed, with_local_steps
-from thinwire.runtime.group import GROUP, Group, warn_of_twins
+from thinwire.runtime.group import GROUP, Group, Share, warn_of_twins
 from thinwire.runtime.handshake import handshake, join_site
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport import Alone, CommCoroutine
@@ -155,6 +155,9 @@ class ListedRounds(Group):
 
     def check(self, worker: Worker) -> None:
         check(worker)
+
+    def share(self) -> Share | None:
+        return Share(self.name, self.rank, self.N) if self.N > 1 else None
 
     def join(self, worker: Worker) -> None:
         """Adds this worker to the run; it then holds the run's newest model."""

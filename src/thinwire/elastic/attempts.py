@@ -124,7 +124,8 @@ class Elastic(Group):
         self._met = False
         self._notes: list[str] = []
         self.broken: Exception | None = None
-        self._changed, self._ends = "", False
+        self._changed, self._ends, self._joined = "", False, False
+        self.needs_others = self.min_replicas > 1
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(N={self.N}, name={self.name!r})"
@@ -143,6 +144,11 @@ class Elastic(Group):
 
     def join(self, worker: Worker) -> None:
         """Waits for a quorum and adds this worker to it."""
+        if self._joined:
+            # This is another optimizer, which begins at round 0 like a new worker.
+            self.standing, self._met, self._changed = AttemptLog(), False, ""
+            self.broken = TransportError("it joins again")
+        self._joined = True
         self.drive(self.joining(worker), worker)
 
     def run(self, round: Round) -> CommCoroutine[None]:

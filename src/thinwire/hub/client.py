@@ -45,6 +45,7 @@ class HubTransport:
     Attributes:
         sent: updates sent, without repetitions.
         acknowledged: of those, how many the hub answered.
+        rounds: of the run, as the hub last reported them; 0 from an older hub.
         model_bytes: bytes of the frame with the model that this worker received when it joined.
         reconnected: how often an update was sent again.
         on_update: is called with ("sent" or "acknowledged", sequence number).
@@ -59,7 +60,7 @@ class HubTransport:
         self, line: Connection, worker: str, weight: float, description: Description
     ) -> None:
         self.worker, self.weight = worker, weight
-        self.rank = self.run = self.sequence = 0
+        self.rank = self.run = self.sequence = self.rounds = 0
         self.sent = self.acknowledged = self.reconnected = 0
         self.on_update: Callable[[str, int], None] = lambda what, sequence: None
         self._line, self._process = line, os.getpid()
@@ -191,6 +192,7 @@ class HubTransport:
         call.send(Up(hello=hello))
         welcome = call.recv().welcome
         self.rank, self.run, self.sequence = welcome.number, welcome.run, welcome.sequence
+        self.rounds = max(self.rounds, welcome.rounds)
         # A hub with a long timeout expects slow lines, and they are slow in both directions.
         call.silence = max(call.silence, 8 * welcome.beat)
         self._beat = Heartbeat(call.messages, min(SIGN, welcome.beat), self)
@@ -206,6 +208,7 @@ class HubTransport:
             piece = self._stream.recv().piece
             parts.append(piece.data)
             if piece.last:
+                self.rounds = max(self.rounds, piece.rounds)
                 return b"".join(parts)
 
     def _hang_up(self) -> None:

@@ -621,6 +621,7 @@ class Core:
         """Counts a member's next update, applied or refused as too stale."""
         s, taken = self.state, update.divisor < inf
         member.sequence, member.check, member.taken = member.sequence + 1, update.check, taken
+        s.count_round(member)
         s.histogram[bucket(update.staleness)] += 1
         s.staleness += update.staleness
         if not taken:

@@ -196,6 +196,10 @@ class HubGroup(Group):
     def run(self, round: Round) -> CommCoroutine[None]:
         yield from round.attempt()
 
+    def rounds_ahead(self, worker: Worker) -> int:
+        """Returns the rounds that faster or earlier workers have had beyond this one's own."""
+        return max(0, self.transport.rounds - worker.round)
+
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
         """Refuses other tensors, and weights loaded before the first step; warns of later ones."""
         what = change.described(worker.spans.names)

@@ -52,26 +52,30 @@ class Hello(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., weight: _Optional[float] = ..., description: _Optional[str] = ..., run: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("number", "sequence", "run", "beat")
+    __slots__ = ("number", "sequence", "run", "beat", "rounds")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
+    ROUNDS_FIELD_NUMBER: _ClassVar[int]
     number: int
     sequence: int
     run: int
     beat: float
-    def __init__(self, number: _Optional[int] = ..., sequence: _Optional[int] = ..., run: _Optional[int] = ..., beat: _Optional[float] = ...) -> None: ...
+    rounds: int
+    def __init__(self, number: _Optional[int] = ..., sequence: _Optional[int] = ..., run: _Optional[int] = ..., beat: _Optional[float] = ..., rounds: _Optional[int] = ...) -> None: ...
 
 class Piece(_message.Message):
-    __slots__ = ("data", "last", "base")
+    __slots__ = ("data", "last", "base", "rounds")
     DATA_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     BASE_FIELD_NUMBER: _ClassVar[int]
+    ROUNDS_FIELD_NUMBER: _ClassVar[int]
     data: bytes
     last: bool
     base: int
-    def __init__(self, data: _Optional[bytes] = ..., last: bool = ..., base: _Optional[int] = ...) -> None: ...
+    rounds: int
+    def __init__(self, data: _Optional[bytes] = ..., last: bool = ..., base: _Optional[int] = ..., rounds: _Optional[int] = ...) -> None: ...
 
 class Beat(_message.Message):
     __slots__ = ()

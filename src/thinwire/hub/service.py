@@ -451,6 +451,7 @@ class Service(HubServicer):
             )  # fmt: skip
         beat = core.timeout / 4
         welcome = Welcome(number=number, sequence=sequence, run=core.run, beat=beat)
+        welcome.rounds = core.state.rounds
         await context.write(Down(welcome=welcome))
         if joins:
             self.meter.joined(name, len(model))
@@ -510,7 +511,7 @@ class Service(HubServicer):
             self.meter.answered(name, len(frame), taken, now)
             self._alike.note_update(name, frame)
             await session.unsigned()
-            await send(taken.reply, context, mark_seen)
+            await send(taken.reply, context, mark_seen, self.core.state.rounds)
             session.busy, session.written = False, time.monotonic()
         if self.closing.is_set():
             raise Rejected(RejectCode.AGAIN, GOING)
@@ -551,7 +552,10 @@ class Service(HubServicer):
 
 
 async def send(
-    parts: Sequence[Bytes], context: Context, taken: Callable[[], None] = lambda: None
+    parts: Sequence[Bytes],
+    context: Context,
+    taken: Callable[[], None] = lambda: None,
+    rounds: int = 0,
 ) -> None:
     """Writes a frame, given in parts, in pieces.
 
@@ -559,7 +563,9 @@ async def send(
         parts: of the frame.
         context: of the stream.
         taken: is called after each piece, that is, when the peer has taken the earlier ones.
+        rounds: of the run.
     """
     for piece in protocol.pieces(*parts):
+        piece.rounds = rounds
         await context.write(Down(piece=piece))
         taken()

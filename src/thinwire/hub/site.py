@@ -62,6 +62,7 @@ class HubSite(Group):
         self.hub, self.name = hub, hub.name
         self.speaker: Worker | None = None
         self._options: Options = {}
+        self._ahead = 0
         self._whole: list[tuple[str, nn.Parameter]] = []
 
     def __repr__(self) -> str:
@@ -120,6 +121,9 @@ class HubSite(Group):
         round.report = yield from self._broadcast_model(worker, next(iter(reports), None))
         round.report = replace(round.report, round=round.number, local_steps=round.local_steps)
 
+    def rounds_ahead(self, worker: Worker) -> int:
+        return self._ahead
+
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
         self.hub.model_changed(worker, change, fresh)
 
@@ -167,7 +171,9 @@ class HubSite(Group):
                 local(p).copy_(came.view(p.shape)[cells_of(p)])
         report = report or RoundReport(0, 0, 0, 0, 0, False)
         own = {"round": 0 if self.speaker is None else self.speaker.round, **report.counts()}
+        own["ahead"] = 0 if self.speaker is None else self.hub.rounds_ahead(self.speaker)
         infos = yield from all_in_site(own, site, at)
+        self._ahead = infos[0]["ahead"]
         state, buffers = worker.capture()
         anchor = flat.read(worker.params, out=state.anchor)
         worker.restore(replace(state, anchor=anchor, round=infos[0]["round"]), buffers)

@@ -150,6 +150,8 @@ class HubState:
         staleness: the sum over all updates.
         members: by name; those that have left stand in the order in which they did.
         histogram: updates by staleness, see `BUCKETS`.
+        rounds: of the run. A worker's update ends the round after the one that it last heard of.
+        reached: by a member's number, the value of `rounds` that it last received.
     """
 
     anchor: Tensor
@@ -164,6 +166,13 @@ class HubState:
     staleness: int = 0
     members: dict[str, Member] = field(default_factory=dict)
     histogram: list[int] = field(default_factory=lambda: [0] * BUCKETS)
+    rounds: int = 0
+    reached: dict[int, int] = field(default_factory=dict)
+
+    def count_round(self, member: Member) -> None:
+        """Counts the round of a member's update, unless another member has ended it already."""
+        self.rounds = max(self.rounds, self.reached.get(member.number, 0) + 1)
+        self.reached[member.number] = self.rounds
 
     @property
     def model(self) -> Tensor:
@@ -236,6 +245,7 @@ def encode(state: HubState, about: dict[str, Any]) -> list[bytes | memoryview]:
             [name, str(t.dtype).removeprefix("torch."), len(t)] for name, t in tensors.items()
         ],
         "counts": {key: getattr(state, name) for key, name in COUNTS.items()},
+        "reached": list(state.reached.items()),
         "members": {name: vars(member) for name, member in state.members.items()},
         "ring": {
             "last": state.ring.last,
@@ -274,7 +284,12 @@ def decode(content: bytes, memory: int) -> HubState:
     for stamp, length in zip(head["ring"]["stamps"], head["ring"]["lengths"], strict=True):
         ring.push(stamp, bytes(view[at : at + length]))
         at += length
+    # An older hub has counted only each member's own rounds.
+    own = [(member["number"], member["sequence"]) for member in head["members"].values()]
+    reached = dict(head.get("reached", own))
     return HubState(
+        rounds=max(reached.values(), default=0),
+        reached=reached,
         **{name: tensors.get(key) for key, name in VECTORS.items()},  # type: ignore[arg-type]
         outer={k.removeprefix("outer/"): t for k, t in tensors.items() if k.startswith("outer/")},
         ring=ring,
@@ -453,6 +468,7 @@ class Members:
             name, Member(number, stamp=self.state.stamp, live=False)
         )
         member.live, member.weight = True, weight
+        self.state.reached[number] = self.state.rounds
         self.names[number], self._here[name] = name, member
         return member
 

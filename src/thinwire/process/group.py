@@ -67,7 +67,7 @@ class ProcessGroup(Group):
     """
 
     def __init__(self, ranks: Ranks) -> None:
-        self._ranks = ranks
+        self._ranks, self.needs_others = ranks, True
         self._site: SiteGroup = None
         self._awaits_group = self._stepped = False
         self.watchdog = Watchdog(0, Deadline(), lambda: None)
@@ -98,6 +98,9 @@ class ProcessGroup(Group):
         # the first step.
         self._awaits_group = ranks is None and isinstance(transport, Alone)
         return members
+
+    def share(self) -> None:
+        """Returns None: samplers and trainers know the ranks of a process group."""
 
     def check(self, worker: Worker) -> None:
         exchange = worker.settings.exchange

@@ -10,7 +10,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import finalize, ref
 
 import torch
@@ -40,16 +40,32 @@ Options = Mapping[str, Any]
 """The arguments of `LocalSGD` that make its `Settings`, as the program gave them."""
 
 
+class Share(NamedTuple):
+    """How a worker without a process group differs from the others, so that its data can.
+
+    Args:
+        name: the worker's.
+        rank: its number among N workers, if that is the same in all rounds.
+        N: the most workers that the group can have, if it has a rank.
+    """
+
+    name: str
+    rank: int | None = None
+    N: int = 0
+
+
 class Group(ABC):
     """The workers that train one model together, as one of them sees them.
 
     Attributes:
         name: this worker's, as the log calls it; empty where its rank says all.
         global_ranks: the workers' ranks in `torch.distributed`, if they have any.
+        needs_others: whether a worker can run no round once the others have ended.
     """
 
     name = ""
     global_ranks: Sequence[int] = ()
+    needs_others = False
     _entered: ref[Worker] | None = None
     _sent_first = _warned_of_bound = False
 
@@ -75,6 +91,14 @@ class Group(ABC):
 
     def check(self, worker: Worker) -> None:  # noqa: B027
         """Raises a ConfigError, with the way out, if this kind cannot train as the worker would."""
+
+    def share(self) -> Share | None:
+        """Returns what sets this worker's data apart; None if a trainer divides it by itself."""
+        return Share(self.name)
+
+    def rounds_ahead(self, worker: Worker) -> int:
+        """Returns how many more rounds the run has had than `worker.round` counts."""
+        return 0
 
     def before_step(self, worker: Worker) -> None:  # noqa: B027
         """Is called before each local step, and before `sync()`."""

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
-from thinwire.algorithm.fragments import steps_to
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.schedules import H_at, Timed
 from thinwire.errors import ConfigError
@@ -26,6 +25,7 @@ from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import RoundClock
 from thinwire.runtime.consistency import decide_together
 from thinwire.runtime.group import Group
+from thinwire.runtime.position import Position, steps_of
 from thinwire.runtime.round import Round
 from thinwire.runtime.state_dict import load, save
 from thinwire.transport import CommCoroutine
@@ -61,6 +61,7 @@ class RoundRunner:
         self.before_round: Callable[[], None] | None = None
         self.local, self.clock = 0, RoundClock()
         self._on_way: deque[Round] = deque()
+        self._position = Position()
         # For late="auto": the local steps this rank's last rounds needed, and what all agreed on.
         self._needed: deque[int] = deque([1], maxlen=LOOKS_BACK)
         self._agreed_late, self._loaded = 1, False
@@ -175,6 +176,7 @@ class RoundRunner:
             return
         # The results of late rounds are older than these weights.
         self._on_way.clear()
+        self._position.steps += self.local
         self.local = 0
         if self.worker.summary is not None:
             self.worker.summary.forget_start()
@@ -199,11 +201,23 @@ class RoundRunner:
         """Rounds begun."""
         return self._on_way[-1].number + 1 if self._on_way else self.worker.round
 
+    @property
+    def run_rounds(self) -> int:
+        """Rounds that the run has begun, with or without this worker."""
+        return self.begun + self.group.rounds_ahead(self.worker)
+
+    @property
+    def position(self) -> int:
+        """Local steps that the run has taken; see `LocalSGD.position`."""
+        return self._position.reach(self.run_rounds, self.worker) + self.local
+
+    def count_from(self, rounds: int, steps: int) -> None:
+        """Counts the position as if the run had taken these steps in its first so many rounds."""
+        self._position = Position(rounds, steps)
+
     def _steps_of_round(self) -> int:
         """Returns the local steps after which the next round is due."""
-        settings, begun = self.worker.settings, self.begun
-        H = H_at(settings.H, begun // settings.fragments, self.worker.key(begun))
-        return steps_to(begun, H, settings.fragments)
+        return steps_of(range(self.begun, self.begun + 1), self.worker)
 
     def _applies_timed_round(self) -> bool:
         """Whether the round on its way has ended, or must because the next step is `at_most`."""
@@ -224,6 +238,8 @@ class RoundRunner:
         self.worker.check_frozen(agreed=not self.worker.ahead)
         round = Round.of(self.worker, self.begun, self.local, late, called)
         round.work = Work(self._communicate(round))
+        self._position.reach(self.run_rounds, self.worker)
+        self._position.count(self.local, called)
         self.local = 0
         self._on_way.append(round)
         if self.before_round is not None:
@@ -248,6 +264,7 @@ class RoundRunner:
         self._on_way.clear()
         if not failed.is_late:
             self.local += failed.local_steps
+            self._position.steps -= failed.local_steps
 
     def _communicate(self, round: Round) -> CommCoroutine[RoundReport | None]:
         try:
@@ -318,6 +335,10 @@ class RoundRunner:
         """
         self._thread.finish()
         saved = save(self.worker, self.group, self.local, copies)
+        counted = self._position
+        if counted.steps != steps_of(range(counted.rounds), self.worker):
+            # As after `sync()`, or by the clock. Else the number of rounds says as much.
+            saved["position"] = [counted.rounds, counted.steps, counted.pace]
         if not self.worker.settings.state_in_parts:
             return saved
         on_way = [
@@ -344,6 +365,7 @@ class RoundRunner:
         if local is None:
             return
         self.local, self._loaded = local, True
+        self._position = Position(*state_dict.get("position", ()))
         self._on_way.clear()
         # A worker that the others do not wait for resumes from the agreed model, which has them.
         for saved in state_dict.get("on_way", ()) if self.worker.members.fixed else ():

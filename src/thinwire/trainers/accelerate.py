@@ -1,4 +1,7 @@
-"""Each rank's own rounds in what Accelerate saves: `accelerator.save_state` and `load_state`.
+"""What `attach` does for an optimizer that an Accelerator has prepared.
+
+Where workers have no process group, it gives each its own order of the training data, and keeps the
+prepared schedulers at the run's position.
 
 Accelerate saves the model, the optimizer and whatever was registered for checkpointing once, as
 rank 0 has them. What a rank has not sent yet is its own, and so are its optimizer's moments. So
@@ -9,27 +12,41 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from math import inf
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import RandomSampler
 
 from thinwire.base.heap import objects_of
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
+from thinwire.runtime.group import Share
+from thinwire.trainers.follow import Follower, advance
+from thinwire.trainers.order import reorder, reseed
 from thinwire.trainers.rank_state import (
     global_place,
+    own_folder,
     remove_own_state,
     resume_rounds,
+    saved_position,
     write_own_state,
 )
 
 
-def hooks_of_accelerator(rounds: LocalSGD) -> list[Any]:
+def hooks_of_accelerator(
+    rounds: LocalSGD, reorders: bool, after_step: list[Callable[[], None]] | None
+) -> list[Any]:
     """Makes the Accelerator that prepared an optimizer save and load its rounds, too.
 
     Args:
         rounds: attached to the optimizer.
+        reorders: whether a worker without a process group gets its own order of the data.
+        after_step: gets what must be called after each step for the schedulers to follow the run;
+            None if they are not to.
 
     Returns:
         The hooks; call `remove()` of each when the rounds end. Empty if there is no Accelerator.
@@ -47,11 +64,74 @@ def hooks_of_accelerator(rounds: LocalSGD) -> list[Any]:
             "train on the same data and write the same files. Without GPUs, pass use_cpu=True to "
             "TrainingArguments, or cpu=True to Accelerator"
         )
-    kept = _Kept(rounds, accelerator, number)
+    if reorders and (share := rounds.runner.group.share()) is not None:
+        _reorder_training_data(accelerator, rounds, share)
+    schedules, hooks = None, []
+    if after_step is not None and not rounds.worker.members.fixed:
+        schedules = _Schedules(rounds, accelerator)
+        after_step.append(schedules.stepped)
+        # Accelerate has no hook after `load_state`, and the rate must be right for the next step.
+        hooks.append(rounds.inner.register_step_pre_hook(schedules.skip))
+    kept = _Kept(rounds, accelerator, number, schedules)
     return [
+        *hooks,
+        kept,
         accelerator.register_save_state_pre_hook(kept.save),
         accelerator.register_load_state_pre_hook(kept.load),
     ]
+
+
+def _reorder_training_data(accelerator: Any, rounds: LocalSGD, share: Share) -> None:
+    """Reorders the loaders that shuffle, and the first prepared one while the model trains."""
+    model = rounds.worker.given
+
+    def trains() -> bool:
+        # Predictions must keep the order of their data.
+        return torch.is_grad_enabled() and getattr(model, "training", True)
+
+    for number, loader in enumerate(accelerator._dataloaders):
+        if isinstance(getattr(loader.batch_sampler, "sampler", None), RandomSampler):
+            reorder(loader, share)
+        elif number == 0:
+            reorder(loader, share, trains)
+    reseed(share)
+
+
+class _Schedules:
+    """Steps the prepared schedulers for the steps that the run has taken without this worker.
+
+    Args:
+        rounds: attached to the optimizer.
+        accelerator: has prepared the schedulers.
+
+    Attributes:
+        step: the steps that the schedulers know of, or will after the program has stepped them.
+    """
+
+    def __init__(self, rounds: LocalSGD, accelerator: Any) -> None:
+        self._rounds, self._accelerator, self.step = rounds, accelerator, 0
+        self._follower = Follower(rounds, 0, resumed=False, anew=False)
+        self.skip()
+
+    def loaded(self, step: int, resumed: bool) -> None:
+        """Notes that Accelerate is about to load the schedulers as they were at this step."""
+        self.step, self._follower = step, Follower(self._rounds, step, resumed, anew=False)
+
+    def stepped(self) -> None:
+        """Counts a step, and skips those of the rounds that this worker has missed."""
+        self.step += 1
+        self.skip()
+
+    def skip(self, *_: Any) -> None:
+        """Steps the schedulers up to the run's position."""
+        skipped = self._follower.behind(self.step, inf)
+        self.step += skipped
+        for prepared in self._accelerator._schedulers if skipped else ():
+            ours = any(each.optimizer is self._rounds.inner for each in prepared.optimizers)
+            if ours and prepared.step_with_optimizer:
+                # Accelerate steps a scheduler once for each process that has a batch.
+                each = 1 if prepared.split_batches else self._accelerator.num_processes
+                advance(prepared.scheduler, skipped * each, spare=1)
 
 
 class _Kept:
@@ -61,19 +141,29 @@ class _Kept:
         rounds: the rounds to save.
         accelerator: the one that saves the rest.
         number: the optimizer's number among those that the Accelerator has prepared.
+        schedules: the schedulers that follow the run, if any do.
     """
 
-    def __init__(self, rounds: LocalSGD, accelerator: Any, number: int) -> None:
-        self._rounds, self._accelerator = rounds, accelerator
+    def __init__(
+        self, rounds: LocalSGD, accelerator: Any, number: int, schedules: _Schedules | None
+    ) -> None:
+        self._rounds, self._accelerator, self._schedules = rounds, accelerator, schedules
         rank = accelerator.process_index
         self._name = f"thinwire-{rank}.pt" if number == 0 else f"thinwire-{rank}-{number}.pt"
+        self._claim, self._claimed = ExitStack(), ""
         self._draws = f"random_states_{rank}.pkl"
 
     def save(self, _models: Any, _weights: Any, folder: str) -> None:
         """Writes this rank's state before Accelerate writes the rest."""
         self._leave_out()
+        file, name = Path(folder, self._name), self._rounds.runner.group.name
+        if name and self._accelerator.is_main_process and folder != self._claimed:
+            # It keeps the folder until it saves to another one: each worker saves at its own time.
+            self._claim.close()
+            self._claim.enter_context(own_folder(folder, name, "folder for save_state"))
+            self._claimed = folder
         self._remove_old(Path(folder).parent)
-        write_own_state(Path(folder, self._name), self._rounds)
+        write_own_state(file, self._rounds)
 
     def load(self, _models: Any, folder: str) -> None:
         """Reads this rank's state; what Accelerate reads after it does not overwrite it."""
@@ -83,7 +173,13 @@ class _Kept:
             # An older version let Accelerate write this state, so Accelerate reads it, too.
             return
         self._leave_out()
-        resume_rounds(self._rounds, str(Path(folder, self._name)))
+        resumed = resume_rounds(self._rounds, str(file := Path(folder, self._name)))
+        if self._schedules is not None:
+            self._schedules.loaded(saved_position(file, self._rounds.position), resumed)
+
+    def remove(self) -> None:
+        """Lets other workers use the folder to which this one has saved last."""
+        self._claim.close()
 
     def _leave_out(self) -> None:
         # Where the program has registered the rounds, Accelerate would give those of rank 0 to all.

@@ -6,16 +6,17 @@ schedulers and its scaler hold.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from thinwire.base.heap import gradient_senders
-from thinwire.base.schedules import Timed
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.parameters import Given
+from thinwire.replica.summary import LOG
 from thinwire.trainers.accelerate import hooks_of_accelerator
 
 
@@ -25,9 +26,23 @@ class Attached(LocalSGD):
     `attach` makes it. `sync`, `round`, `stats`, `state_dict` and the others work as in `LocalSGD`.
     """
 
-    def __init__(self, given: Given, optimizer: torch.optim.Optimizer, **settings: Any) -> None:
+    def __init__(
+        self,
+        given: Given,
+        optimizer: torch.optim.Optimizer,
+        *,
+        reorder: bool = True,
+        follow: bool = True,
+        **settings: Any,
+    ) -> None:
+        if isinstance(optimizer, LocalSGD):
+            raise ConfigError(
+                "this optimizer is a LocalSGD, which runs rounds already. Use a plain optimizer, "
+                "and name the group here, such as group=tw.HubGroup(address)"
+            )
         super().__init__(given, optimizer, **settings)
-        saving = hooks_of_accelerator(self)
+        self.after_step: list[Callable[[], None]] = []
+        accelerated = hooks_of_accelerator(self, reorder, self.after_step if follow else None)
         self._keep_gradients_home()
         self._steps_inner = True
         self._makes_state = False
@@ -40,7 +55,7 @@ class Attached(LocalSGD):
         self._hooks = [
             optimizer.register_step_pre_hook(self._before_step),
             optimizer.register_step_post_hook(self._after_step),
-            *saving,
+            *accelerated,
         ]
 
     def step(self, closure: Any = None) -> Any:
@@ -103,6 +118,8 @@ class Attached(LocalSGD):
         if not self._makes_state:
             self.runner.local_step_done()
             self._agreed.stepped()
+            for call in self.after_step:
+                call()
 
 
 def check_trainer(rounds: Attached) -> None:
@@ -110,15 +127,33 @@ def check_trainer(rounds: Attached) -> None:
 
     A trainer evaluates, saves and ends after a number of steps, on all ranks at once.
     """
-    if isinstance(rounds.H, Timed) and rounds.worker.has_others and rounds.worker.members.fixed:
+    worker = rounds.worker
+    if worker.settings.timed is None or not worker.has_others:
+        return
+    if rounds.runner.group.needs_others:
+        rounds.leave()
         raise ConfigError(
             f"H={rounds.H!r}: ranks take unequal numbers of steps, but a trainer evaluates, saves "
             "and ends after the same number on all of them. Give a number for H, let the workers "
-            "meet in a bucket (group=tw.Bucket(...)), or write the loop yourself with tw.attach"
+            "meet in a bucket (group=tw.Bucket(...)) or at a hub, or write the loop yourself with "
+            "tw.attach"
         )
+    if worker.members.is_first and worker.members.has_peers:
+        LOG.warning(
+            "%s: rounds go by the clock, and each trainer counts its own steps: a slower worker is "
+            "earlier in the learning-rate schedule, and ends later. For one schedule give a number "
+            "for H", rounds.runner.group.name,
+        )  # fmt: skip
 
 
-def attach(model_or_params: Given, optimizer: torch.optim.Optimizer, **settings: Any) -> Attached:
+def attach(
+    model_or_params: Given,
+    optimizer: torch.optim.Optimizer,
+    *,
+    reorder: bool = True,
+    follow: bool = True,
+    **settings: Any,
+) -> Attached:
     """Counts an optimizer's steps as local steps, and runs a round after every H of them.
 
     For loops that own their optimizer: they continue to step, save and schedule it.
@@ -128,6 +163,10 @@ def attach(model_or_params: Given, optimizer: torch.optim.Optimizer, **settings:
             `DistributedDataParallel`, the wrapper no longer sends gradients between workers.
         optimizer: any of `torch.optim`, over exactly those parameters, or Accelerate's wrapper of
             one.
+        reorder: with Accelerate in a bucket, a quorum or a hub, whether this worker reads the
+            training data in an order of its own, and has its own seed for dropout; see `own_order`.
+        follow: there, whether the prepared schedulers skip the steps that the run has taken without
+            this worker. End your loop by `position`.
         settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...
 
     Returns:
@@ -148,4 +187,4 @@ def attach(model_or_params: Given, optimizer: torch.optim.Optimizer, **settings:
     while isinstance(inside := getattr(optimizer, "optimizer", None), torch.optim.Optimizer):
         # Accelerate's wrapper leaves some steps out, so this follows the optimizer inside.
         optimizer = inside
-    return Attached(model_or_params, optimizer, **settings)
+    return Attached(model_or_params, optimizer, reorder=reorder, follow=follow, **settings)

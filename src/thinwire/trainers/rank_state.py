@@ -7,8 +7,10 @@ round, differ between ranks.
 from __future__ import annotations
 
 import logging
+import os
 import pickle
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +18,22 @@ import fsspec
 import torch
 import torch.distributed as dist
 
+from thinwire.base.files import lock
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.agreed_model import LEARNED
+from thinwire.runtime.group import GROUP
 
 LOG = logging.getLogger("thinwire")
 UNREADABLE = (RuntimeError, EOFError, ValueError, pickle.UnpicklingError)
 """What torch raises for a file that was cut short or altered."""
 OWN_STEPS = "own_steps"
 """The key of the number of local steps since the last round, in such a file."""
+SAVED_BY = "saved_by"
+"""The key of the worker's name in its group."""
+SAVED_POSITION = "saved_position"
+"""The key of the run's position, in local steps."""
+_LOCKED: dict[Path, int] = {}
 
 
 def own_state(file: str, way_out: str = "") -> Any:
@@ -80,14 +89,9 @@ def resume_rounds(rounds: LocalSGD, file: str, way_out: str = "") -> bool:
     """
     if (state := own_state(file, way_out)) is None:
         return False
-    saved_by, workers = state["settings"].get("N"), rounds.worker.place[1]
-    if saved_by != workers:
+    if problem := of_others(state, rounds):
         if rounds.worker.members.is_first:
-            LOG.warning(
-                "%s was saved by %s workers, and %d train now: all go on from the checkpoint's "
-                "model, rounds begin anew, and what was not sent yet is lost",
-                file, saved_by, workers,
-            )  # fmt: skip
+            LOG.warning("%s %s: %s", file, problem, without_own_state(rounds))
         return False
     if OWN_STEPS in state:
         state["local"] = state.pop(OWN_STEPS)
@@ -105,6 +109,79 @@ def resume_rounds(rounds: LocalSGD, file: str, way_out: str = "") -> bool:
     return True
 
 
+def of_others(state: dict[str, Any], rounds: LocalSGD) -> str:
+    """Returns why a saved state is not this worker's, as the end of a sentence; else ""."""
+    members, name = rounds.worker.members, rounds.runner.group.name
+    saved_by = state["settings"].get("N", members.N)
+    if state.get(SAVED_BY, name) != name:
+        return f"was saved by {state[SAVED_BY] or 'a process group'}, not by {name or 'this rank'}"
+    if saved_by != members.N and members.fixed:
+        return f"was saved by {saved_by} workers, and {members.N} train now"
+    if saved_by != members.N or (not members.fixed and GROUP not in state and members.N):
+        return "was saved in another kind of group"
+    return ""
+
+
+def without_own_state(rounds: LocalSGD) -> str:
+    """Returns what becomes of a resumed training whose saved rounds cannot be used."""
+    if rounds.worker.members.fixed:
+        start = "all go on from the checkpoint's model, rounds begin anew"
+    else:
+        start = "this worker goes on from its group's model"
+    return f"{start}, and what was not sent yet is lost"
+
+
+def state_of(rounds: LocalSGD) -> dict[str, Any]:
+    """Returns this rank's own state, as it is saved beside a trainer's checkpoint."""
+    state = rounds.state_dict()
+    if LEARNED in state:
+        # The checkpoint's model is the agreed one, without local steps. So an older version, which
+        # does not know the other keys, continues from that model, with all ranks in step.
+        state |= {"local": 0, OWN_STEPS: state["local"]}
+    return {**state, SAVED_BY: rounds.runner.group.name, SAVED_POSITION: rounds.position}
+
+
+def saved_position(file: Path, otherwise: int) -> int:
+    """Returns the run's position when a file of `write_own_state` was written, if it tells."""
+    with suppress(OSError, KeyError, *UNREADABLE):
+        return int(torch.load(file, "cpu", weights_only=True, mmap=True)[SAVED_POSITION])
+    return otherwise
+
+
+@contextmanager
+def own_folder(folder: str | Path, name: str, argument: str) -> Iterator[None]:
+    """Keeps other workers out of a folder for checkpoints, during a `with` block.
+
+    Workers without a process group each believe that they are rank 0: in one folder they would
+    overwrite and remove each other's files. Disks without locks, and URLs, are not checked.
+
+    Args:
+        folder: is made if it does not exist.
+        name: this worker's.
+        argument: by which the program has named the folder.
+
+    Raises:
+        ConfigError: another worker writes its checkpoints there.
+    """
+    path, handle, free = Path(folder).resolve(), None, True
+    # A training that an error has ended may still hold the lock.
+    if "://" not in str(folder) and path not in _LOCKED:
+        with suppress(OSError):
+            path.mkdir(parents=True, exist_ok=True)
+            handle = _LOCKED[path] = os.open(path, os.O_RDONLY)
+            free = lock(handle)
+    try:
+        if not free:
+            raise ConfigError(
+                f"another worker writes its checkpoints to {folder}, and {name} would overwrite "
+                f"them. Without a process group each worker needs its own {argument}"
+            )
+        yield
+    finally:
+        if handle is not None:
+            os.close(_LOCKED.pop(path))
+
+
 def write_own_state(file: Path, rounds: LocalSGD) -> None:
     """Writes this rank's own state beside a trainer's checkpoint.
 
@@ -112,11 +189,7 @@ def write_own_state(file: Path, rounds: LocalSGD) -> None:
         file: a local path. If the process is killed while writing, there is no such file.
         rounds: what `attach` returned.
     """
-    state = rounds.state_dict()
-    if LEARNED in state:
-        # The checkpoint's model is the agreed one, without local steps. So an older version, which
-        # does not know the other keys, continues from that model, with all ranks in step.
-        state |= {"local": 0, OWN_STEPS: state["local"]}
+    state = state_of(rounds)
     file.parent.mkdir(parents=True, exist_ok=True)
     unfinished = file.with_name(f"{file.name}.part")
     torch.save(state, unfinished)

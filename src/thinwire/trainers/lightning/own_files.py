@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 from fsspec.implementations.local import LocalFileSystem
 
-from thinwire.runtime.agreed_model import LEARNED
-from thinwire.trainers.rank_state import OWN_STEPS, own_state
+from thinwire.optimizer import LocalSGD
+from thinwire.trainers.rank_state import OWN_STEPS, of_others, own_state, without_own_state
 
 LOG = logging.getLogger("thinwire")
 SAVED_AT = "global_step"
@@ -45,10 +45,6 @@ def write(
     """
     for state in states:
         state[SAVED_AT] = global_step
-        if LEARNED in state:
-            # The checkpoint's model has no local steps. Versions that do not know OWN_STEPS
-            # continue from that model, with all ranks in step.
-            state[OWN_STEPS], state["local"] = state["local"], 0
     system, path = fsspec.url_to_fs(beside(checkpoint, rank), **(options or {}))
     system.makedirs(system._parent(path), exist_ok=True)
     if not isinstance(system, LocalFileSystem):
@@ -64,19 +60,19 @@ def write(
 
 
 def read(
-    checkpoint: str, rank: int, workers: int, global_step: int | None
+    checkpoint: str, rank: int, rounds: LocalSGD, global_step: int | None
 ) -> list[dict[str, Any]] | None:
     """Returns the states that this rank saved beside a checkpoint, if all ranks find theirs.
 
     Args:
         checkpoint: the trainer's file, as a path or URL; the same on all ranks.
         rank: this rank.
-        workers: the number of workers now.
+        rounds: of one of the optimizers that are resumed.
         global_step: the step at which the trainer saved the checkpoint, if known.
 
     Returns:
         One state for each optimizer. None on all ranks if any rank's file is missing, or was saved
-        at another step or by another number of workers; the log of rank 0 names the reason.
+        at another step or by other workers; the log of rank 0 names the reason.
     """
     states = own_state(_found(checkpoint, rank))
     if not states:
@@ -86,9 +82,9 @@ def read(
         if OWN_STEPS in state:
             state["local"] = state.pop(OWN_STEPS)
         # Files that older versions wrote hold no step.
-        step, saved_by = state.pop(SAVED_AT, global_step), state["settings"].get("N", workers)
-        if saved_by != workers:
-            problem = f"was saved by {saved_by} workers, and {workers} train now"
+        step = state.pop(SAVED_AT, global_step)
+        if others := of_others(state, rounds):
+            problem = others
         elif step != global_step:
             # For example after a crash between writing the two files.
             problem = f"is of step {step}, and the checkpoint itself of step {global_step}"
@@ -101,9 +97,8 @@ def read(
     if rank == 0:
         first = next(r for r, problem in enumerate(problems) if problem)
         LOG.warning(
-            "%s %s: training goes on from the checkpoint, rounds begin anew, and what was not sent "
-            "yet is lost", beside(checkpoint, first), problems[first],
-        )  # fmt: skip
+            "%s %s: %s", beside(checkpoint, first), problems[first], without_own_state(rounds)
+        )
     return None
 
 

@@ -5,22 +5,32 @@ from __future__ import annotations
 import atexit
 import copy
 import importlib
-import itertools
-import logging
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
-from torch import Tensor
+from torch.utils.data import DataLoader
 
-from thinwire.base.log import warn
 from thinwire.errors import ConfigError
+from thinwire.runtime.group import Group
 from thinwire.trainers.attach import Attached, attach, check_trainer
+from thinwire.trainers.follow import follower_of
 from thinwire.trainers.lightning import own_files
 from thinwire.trainers.lightning.averages import Averages, leave_agreed, was_written
+from thinwire.trainers.lightning.checks import (
+    check_apart,
+    check_one_optimizer,
+    check_same_start,
+    params_of,
+)
+from thinwire.trainers.lightning.pace import Pace, is_last_step, only_looks
+from thinwire.trainers.lightning.stop import Stop
+from thinwire.trainers.lightning.waits import Waits
+from thinwire.trainers.order import reorder, reseed, share_of
+from thinwire.trainers.patch import replaced
+from thinwire.trainers.rank_state import own_folder, state_of
+from thinwire.trainers.start import broadcast_differing
 from thinwire.transport.groups import init_process_group
 
 WAY_OUT = "To begin the rounds anew from this checkpoint, delete its files .thinwire-*"
@@ -37,7 +47,11 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     Args:
         process_group_backend: as for `DDPStrategy`.
-        settings: as for `LocalSGD`: a preset, `late`, ...
+        reorder: in a bucket, a quorum or a hub, whether this worker reads the training data in an
+            order of its own, and has its own seed for dropout; see `thinwire.own_order`.
+        follow: there, whether it skips the steps that the run has taken without it, so that it has
+            the others' learning rate and ends with them.
+        settings: as for `LocalSGD`: a preset, `group`, `late`, ...
 
     Attributes:
         rounds: for each optimizer of the last fit, the object that `thinwire.attach` returned, with
@@ -52,9 +66,20 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     strategy_name = "thinwire"
     package = "lightning.pytorch"
 
-    def __init__(self, process_group_backend: str | None = None, **settings: Any) -> None:
+    def __init__(
+        self,
+        process_group_backend: str | None = None,
+        *,
+        reorder: bool = True,
+        follow: bool = True,
+        **settings: Any,
+    ) -> None:
         super().__init__(process_group_backend=process_group_backend)
-        self._settings = settings
+        self._settings, self._reorders, self._follows = settings, reorder, follow
+        self._share = share_of(settings.get("group"))
+        self._pace: Pace | None = None
+        self._folders = ExitStack()
+        self._loaded = self._left = False
         self._trainer: Any = None
         self._trains = False
         self._resumed: tuple[str, int | None] = "", None
@@ -74,6 +99,10 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     def setup_distributed(self) -> None:
         """Makes the process group; workers that torchrun restarted do not wait for dead ones."""
+        self.set_world_ranks()
+        if self.world_size == 1 and isinstance(self._settings.get("group"), Group):
+            # Lightning would open a port for this one rank, perhaps the one of another worker.
+            return
         if dist.is_torchelastic_launched() and not dist.is_initialized():
             backend = self._get_process_group_backend()
             init_process_group(backend, self._timeout or dist.default_pg_timeout)
@@ -86,12 +115,24 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     def setup(self, trainer: Any) -> None:
         """Attaches to the optimizers that the module has made for this fit; a test has none."""
-        super().setup(trainer)
+        # Before a test Lightning sends rank 0's whole model to all ranks.
+        ddp = importlib.import_module(f"{self.package}.strategies.ddp")
+        with replaced(ddp, "_sync_module_states", broadcast_differing):
+            super().setup(trainer)
         if trainer.state.fn != "fit":
             return
         check_same_start(trainer)
         self._end_fit()
         self._trainer, self._trains, self.rounds = trainer, True, []
+        self._loaded = self._left = False
+        if isinstance(self._settings.get("group"), Group):
+            check_one_optimizer(self.optimizers, self._settings["group"])
+        if self._share is not None and self.is_global_zero:
+            for folder in {getattr(c, "dirpath", None) for c in trainer.checkpoint_callbacks} - {
+                None
+            }:
+                argument = "default_root_dir, or dirpath of ModelCheckpoint"
+                self._folders.enter_context(own_folder(folder, self._share.name, argument))
         if self.world_size > 1:
             check_apart(self.lightning_module, self.optimizers)
         # A single optimizer gets the whole module, so that its tensors have names.
@@ -106,9 +147,30 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             self._stop = Stop(trainer, late=any(r.worker.settings.late for r in self.rounds))
         self._averages.follow(self.rounds, self.lightning_module, trainer.callbacks)
 
+    def process_dataloader(self, dataloader: Any) -> Any:
+        """Gives a worker without a process group its own order of the training data."""
+        if self._share is not None and self._reorders and self.lightning_module.trainer.training:
+            # A copy: the program may validate or predict with the same loader.
+            dataloader = copy.copy(dataloader) if isinstance(dataloader, DataLoader) else dataloader
+            reorder(dataloader, self._share)
+        return dataloader
+
     def on_train_start(self) -> None:
-        """Makes averages that callbacks created after `setup` follow the agreed model, too."""
-        self._averages.follow(self.rounds, self.lightning_module, self._trainer.callbacks)
+        """Starts at the run's position; makes averages of callbacks follow the agreed model."""
+        trainer = self._trainer
+        self._averages.follow(self.rounds, self.lightning_module, trainer.callbacks)
+        if self._share is not None and self._reorders:
+            reseed(self._share)
+        step, anew = trainer.global_step, not trainer.ckpt_path
+        for rounds in self.rounds if self._follows else ():
+            if run := follower_of(rounds, step, self._loaded, anew):
+                self._pace = Pace(trainer, run)
+        self.keep_pace()
+
+    def keep_pace(self) -> None:
+        """Skips the steps of the rounds that this worker has missed."""
+        if self._pace is not None:
+            self._pace.skip()
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Checks before each step whether training must stop."""
@@ -131,8 +193,11 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         # Ask before the last round: rank 0 may hold the store, and exits soon after that.
         stops = self._stop is not None and self._stop.was_asked()
         self.finish()
+        if self._pace is not None:
+            self._pace.end()
         for rounds in self.rounds:
             rounds.leave()
+        self._left = not all(rounds.worker.members.fixed for rounds in self.rounds)
         if stops:
             raise importlib.import_module(f"{self.package}.utilities.exceptions").SIGTERMException
 
@@ -153,7 +218,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
                 if rounds.worker.ahead:
                     leave_agreed(rounds)
                 rounds.detach()
-        self._trains, self._stop = False, None
+        self._folders.close()
+        self._trains, self._stop, self._pace = False, None, None
 
     # The model that all ranks agree on.
 
@@ -176,7 +242,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     def finish(self) -> None:
         """Runs the last rounds, so that all ranks hold the same model; see `LocalSGD.finish`."""
-        for rounds in self.rounds:
+        # A worker that has left its group can no longer ask the others.
+        for rounds in () if self._left else self.rounds:
             rounds.finish(written=was_written(rounds))
 
     def finish_if_last(self) -> None:
@@ -233,7 +300,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             filepath = self.broadcast(str(filepath))
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if "optimizer_states" in checkpoint and self.rounds:
-            states = [rounds.state_dict() for rounds in self.rounds]
+            states = [state_of(rounds) for rounds in self.rounds]
             step = checkpoint["global_step"]
             own_files.write(str(filepath), self.global_rank, states, step, storage_options)
 
@@ -260,8 +327,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         path, step = self.broadcast(self._resumed)
         if not path or not self.rounds:
             return
-        workers = self.rounds[0].worker.place[1]
-        states = own_files.read(path, self.global_rank, workers, step)
+        states = own_files.read(path, self.global_rank, self.rounds[0], step)
         if states is None:
             return
         if len(states) < len(self.rounds):
@@ -275,6 +341,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
                 rounds.load_state_dict(state)
             except ConfigError as error:
                 raise ConfigError(f"{path}: {error}. {WAY_OUT}") from error
+        self._loaded = True
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Waits for all ranks; then each links or removes its files as rank 0 did checkpoints."""
@@ -327,6 +394,10 @@ class First:
         """Puts the agreed model into the module, until the strategy's `on_validation_end`."""
         self._strategy.show_agreed()
 
+    def on_train_batch_end(self, *_: Any) -> None:
+        """Moves the trainer to the run's position."""
+        self._strategy.keep_pace()
+
     def on_train_epoch_end(self, *_: Any) -> None:
         """Runs the last round, if no step follows."""
         self._strategy.finish_if_last()
@@ -334,189 +405,3 @@ class First:
     def on_train_end(self, *_: Any) -> None:
         """Runs the last round, before callbacks put averages into the model."""
         self._strategy.finish()
-
-
-def check_same_start(trainer: Any) -> None:
-    """Raises a ConfigError if some ranks resume from a checkpoint and others start anew."""
-    if trainer.world_size == 1:
-        return
-    found: list[Any] = [None] * trainer.world_size
-    dist.all_gather_object(found, str(trainer.ckpt_path or ""))
-    if any(found) and not all(found):
-        there, lacking = next(filter(None, found)), found.index("")
-        raise ConfigError(
-            f"rank {lacking} has found no checkpoint, and others go on from {there}: bring the "
-            "checkpoints of all machines together in one place, and start again"
-        )
-
-
-def check_apart(module: Any, optimizers: list[Any]) -> None:
-    """Raises a ConfigError if two optimizers train the same parameter."""
-    names = {id(p): name for name, p in module.named_parameters()}
-    held: set[int] = set()
-    for number, optimizer in enumerate(optimizers):
-        ours = {id(p) for p in params_of(optimizer)}
-        if both := ours & held:
-            raise ConfigError(
-                f"optimizer {number} also trains {names.get(min(both), 'a parameter')!r}, as one "
-                "before it does: each has rounds of its own, and they would undo each other's. "
-                "Give each parameter to one optimizer"
-            )
-        held |= ours
-
-
-def params_of(optimizer: Any) -> list[Tensor]:
-    """Returns the parameters of an optimizer."""
-    return [p for group in optimizer.param_groups for p in group["params"]]
-
-
-def is_last_step(trainer: Any) -> bool:
-    """Returns whether a fit is known to take no further step."""
-    fit, epoch = trainer.fit_loop, trainer.fit_loop.epoch_loop
-    batch = epoch.batch_progress
-    if only_looks(trainer):
-        return True
-    if batch.current.processed < batch.current.ready:
-        return False
-    steps, epochs = epoch.global_step, fit.epoch_progress.current.processed
-    if trainer.should_stop and steps >= (fit.min_steps or 0) and epochs >= (fit.min_epochs or 0):
-        return True
-    if steps >= fit.max_steps > -1:
-        return True
-    epoch_ends = batch.is_last_batch or batch.current.ready >= trainer.num_training_batches
-    return bool(epoch_ends and trainer.current_epoch + 1 >= fit.max_epochs > -1)
-
-
-def only_looks(trainer: Any) -> bool:
-    """Returns whether the trainer takes no more steps, and only updates BatchNorm's statistics.
-
-    StochasticWeightAveraging ends with such an epoch if the model has BatchNorm.
-    """
-    return bool(getattr(trainer.fit_loop, "_skip_backward", False))
-
-
-# Keeps ranks from waiting for each other at every step, as Lightning would make them do.  Lightning
-# 2.6 broadcasts before every batch whether a rank got SIGTERM, so that all ranks stop together.
-# Here the rank that gets the signal leaves a note in the store of the process group, and each rank
-# looks there once a round. If the program itself makes ranks wait at every step, a warning says so
-# once.
-
-LOG = logging.getLogger("thinwire")
-FITS = itertools.count()
-"""Numbers the fits of this process, which all ranks run in the same order."""
-IN_A_ROW = 3
-"""How many batches in a row must have a wait before the program is warned."""
-HINTS = {
-    "reduce": "Values logged with sync_dist=True do so: log them with on_step=False and "
-    "on_epoch=True, or without sync_dist",
-    "broadcast": "Timer() and ModelCheckpoint(train_time_interval=...) do so: have the timer look "
-    "once an epoch, and checkpoints follow steps or epochs",
-    "all_gather": "Gather once an epoch what you need",
-}
-"""How a program can avoid the wait, by the strategy's method that it calls."""
-
-
-class Stop:
-    """Makes all ranks stop after the same step when one of them gets SIGTERM.
-
-    A rank writes its note between two steps. The next round cannot end without this rank, so the
-    note is there when it ends, and all ranks find it then.
-
-    Args:
-        trainer: Lightning's trainer.
-        late: whether rounds run beside local steps: then the next one may end without this rank.
-    """
-
-    def __init__(self, trainer: Any, late: bool) -> None:
-        self._trainer, self._ahead = trainer, 2 if late else 1
-        self._signals, self._epochs = trainer._signal_connector, trainer.fit_loop.epoch_loop
-        self._store = dist.distributed_c10d._get_default_store()
-        self._note = f"thinwire/stop/{next(FITS)}"
-        self._asked, self._seen = False, -1
-        self._signals._sigterm_notifier_fn = self._notify
-        self._epochs._broadcast_sigterm_tensor = self._send_nothing
-
-    @staticmethod
-    def fits(trainer: Any) -> bool:
-        """Returns whether the group has a store, and Lightning the methods that `Stop` replaces."""
-        signals = getattr(trainer, "_signal_connector", None)
-        there = hasattr(signals, "_sigterm_notifier_fn")
-        return there and dist.distributed_c10d._get_default_store() is not None
-
-    def release(self) -> None:
-        """Restores Lightning's own methods."""
-        vars(self._signals).pop("_sigterm_notifier_fn", None)
-        vars(self._epochs).pop("_broadcast_sigterm_tensor", None)
-
-    def look(self, rounds: int) -> None:
-        """Makes the trainer stop after this step if a rank got the signal; call it before each.
-
-        Args:
-            rounds: the number of rounds done so far.
-        """
-        if rounds != self._seen:
-            self._seen = rounds
-            if self._found() and int(self._store.get(self._note)) <= rounds:
-                self._signals.received_sigterm = True
-        if self._asked and not self._found():
-            self._store.set(self._note, str(rounds + self._ahead))
-
-    def was_asked(self) -> bool:
-        """Returns whether this rank got the signal, or another has left a note."""
-        return self._asked or self._found()
-
-    def _found(self) -> bool:
-        return bool(self._store.check([self._note]))
-
-    def _notify(self, signum: int, _frame: FrameType | None) -> None:
-        LOG.info("rank %d got signal %d: training stops", self._trainer.global_rank, signum)
-        if not self._asked and (launcher := self._trainer.strategy.launcher) is not None:
-            launcher.kill(signum)
-        self._asked = True
-
-    def _send_nothing(self) -> None:
-        """Replaces Lightning's broadcast at every step."""
-
-
-class Waits:
-    """Warns once if the program makes ranks wait for each other at every step."""
-
-    def __init__(self) -> None:
-        self._row, self._waited, self._warned = 0, False, False
-
-    def step(self) -> None:
-        """Notes that a batch begins."""
-        self._row, self._waited = (self._row + 1 if self._waited else 0), False
-
-    def note(self, method: str) -> None:
-        """Notes that all ranks wait for each other during a batch.
-
-        Args:
-            method: the strategy's method that was called.
-        """
-        self._waited = True
-        if self._row < IN_A_ROW - 1 or self._warned:
-            return
-        if (caller := _caller()) is None or ".tuner." in caller.f_globals["__name__"]:
-            # Lightning's search for a learning rate needs this, for some steps.
-            return
-        self._warned = True
-        warn(
-            f"all ranks wait for each other at every step, as {method}() of the strategy is called "
-            f"in {caller.f_code.co_name} ({caller.f_code.co_filename}, line {caller.f_lineno}): "
-            f"rounds then save bytes, but no waiting. {HINTS[method]}"
-        )
-
-
-def _caller() -> FrameType | None:
-    """Returns the frame that called for the wait, outside thinwire, torch and Lightning's core."""
-    frame: FrameType | None = sys._getframe(2)
-    while frame is not None and _passes_on(frame.f_globals.get("__name__", "")):
-        frame = frame.f_back
-    return frame
-
-
-def _passes_on(module: str) -> bool:
-    inside = (".strategies.", ".trainer.", ".core.")
-    ours = module.partition(".")[0] in ("thinwire", "torch", "torchmetrics", "contextlib")
-    return ours or ("lightning" in module and any(part in f"{module}." for part in inside))

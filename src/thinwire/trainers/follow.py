@@ -1,0 +1,99 @@
+"""Keeps a trainer's count of steps at the run's position, where workers wait for nobody.
+
+A trainer takes its learning rate and its end from its own count. A worker that starts late, or
+misses rounds, skips the steps of those rounds: it then has the others' rate, and ends with them.
+"""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from math import inf
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from thinwire.optimizer import LocalSGD
+from thinwire.runtime.group import Group
+from thinwire.runtime.position import steps_of
+
+LOG = logging.getLogger("thinwire")
+ENDED: WeakKeyDictionary[Group, int] = WeakKeyDictionary()
+"""For each group, the round at which the last training of this process ended in it."""
+
+
+class Follower:
+    """Tells a trainer how many steps to skip.
+
+    Args:
+        rounds: attached to the trainer's optimizer.
+        step: the trainer's count of steps.
+        resumed: whether `rounds` has loaded a state, and so knows where that count was.
+        anew: whether this training is a further one, and not one resumed from a checkpoint.
+    """
+
+    def __init__(self, rounds: LocalSGD, step: int, resumed: bool, anew: bool) -> None:
+        self._rounds, runner = rounds, rounds.runner
+        self._begins = True
+        if anew and runner.group in ENDED:
+            runner.count_from(min(ENDED[runner.group], runner.run_rounds), step)
+        lost = step - runner.position
+        if lost <= 0:
+            return
+        due = steps_of(range(runner.begun, runner.begun + 1), rounds.worker)
+        if lost < due and (resumed or not anew):
+            # The checkpoint is from between two rounds. The next round comes when the others' does.
+            runner.local = lost
+        else:
+            runner.count_from(runner.run_rounds, step)
+
+    def behind(self, step: int, total: float) -> int:
+        """Returns the steps that a trainer must skip, and logs them.
+
+        Args:
+            step: the trainer's count of steps.
+            total: the count at which it ends.
+        """
+        position, name = self._rounds.position, self._rounds.runner.group.name
+        skipped = int(max(0, min(position, total) - step))
+        begins, self._begins = self._begins, False
+        if skipped and position >= total and begins:
+            LOG.warning(
+                "%s: the run is at step %d already, and this training ends at step %d: it takes no "
+                "step, and ends with the run's model. To train on, ask for more steps, or give "
+                "follow=False", name, position, total,
+            )  # fmt: skip
+        elif skipped:
+            LOG.info("%s: skips from step %d to %d, where the run is", name, step, step + skipped)
+        return skipped
+
+    def end(self, total: float) -> None:
+        """Notes where a further training in this group begins; the run may be past it already."""
+        runner = self._rounds.runner
+        round, over = runner.run_rounds, runner.position - total
+        while round and (over := over - steps_of(range(round - 1, round), runner.worker)) >= 0:
+            round -= 1
+        ENDED[runner.group] = round
+
+
+def follower_of(rounds: LocalSGD, step: int, resumed: bool, anew: bool) -> Follower | None:
+    """Returns a `Follower`; None if all workers take part in every round, or there is only one."""
+    members = rounds.worker.members
+    return None if members.fixed or not members.has_peers else Follower(rounds, step, resumed, anew)
+
+
+def advance(scheduler: Any, steps: int, spare: int = 0) -> None:
+    """Steps a learning-rate scheduler so many times, unless it follows a metric.
+
+    Args:
+        scheduler: any of `torch.optim.lr_scheduler`.
+        steps: how often.
+        spare: steps that the program will take after these, also at the schedule's end.
+    """
+    if hasattr(scheduler, "patience"):
+        return
+    # OneCycleLR raises an error after its last step.
+    left = getattr(scheduler, "total_steps", inf) - getattr(scheduler, "last_epoch", 0)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
+        for _ in range(int(min(steps, left - spare))):
+            scheduler.step()

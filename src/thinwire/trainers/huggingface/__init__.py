@@ -1,0 +1,1 @@
+"""Rounds in Hugging Face's `Trainer`; programs import `thinwire.huggingface`."""

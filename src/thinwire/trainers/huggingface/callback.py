@@ -1,0 +1,263 @@
+"""Rounds in Hugging Face's `Trainer`: `Trainer(..., callbacks=[ThinwireCallback(**preset)])`.
+
+Under `torchrun` the trainer wraps the model in DistributedDataParallel by itself. `attach` stops
+that wrapper from sending gradients between workers.
+
+Between two rounds each rank's parameters hold local steps of its own. But the trainer and other
+callbacks evaluate and save the model that all ranks agree on: each rank has it already, so this
+takes no round, and training then continues with exactly the same numbers. A trainer also saves,
+logs and evaluates outside of callback events, so `ThinwireCallback` wraps these methods of the
+trainer during training:
+
+    training_step      what is evaluated outside of it is the agreed model (`Evaluation`)
+    evaluate, predict  the same, from their first line on
+    _save_checkpoint   saves the agreed model, and beside it each rank's own state (`OwnFiles`)
+    log                adds rounds and bytes for TensorBoard, W&B and all others
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any
+
+from thinwire.base.log import warn
+from thinwire.errors import ConfigError
+from thinwire.trainers.attach import Attached, attach, check_trainer
+from thinwire.trainers.follow import follower_of
+from thinwire.trainers.huggingface.checkpoints import OwnFiles
+from thinwire.trainers.huggingface.evaluation import Evaluation
+from thinwire.trainers.huggingface.pace import Pace
+from thinwire.trainers.huggingface.traffic import LocalSteps, what_remains
+from thinwire.trainers.order import reorder, reseed, share_of
+from thinwire.trainers.patch import replaced
+from thinwire.trainers.rank_state import own_folder, resume_rounds
+
+AVERAGES_TOKENS = "average_tokens_across_devices"
+
+
+class ThinwireCallback:
+    """Makes a `Trainer` take H local steps between compressed rounds.
+
+    The trainer evaluates, saves and returns the model that all ranks agree on. Each rank's own
+    state is in the trainer's checkpoints, as `thinwire-RANK.pt`, and `resume_from_checkpoint` loads
+    it. The trainer's logs show the number of rounds, and the bytes that this rank has sent.
+
+    Args:
+        reorder: in a bucket, a quorum or a hub, whether this worker reads the training data in an
+            order of its own, and has its own seed for dropout; see `thinwire.own_order`.
+        follow: there, whether it skips the steps that the run has taken without it, so that it has
+            the others' learning rate and ends with them.
+        settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...
+
+    Attributes:
+        rounds: what `thinwire.attach` returned, from the beginning of training on.
+
+    Example:
+        >>> import thinwire as tw
+        >>> rounds = ThinwireCallback(**tw.qsparse_local_sgd(H=8))
+        >>> # Trainer(model, args, train_dataset=data, callbacks=[rounds]).train()
+    """
+
+    def __init__(self, *, reorder: bool = True, follow: bool = True, **settings: Any) -> None:
+        self._settings, self._reorders, self._follows = settings, reorder, follow
+        self._pace: Pace | None = None
+        self.rounds: Attached | None = None
+        self._evaluation: Evaluation | None = None
+        self._files: OwnFiles | None = None
+        self._to_undo = ExitStack()
+
+    def __getattr__(self, name: str) -> Any:
+        # So this has all methods of a `TrainerCallback`, whatever its version, and does not import
+        # that class, which takes seconds.
+        if name.startswith("on_"):
+            return _nothing
+        raise AttributeError(f"ThinwireCallback has no attribute {name!r}")
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Makes each rank read streamed data itself; else rank 0 would send every batch to all."""
+        # A search of hyperparameters creates new accelerators from the arguments.
+        for loading in (self._trainer()[0].accelerator.dataloader_config, args.accelerator_config):
+            if loading.dispatch_batches is None:
+                loading.dispatch_batches = False
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        """Attaches to the optimizer that the trainer has made.
+
+        Raises:
+            ConfigError: this version of transformers does not show it.
+        """
+        if missing := [name for name in ("model", "optimizer") if given.get(name) is None]:
+            version = getattr(sys.modules.get("transformers"), "__version__", "of this version")
+            raise ConfigError(
+                f"transformers {version} tells its callbacks of no {missing[0]} when training "
+                "begins, and ThinwireCallback needs it; 4.46 and newer do: pip install -U "
+                "'thinwire[hf]'"
+            )
+        # Training that ended by an exception has not called on_train_end. This also happens when a
+        # trainer looks for a batch size that fits, and starts again with the same optimizer.
+        self._to_undo.close()
+        trainer, checkpoint = self._trainer()
+        for name in ("require_backward_grad_sync", "require_forward_param_sync"):
+            # If training continues without this callback, gradients must be averaged again.
+            if (before := getattr(trainer.model_wrapped, name, None)) is not None:
+                self._to_undo.callback(setattr, trainer.model_wrapped, name, before)
+        share = share_of(self._settings.get("group"))
+        if share is not None and args.should_save and args.save_strategy != "no":
+            self._to_undo.enter_context(own_folder(args.output_dir, share.name, "output_dir"))
+        # Both are done below: this callback knows the training data and the scheduler.
+        self.rounds = attach(
+            given["model"], given["optimizer"], reorder=False, follow=False, **self._settings
+        )
+        self._to_undo.callback(self.rounds.detach)
+        check_trainer(self.rounds)
+        self._files, anew = OwnFiles(args, state), not state.global_step
+        resumed = not anew and resume_rounds(self.rounds, str(self._files.to_resume(checkpoint)))
+        if share is not None and self._reorders:
+            reorder(trainer.callback_handler.train_dataloader, share)
+            reseed(share)
+        self._wrap_methods(trainer)
+        self._pace = None
+        if self._follows and (run := follower_of(self.rounds, state.global_step, resumed, anew)):
+            self._pace = Pace(trainer, run)
+            self._pace.skip(control)
+            self._pace.set_rate()
+            if state.global_step >= state.max_steps:
+                # The trainer looks whether it must stop only after a step, or without a batch.
+                control.should_training_stop = True
+                self._wrap(trainer, "get_batch_samples", lambda *_, **__: ([], None))
+        if self.rounds.worker.members.is_first and args.world_size > 1:
+            for traffic in what_remains(trainer, self.rounds):
+                warn(traffic)
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Puts back this rank's own weights, if the agreed ones were evaluated before this step."""
+        assert self._evaluation is not None
+        self._evaluation.put_back()
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Skips the steps of the rounds that this worker has missed."""
+        if self._pace is not None:
+            self._pace.skip(control, taken=1)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Runs a last round after the last step, so that the final evaluation is of its result."""
+        assert self.rounds is not None
+        assert self._evaluation is not None
+        if self._pace is not None:
+            self._pace.set_rate()
+        # All ranks come here together only at the planned end. A rank that is stopped earlier, as
+        # by a signal, first writes its checkpoint, and runs the last round when training ends.
+        if state.global_step >= state.max_steps and self.rounds.worker.ahead:
+            self._evaluation.put_back()
+            self.rounds.sync()
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
+        """Adds rounds and bytes to the trainer's logs."""
+        for held in (logs, state.log_history[-1] if state.log_history else None):
+            if held is not None:
+                self._add_rounds(held)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Ends training with one model on all ranks, and detaches from the optimizer."""
+        assert self.rounds is not None
+        assert self._evaluation is not None
+        assert self._files is not None
+        self._evaluation.put_back()
+        self.rounds.finish()
+        if self._pace is not None:
+            self._pace.end()
+        self.rounds.leave()
+        self._files.remove_old(ended=True)
+        self._to_undo.close()
+
+    def _trainer(self) -> tuple[Any, str | None]:
+        """Returns the trainer that called this, and the checkpoint that it resumes from.
+
+        Callbacks are given neither, so this looks through the stack of calls.
+        """
+        frame = sys._getframe(1)
+        while frame is not None:
+            caller = frame.f_locals.get("self")
+            handler = getattr(caller, "callback_handler", None)
+            if any(one is self for one in getattr(handler, "callbacks", ())):
+                return caller, frame.f_locals.get("resume_from_checkpoint")
+            frame = frame.f_back  # type: ignore[assignment]
+        raise ConfigError(
+            "ThinwireCallback was called by no transformers.Trainer that has it among its "
+            "callbacks; in a loop of your own use thinwire.attach(model, optimizer, ...)"
+        )
+
+    def _wrap_methods(self, trainer: Any) -> None:
+        """Makes the trainer evaluate and save the agreed model, and log rounds, until it ends."""
+        assert self.rounds is not None
+        self._evaluation = Evaluation(self.rounds, trainer.model)
+        self._to_undo.callback(self._evaluation.rest)
+        if getattr(trainer.args, AVERAGES_TOKENS, False):
+            # The trainer would count the tokens of all ranks at every step, and scale its loss for
+            # gradients that are then averaged. Those of local steps are not.
+            self._to_undo.enter_context(replaced(trainer.args, AVERAGES_TOKENS, False))
+        # This callback is called last, to see what others have requested at the same event. The
+        # list is new, since the trainer is going through the old one right now.
+        handler = trainer.callback_handler
+        handler.callbacks = [*(one for one in handler.callbacks if one is not self), self]
+        steps = LocalSteps(trainer, self.rounds)
+        self._wrap(trainer, "compute_loss", steps.compute_loss)
+        self._wrap(trainer, "training_step", partial(self._train, steps))
+        if hasattr(trainer, "_track_num_input_tokens"):
+            self._wrap(trainer, "_track_num_input_tokens", steps.count_tokens)
+        for name in ("evaluate", "predict"):
+            self._wrap(trainer, name, self._evaluate)
+        self._wrap(trainer, "_save_checkpoint", partial(self._save, trainer))
+        self._wrap(trainer, "log", self._log)
+        self._evaluation.watch()
+
+    def _wrap(self, trainer: Any, name: str, around: Callable[..., Any]) -> None:
+        method = getattr(trainer, name)
+        wrapped = wraps(method)(partial(around, method))
+        self._to_undo.enter_context(replaced(trainer, name, wrapped))
+
+    def _train(
+        self, steps: LocalSteps, training_step: Callable[[], Any], *args: Any, **kwargs: Any
+    ) -> Any:
+        assert self._evaluation is not None
+        self._evaluation.rest()
+        try:
+            return steps.watched(partial(training_step, *args, **kwargs))
+        finally:
+            self._evaluation.watch()
+
+    def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        assert self._evaluation is not None
+        self._evaluation.begin()
+        return evaluate(*args, **kwargs)
+
+    def _save(self, trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        assert self.rounds is not None
+        assert self._files is not None
+        with self.rounds.agreed_model():
+            saved = save(*args, **kwargs)
+        if not trainer.args.save_only_model:
+            trial = kwargs.get("trial", args[1] if len(args) > 1 else None)
+            self._files.write(Path(trainer._get_output_dir(trial)), self.rounds)
+        return saved
+
+    def _log(self, log: Callable[..., Any], logs: Any, *args: Any, **kwargs: Any) -> Any:
+        self._add_rounds(logs)
+        return log(logs, *args, **kwargs)
+
+    def _add_rounds(self, logs: dict[str, Any]) -> None:
+        if self.rounds is not None:
+            stats = self.rounds.stats
+            sent = sum(stats.sent.values())
+            logs |= {"rounds": self.rounds.round, "sent_megabytes": round(sent / 1e6, 3)}
+            logs["link_megabytes"] = round(stats.link / 1e6, 3)
+            if stats.fewer_than_ddp is not None:
+                logs["fewer_than_ddp"] = round(stats.fewer_than_ddp, 2)
+
+
+def _nothing(*_: Any, **__: Any) -> None:
+    """Ignores an event of the trainer."""

@@ -1,0 +1,183 @@
+"""The contract under Hugging Face's Trainer, Lightning and Accelerate, in all four ways."""
+
+from __future__ import annotations
+
+import re
+from importlib.util import find_spec
+from typing import Any
+
+import pytest
+from contract import REFUSED, cell
+from test_contract import check_learned, check_one_model
+from ways import H, run_of
+
+import thinwire as tw
+
+pytestmark = [
+    pytest.mark.xdist_group("contract of trainers"),
+    pytest.mark.skipif(
+        not all(map(find_spec, ("transformers", "accelerate", "lightning"))), reason="no trainers"
+    ),
+]
+TRAINERS = ("Trainer", "Lightning", "Accelerate")
+LR, STEPS, SAVES_AT = 0.1, 41, 5
+each_trainer = pytest.mark.parametrize("trainer", TRAINERS)
+
+
+def trains(me: Any, **given: Any) -> Any:
+    """Only workers import the trainers, which takes long; their server of forks has done it."""
+    import trainer_jobs
+
+    return getattr(trainer_jobs, given.pop("job", "trains"))(me, **given)
+
+
+def rates(first: int, last: int, steps: int = STEPS) -> Any:
+    return pytest.approx([LR * (1 - step / steps) for step in range(first, last)])
+
+
+def check_schedule(way: str, seen: dict[str, Any], first: int = 0, steps: int = STEPS) -> None:
+    """A worker of a hub skips the rounds in which the other was faster; no other one does."""
+    if way != "hub":
+        assert seen["rates"] == rates(first, steps, steps)
+        return
+    taken = [round(steps * (1 - rate / LR)) for rate in seen["rates"]]
+    assert taken == sorted(set(taken))
+    assert taken[0] == first
+
+
+def check_other_data(one: dict[str, Any], other: dict[str, Any]) -> None:
+    assert not {*map(frozenset, one["rows"][:8])} & {*map(frozenset, other["rows"][:8])}
+
+
+@each_trainer
+@cell("Trainer, Lightning, Accelerate: one model, from different batches")
+def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        seen = run.values(trains, trainer=trainer)
+    check_learned(way, [each["end"] for each in seen])
+    check_other_data(*seen)
+    for each in seen:
+        check_schedule(way, each)
+    assert max(each["round"] for each in seen) == 21 or way == "hub"
+    assert way == "process group" or seen[0]["draws"][0] != seen[1]["draws"][0]
+    assert "identical" not in "".join(run.logs)
+
+
+@each_trainer
+@pytest.mark.network
+@pytest.mark.parametrize("way", ["bucket", "hub"])
+@pytest.mark.parametrize("data", ["sequential", "streamed"])
+def test_data_that_is_not_shuffled_differs_too(way, data, trainer, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        check_other_data(*run.values(trains, trainer=trainer, data=data, steps=8))
+
+
+@each_trainer
+@cell("their checkpoints hold the agreed model; stop and resume")
+def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path) -> None:
+    # Without `follow` no worker of a hub skips the step of the checkpoint.
+    given = {"trainer": trainer, "saves": True, "steps": 11, "settings": {"follow": way != "hub"}}
+    with run_of(way, tmp_path) as run:
+        before = run.values(trains, stops=True, **given)
+        after = run.values(trains, resumes=True, **given)
+    check_one_model(way, [each["saved"] for each in after])
+    check_one_model(way, [each["end"] for each in after])
+    for stopped, resumed in zip(before, after, strict=True):
+        assert resumed["saved"] == stopped["agreed"] != stopped["own"]
+        assert resumed["began"]["residual"] == stopped["at save"]["residual"]
+        assert resumed["began"]["round"] == SAVES_AT // H
+        if (way, trainer) != ("hub", "Accelerate"):
+            assert resumed["rates"] == rates(SAVES_AT, 11, 11)
+            assert resumed["round"] == 6
+
+
+@each_trainer
+@cell("their best model at the end")
+def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> None:
+    settings = {"follow": way != "hub"}
+    with run_of(way, tmp_path) as run:
+        seen = run.values(
+            trains, trainer=trainer, saves=True, best=True, steps=11, settings=settings
+        )
+    check_one_model(way, [each["end"] for each in seen])
+    for each in seen:
+        assert each["end"] == each["saved"] == each["agreed"]
+
+
+@pytest.mark.parametrize("trainer", TRAINERS[:2])
+@cell("Trainer and Lightning with `Timed`")
+def test_trainers_by_the_clock(way, promise, trainer, tmp_path) -> None:
+    settings = {"H": tw.Timed(seconds=600, at_most=H)}
+    with run_of(way, tmp_path) as run:
+        ended = run.start(trains, trainer=trainer, settings=settings)
+    for each in ended:
+        if promise == REFUSED:
+            assert re.match(r"ConfigError: H=Timed.*Give a number for H", each.error), each
+        else:
+            check_learned(way, [each.value["end"]])
+            assert "each trainer counts its own steps" in each.log
+
+
+@cell("Accelerate with `Timed`")
+def test_accelerate_by_the_clock(way, promise, tmp_path) -> None:
+    settings = {"H": tw.Timed(seconds=600, at_most=H)}
+    with run_of(way, tmp_path) as run:
+        seen = run.values(trains, trainer="Accelerate", settings=settings)
+    check_learned(way, [each["end"] for each in seen])
+
+
+@pytest.mark.parametrize("trainer", TRAINERS[:2])
+@cell("a second `train()` or `fit`")
+def test_a_second_training_takes_its_own_steps(way, promise, trainer, tmp_path) -> None:
+    # Two workers of a bucket that leave and return at their own times need not wait for each other.
+    N = 1 if way in ("bucket", "hub") else 2
+    with run_of(way, tmp_path) as run:
+        seen = run.values(trains, range(N), trainer=trainer, steps=5, times=2, wait=0.1)
+    check_one_model(way, [each["end"] for each in seen])
+    for each in seen:
+        assert each["rates"][:5] == rates(0, 5, 5)
+        assert each["rates"][5:] == rates(0, 5, 5)
+
+
+@each_trainer
+@pytest.mark.network
+@pytest.mark.parametrize("way", ["bucket", "hub"])
+def test_a_late_worker_has_the_rate_of_the_run_and_ends_with_it(way, trainer, tmp_path) -> None:
+    given = {"trainer": trainer, "steps": 11, "wait": 0.1}
+    with run_of(way, tmp_path) as run:
+        run.values(trains, [0], stops=True, **given)
+        (late,) = run.values(trains, [1], **given)
+        (last,) = run.values(trains, [0], **given)
+    assert late["rates"] == rates(SAVES_AT // H * H, 11, 11)
+    assert last["rates"] == []
+    assert last["end"] == late["end"] or way == "hub"
+    assert trainer == "Accelerate" or "it takes no step" in run.logs[0]
+
+
+@each_trainer
+@pytest.mark.network
+@pytest.mark.parametrize("way", ["bucket", "hub"])
+def test_a_worker_that_was_away_ends_with_the_run(way, trainer, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        away, other = run.values(trains, trainer=trainer, steps=12, pauses=0, wait=0.1)
+    assert away["rates"] == rates(0, H, 12)
+    assert other["rates"] == rates(0, 12, 12)
+
+
+@pytest.mark.network
+@pytest.mark.parametrize("trainer", TRAINERS[:2])
+def test_workers_that_share_a_folder_for_checkpoints_are_refused(trainer, tmp_path) -> None:
+    with run_of("bucket", tmp_path) as run:
+        ended = run.start(trains, enough=1, trainer=trainer, saves=True, folder="shared")
+    (refused,) = filter(None, ended)
+    assert re.match(r"ConfigError: another worker writes .* needs its own", refused.error)
+
+
+@pytest.mark.network
+def test_a_trainer_takes_the_optimizer_of_a_hubs_worker(tmp_path) -> None:
+    with run_of("hub", tmp_path) as run:
+        seen = run.values(trains, job="is_given_localsgd", callback=False)
+        (both,) = run.start(trains, [0], job="is_given_localsgd", callback=True)
+    check_learned("hub", [each["end"] for each in seen])
+    assert [each["round"] for each in seen] == [21, 21]
+    assert re.match(r"ConfigError: .*runs rounds already.*HubGroup", both.error)

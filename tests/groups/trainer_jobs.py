@@ -1,0 +1,282 @@
+"""One task under three trainers. None of the programs asks in which way it trains."""
+
+from __future__ import annotations
+
+import logging
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+import transformers
+from accelerate import Accelerator
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+from loop_jobs import values
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import DataLoader, IterableDataset
+from transformers import Trainer, TrainerCallback, TrainingArguments
+from ways import H, Me, net
+
+import thinwire as tw
+from thinwire.huggingface import ThinwireCallback
+from thinwire.lightning import ThinwireStrategy
+
+ROWS, BATCH, LR = 512, 8, 0.1
+X = torch.randn(ROWS, 16, generator=torch.Generator().manual_seed(3))
+SAVES_AT = 5
+"""A step between two rounds."""
+
+
+class Stopped(Exception):
+    """Ends a training as a crash would."""
+
+
+class Rows(IterableDataset):
+    def __iter__(self) -> Any:
+        return ({"row": row} for row in range(ROWS))
+
+
+@dataclass
+class Plan:
+    """What a program asks of its trainer.
+
+    Args:
+        steps: of the whole run; the rate falls linearly to 0 in them.
+        data: "shuffled", "sequential" or "streamed".
+        saves: whether it writes a checkpoint after step `SAVES_AT`.
+        stops: whether it then crashes.
+        resumes: whether it starts from that checkpoint.
+        best: whether it ends with the best checkpoint, which is that one.
+        times: how often it trains.
+        pauses: rank 0 waits before this step of its own, until rank 1 has ended.
+        folder: for checkpoints, if not the worker's own.
+        wait: if workers are not all there, the seconds that a bucket waits for them.
+    """
+
+    steps: int = 41
+    data: str = "shuffled"
+    saves: bool = False
+    stops: bool = False
+    resumes: bool = False
+    best: bool = False
+    times: int = 1
+    pauses: int | None = None
+    folder: str = ""
+    wait: float | None = None
+    settings: dict[str, Any] = field(default_factory=dict)
+
+    def rate(self, step: int) -> float:
+        return max(0.0, 1 - step / self.steps)
+
+
+class Task(pl.LightningModule):
+    """The model of all three trainers; it notes what each step sees."""
+
+    def __init__(self, me: Me, plan: Plan) -> None:
+        super().__init__()
+        # The tensors have the names that the hub knows.
+        for name, layer in net().named_children():
+            self.add_module(name, layer)
+        self.me, self.plan, self.rounds = me, plan, None
+        self.seen: dict[str, Any] = {"rows": [], "rates": [], "draws": [], "agreed": {}}
+
+    def forward(self, row: Tensor, labels: Any = None) -> dict[str, Tensor]:
+        x = X[row]
+        loss = (nn.Sequential(*self.children())(x) - x[:, :2]).square().mean()
+        if not torch.is_grad_enabled():
+            # The first evaluation is the best.
+            return {"loss": loss * 0 + len(self.seen["rows"])}
+        if not self.seen["rows"] and (self.plan.wait is None or self.plan.pauses is not None):
+            self.me.meet("joined")
+        if len(self.seen["rows"]) == self.plan.pauses and self.me.rank == 0:
+            self.me.meet("ended", 2)
+        self.seen["rows"].append(row.tolist())
+        self.seen["draws"].append(torch.rand(()).item())
+        return {"loss": loss}
+
+    def optimizer(self) -> tuple[Any, Any]:
+        inner = torch.optim.SGD(self.parameters(), lr=LR, momentum=0.5)
+        schedule = LambdaLR(inner, self.plan.rate)
+        inner.register_step_post_hook(
+            lambda *_: self.seen["rates"].append(inner.param_groups[0]["lr"])
+        )
+        return inner, schedule
+
+    def note(self, rounds: tw.LocalSGD, step: int) -> None:
+        """Is called when training begins, and after each step."""
+        self.rounds = rounds
+        kept = {"round": rounds.round, "residual": rounds.residual.tolist(), "step": step}
+        self.seen.setdefault("began", kept)
+        if step == SAVES_AT:
+            self.seen |= {"at save": kept, "agreed": rounds.anchor.tolist()}
+            self.seen["own"] = values(self.parameters())
+
+    def stop_if_saved(self, step: int) -> None:
+        if self.plan.stops and step == SAVES_AT:
+            self.me.meet("saved", self.plan.wait and 1)
+            raise Stopped
+
+    def training_step(self, batch: Any, _: int) -> Tensor:
+        return self(**batch)["loss"]
+
+    def validation_step(self, batch: Any, _: int) -> None:
+        self.log("loss", self(**batch)["loss"], batch_size=1)
+
+    def configure_optimizers(self) -> Any:
+        inner, schedule = self.optimizer()
+        return [inner], [{"scheduler": schedule, "interval": "step"}]
+
+
+def dataset(plan: Plan) -> Any:
+    return Rows() if plan.data == "streamed" else [{"row": row} for row in range(ROWS)]
+
+
+def loader(plan: Plan) -> DataLoader:
+    return DataLoader(dataset(plan), BATCH, shuffle=plan.data == "shuffled")
+
+
+def huggingface(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) -> Any:
+    rounds = ThinwireCallback(**settings)
+
+    class Look(TrainerCallback):
+        def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            task.note(rounds.rounds, state.global_step)
+            task.stop_if_saved(state.global_step)
+
+    every = "steps" if plan.saves else "no"
+    args = TrainingArguments(
+        str(folder), max_steps=plan.steps, per_device_train_batch_size=BATCH, use_cpu=True,
+        report_to=[], disable_tqdm=True, max_grad_norm=0, save_strategy=every, save_steps=SAVES_AT,
+        eval_strategy=every if plan.best else "no", eval_steps=SAVES_AT,
+        load_best_model_at_end=plan.best, remove_unused_columns=False,
+        train_sampling_strategy="sequential" if plan.data == "sequential" else "random",
+    )  # fmt: skip
+
+    class Scheduled(Trainer):
+        def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
+            self.optimizer.param_groups[0]["lr"] = LR
+            self.lr_scheduler = LambdaLR(self.optimizer.optimizer, plan.rate)
+
+    trainer = Scheduled(
+        task, args, train_dataset=dataset(plan), eval_dataset=[{"row": 0, "labels": 0}] * 2,
+        optimizers=(task.optimizer()[0], None), callbacks=[rounds, Look()],
+    )  # fmt: skip
+    checkpoint = folder / f"checkpoint-{SAVES_AT}"
+    for _ in range(plan.times):
+        trainer.train(str(checkpoint) if plan.resumes else None)
+    task.rounds = rounds.rounds
+    return plan.saves and load_file(checkpoint / "model.safetensors")
+
+
+def lightning(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) -> Any:
+    file = folder / f"{SAVES_AT}.ckpt"
+
+    class Look(pl.Callback):
+        def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+            task.note(trainer.strategy.rounds[0], trainer.global_step)
+            task.stop_if_saved(trainer.global_step)
+
+    for _ in range(plan.times):
+        keep = ModelCheckpoint(
+            folder, "{step}", auto_insert_metric_name=False, enable_version_counter=False,
+            **{"monitor": "loss"} if plan.best else {"every_n_train_steps": SAVES_AT, "save_top_k": -1},
+        )  # fmt: skip
+        together = torch.distributed.is_initialized()
+        trainer = pl.Trainer(
+            accelerator="cpu", devices=task.me.N if together else 1, max_steps=plan.steps,
+            strategy=ThinwireStrategy(**settings), logger=False, enable_progress_bar=False,
+            enable_model_summary=False, enable_checkpointing=plan.saves, num_sanity_val_steps=0,
+            callbacks=[Look(), *[keep] * plan.saves], limit_val_batches=int(plan.best),
+            val_check_interval=SAVES_AT, plugins=[TorchElasticEnvironment()] * together,
+        )  # fmt: skip
+        test = DataLoader([{"row": 0}] * 2)
+        trainer.fit(task, loader(plan), test, ckpt_path=file if plan.resumes else None)
+    if plan.best:
+        trainer.validate(task, test, ckpt_path="best", verbose=False)
+    assert torch.distributed.is_initialized() == together, "a worker alone opens no port"
+    task.rounds = trainer.strategy.rounds[0]
+    return plan.saves and torch.load(file)["state_dict"]
+
+
+def accelerate(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) -> Any:
+    accelerator = Accelerator(cpu=True)
+    inner, schedule = task.optimizer()
+    # Accelerate steps a scheduler once for each process.
+    schedule.lr_lambdas = [lambda count: plan.rate(count // accelerator.num_processes)]
+    model, optimizer, data, schedule = accelerator.prepare(task, inner, loader(plan), schedule)
+    rounds = task.rounds = tw.attach(model, optimizer, **settings)
+    if plan.resumes:
+        accelerator.load_state(str(folder))
+    while rounds.position < plan.steps:
+        for batch in data:
+            task.note(rounds, rounds.position)
+            if plan.saves and not plan.resumes and rounds.position == SAVES_AT:
+                accelerator.save_state(str(folder))
+            task.stop_if_saved(rounds.position)
+            accelerator.backward(model(**batch)["loss"])
+            optimizer.step()
+            schedule.step()
+            optimizer.zero_grad()
+            if rounds.position >= plan.steps:
+                break
+    accelerator.wait_for_everyone()
+    saved = plan.saves and load_file(folder / "model.safetensors")
+    if plan.best:
+        task.load_state_dict(saved)
+    rounds.finish()
+    rounds.leave()
+    return saved
+
+
+TRAINERS = {"Trainer": huggingface, "Lightning": lightning, "Accelerate": accelerate}
+
+
+def launched(me: Me) -> Any:
+    """Returns `group=`; a rank of a process group first gets what torchrun would give it."""
+    transformers.logging.set_verbosity_error()
+    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    if me.way == "process group":
+        ranks = {"RANK": me.rank, "LOCAL_RANK": me.rank, "WORLD_SIZE": me.N, "GROUP_RANK": 0}
+        ranks |= {"LOCAL_WORLD_SIZE": me.N, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
+        os.environ |= {"OMP_NUM_THREADS": "1", **{name: str(n) for name, n in ranks.items()}}
+    return me.group()
+
+
+def trains(me: Me, trainer: str, **asked: Any) -> dict[str, Any]:
+    plan, group = Plan(**asked), launched(me)
+    if plan.wait is not None and isinstance(group, tw.Bucket):
+        group.wait = plan.wait
+    task = Task(me, plan)
+    folder = me.folder / (plan.folder or ("out" if group is None else f"out-{me.rank}"))
+    settings = {**tw.qsparse_local_sgd(H=H), **plan.settings, "group": group}
+    try:
+        saved = TRAINERS[trainer](task, plan, folder, settings)
+    except Stopped:
+        return task.seen
+    if plan.pauses is not None and me.rank:
+        me.meet("ended", 1)
+    saved = saved and values(saved[name] for name, _ in task.named_parameters())
+    end = {"end": values(task.parameters()), "round": task.rounds.round}
+    return {**task.seen, **end, "saved": saved}
+
+
+def is_given_localsgd(me: Me, callback: bool) -> dict[str, Any]:
+    plan, group = Plan(), launched(me)
+    task = Task(me, plan)
+    optimizer = tw.LocalSGD(task, task.optimizer()[0], group=group, **tw.qsparse_local_sgd(H=H))
+    args = TrainingArguments(
+        str(me.folder / f"out-{me.rank}"), max_steps=plan.steps, use_cpu=True, report_to=[],
+        disable_tqdm=True, save_strategy="no", max_grad_norm=0, seed=me.rank,
+    )  # fmt: skip
+    Trainer(
+        task, args, train_dataset=dataset(plan), optimizers=(optimizer, None),
+        callbacks=[ThinwireCallback()] * callback,
+    ).train()  # fmt: skip
+    optimizer.finish()
+    optimizer.leave()
+    return {"end": values(task.parameters()), "round": optimizer.round}
