@@ -1,6 +1,5 @@
 """What the workers of `ways.py` have before they are forked: imports, and loaded kernels."""
 
-import os
 from contextlib import suppress
 
 import torch
@@ -11,9 +10,6 @@ from thinwire.kernels import cpu
 with suppress(ImportError):
     import torchft  # noqa: F401
 import loop_jobs  # noqa: F401
-
-if os.environ.get("PRELOAD_TRAINERS"):
-    import trainer_jobs  # noqa: F401
 
 torch.set_num_threads(1)
 cpu.warm()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from contract import REFUSED, cell
 from test_contract import check_learned, check_one_model
-from ways import H, run_of
+from ways import H, Job, run_of
 
 import thinwire as tw
 
@@ -23,12 +23,7 @@ TRAINERS = ("Trainer", "Lightning", "Accelerate")
 LR, STEPS, SAVES_AT = 0.1, 41, 5
 each_trainer = pytest.mark.parametrize("trainer", TRAINERS)
 
-
-def trains(me: Any, **given: Any) -> Any:
-    """Only workers import the trainers, which takes long; their server of forks has done it."""
-    import trainer_jobs
-
-    return getattr(trainer_jobs, given.pop("job", "trains"))(me, **given)
+trains, is_given_localsgd = (Job("trainer_jobs", name) for name in ("trains", "is_given_localsgd"))
 
 
 def rates(first: int, last: int, steps: int = STEPS) -> Any:
@@ -176,8 +171,8 @@ def test_workers_that_share_a_folder_for_checkpoints_are_refused(trainer, tmp_pa
 @pytest.mark.network
 def test_a_trainer_takes_the_optimizer_of_a_hubs_worker(tmp_path) -> None:
     with run_of("hub", tmp_path) as run:
-        seen = run.values(trains, job="is_given_localsgd", callback=False)
-        (both,) = run.start(trains, [0], job="is_given_localsgd", callback=True)
+        seen = run.values(is_given_localsgd, callback=False)
+        (both,) = run.start(is_given_localsgd, [0], callback=True)
     check_learned("hub", [each["end"] for each in seen])
     assert [each["round"] for each in seen] == [21, 21]
     assert re.match(r"ConfigError: .*runs rounds already.*HubGroup", both.error)

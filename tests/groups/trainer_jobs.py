@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 from dataclasses import dataclass, field
@@ -175,6 +176,7 @@ def huggingface(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) 
 
 def lightning(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) -> Any:
     file = folder / f"{SAVES_AT}.ckpt"
+    each = {"every_n_train_steps": SAVES_AT, "save_top_k": -1}
 
     class Look(pl.Callback):
         def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
@@ -184,7 +186,7 @@ def lightning(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) ->
     for _ in range(plan.times):
         keep = ModelCheckpoint(
             folder, "{step}", auto_insert_metric_name=False, enable_version_counter=False,
-            **{"monitor": "loss"} if plan.best else {"every_n_train_steps": SAVES_AT, "save_top_k": -1},
+            **{"monitor": "loss"} if plan.best else each,
         )  # fmt: skip
         together = torch.distributed.is_initialized()
         trainer = pl.Trainer(
@@ -280,3 +282,7 @@ def is_given_localsgd(me: Me, callback: bool) -> dict[str, Any]:
     optimizer.finish()
     optimizer.leave()
     return {"end": values(task.parameters()), "round": optimizer.round}
+
+
+# Else each worker's first search or collection of objects would copy all pages of this process.
+gc.freeze()

@@ -30,6 +30,7 @@ import thinwire as tw
 
 WAYS = ("process group", "elastic", "bucket", "hub")
 H = 2
+PRELOADED = ["preloaded"]
 
 
 def net(seed: int = 0) -> nn.Module:
@@ -71,6 +72,17 @@ class Me:
         while len(list(self.folder.glob(f"met-{self.life}-{name}-*"))) < (N or self.N):
             assert time.monotonic() < end, f"not all workers came to {name!r}"
             time.sleep(0.01)
+
+
+@dataclass
+class Job:
+    """A job whose module takes long to import: only the server of forks does, once it is needed."""
+
+    module: str
+    name: str
+
+    def __call__(self, me: Me, **given: Any) -> Any:
+        return getattr(sys.modules[self.module], self.name)(me, **given)
 
 
 @dataclass
@@ -125,7 +137,10 @@ class Run:
         # The server of forks does not get this process's `sys.path`.
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PYTHONPATH", os.pathsep.join([os.environ["PYTHONPATH"], *sys.path]))
-            context.set_forkserver_preload(["preloaded"])
+            if isinstance(job, Job) and job.module not in PRELOADED:
+                PRELOADED.append(job.module)
+                multiprocessing.forkserver._forkserver._stop()
+            context.set_forkserver_preload(PRELOADED)
             multiprocessing.forkserver.ensure_running()
         ranks, self.lives = list(range(self.N) if ranks is None else ranks), self.lives + 1
         files = [self.folder / f"end-{self.lives}-{rank}" for rank in ranks]

@@ -13,7 +13,6 @@ from thinwire.base.log import warn
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.patch import replaced
 
-
 COLLECTS = ("gather", "gather_for_metrics", "pad_across_processes", "reduce")
 """The methods of an Accelerator that collect values from all ranks."""
 

@@ -42,7 +42,7 @@ class Pace:
             self._take_over()
 
     def skip(self) -> None:
-        """Moves the trainer to the run's position; call it before the first batch and after each."""
+        """Moves the trainer to the run's position; call it at the start and after each batch."""
         trainer, step = self._trainer, self._trainer.global_step
         if skipped := self._follower.behind(step, self._total):
             self._take_over()
@@ -75,7 +75,7 @@ class Pace:
                 config.frequency = NEVER
                 continue
             warn(
-                f"this worker has missed steps of the run, and its {type(config.scheduler).__name__} "
+                f"this worker has missed steps, and its {type(config.scheduler).__name__} "
                 "cannot skip them: your module steps it, or it goes by epochs of unknown length. "
                 "Take the rate from trainer.global_step, which is the run's"
             )

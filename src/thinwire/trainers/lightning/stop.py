@@ -13,7 +13,6 @@ from typing import Any
 
 import torch.distributed as dist
 
-
 LOG = logging.getLogger("thinwire")
 FITS = itertools.count()
 """Numbers the fits of this process, which all ranks run in the same order."""

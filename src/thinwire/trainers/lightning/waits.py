@@ -7,7 +7,6 @@ from types import FrameType
 
 from thinwire.base.log import warn
 
-
 IN_A_ROW = 3
 """How many batches in a row must have a wait before the program is warned."""
 HINTS = {
