@@ -30,16 +30,6 @@ def rates(first: int, last: int, steps: int = STEPS) -> Any:
     return pytest.approx([LR * (1 - step / steps) for step in range(first, last)])
 
 
-def check_schedule(way: str, seen: dict[str, Any], first: int = 0, steps: int = STEPS) -> None:
-    """A worker of a hub skips the rounds in which the other was faster; no other one does."""
-    if way != "hub":
-        assert seen["rates"] == rates(first, steps, steps)
-        return
-    taken = [round(steps * (1 - rate / LR)) for rate in seen["rates"]]
-    assert taken == sorted(set(taken))
-    assert taken[0] == first
-
-
 def check_other_data(one: dict[str, Any], other: dict[str, Any]) -> None:
     assert not {*map(frozenset, one["rows"][:8])} & {*map(frozenset, other["rows"][:8])}
 
@@ -52,14 +42,14 @@ def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
     check_learned(way, [each["end"] for each in seen])
     check_other_data(*seen)
     for each in seen:
-        check_schedule(way, each)
-    assert max(each["round"] for each in seen) == 21 or way == "hub"
+        assert (each["rates"], each["round"]) == (rates(0, STEPS), 21)
     assert way == "process group" or seen[0]["draws"][0] != seen[1]["draws"][0]
     assert "identical" not in "".join(run.logs)
 
 
 @each_trainer
 @pytest.mark.network
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["bucket", "hub"])
 @pytest.mark.parametrize("data", ["sequential", "streamed"])
 def test_data_that_is_not_shuffled_differs_too(way, data, trainer, tmp_path) -> None:
@@ -70,8 +60,7 @@ def test_data_that_is_not_shuffled_differs_too(way, data, trainer, tmp_path) -> 
 @each_trainer
 @cell("their checkpoints hold the agreed model; stop and resume")
 def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path) -> None:
-    # Without `follow` no worker of a hub skips the step of the checkpoint.
-    given = {"trainer": trainer, "saves": True, "steps": 11, "settings": {"follow": way != "hub"}}
+    given = {"trainer": trainer, "saves": True, "steps": 11}
     with run_of(way, tmp_path) as run:
         before = run.values(trains, stops=True, **given)
         after = run.values(trains, resumes=True, **given)
@@ -81,19 +70,14 @@ def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path
         assert resumed["saved"] == stopped["agreed"] != stopped["own"]
         assert resumed["began"]["residual"] == stopped["at save"]["residual"]
         assert resumed["began"]["round"] == SAVES_AT // H
-        if (way, trainer) != ("hub", "Accelerate"):
-            assert resumed["rates"] == rates(SAVES_AT, 11, 11)
-            assert resumed["round"] == 6
+        assert (resumed["rates"], resumed["round"]) == (rates(SAVES_AT, 11, 11), 6)
 
 
 @each_trainer
 @cell("their best model at the end")
 def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> None:
-    settings = {"follow": way != "hub"}
     with run_of(way, tmp_path) as run:
-        seen = run.values(
-            trains, trainer=trainer, saves=True, best=True, steps=11, settings=settings
-        )
+        seen = run.values(trains, trainer=trainer, saves=True, best=True, steps=11)
     check_one_model(way, [each["end"] for each in seen])
     for each in seen:
         assert each["end"] == each["saved"] == each["agreed"]
@@ -136,7 +120,7 @@ def test_a_second_training_takes_its_own_steps(way, promise, trainer, tmp_path) 
 
 @each_trainer
 @pytest.mark.network
-@pytest.mark.parametrize("way", ["bucket", "hub"])
+@pytest.mark.parametrize("way", ["bucket", pytest.param("hub", marks=pytest.mark.exhaustive)])
 def test_a_late_worker_has_the_rate_of_the_run_and_ends_with_it(way, trainer, tmp_path) -> None:
     given = {"trainer": trainer, "steps": 11, "wait": 0.1}
     with run_of(way, tmp_path) as run:
@@ -151,12 +135,21 @@ def test_a_late_worker_has_the_rate_of_the_run_and_ends_with_it(way, trainer, tm
 
 @each_trainer
 @pytest.mark.network
-@pytest.mark.parametrize("way", ["bucket", "hub"])
+@pytest.mark.parametrize("way", [pytest.param("bucket", marks=pytest.mark.exhaustive), "hub"])
 def test_a_worker_that_was_away_ends_with_the_run(way, trainer, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
         away, other = run.values(trains, trainer=trainer, steps=12, pauses=0, wait=0.1)
     assert away["rates"] == rates(0, H, 12)
     assert other["rates"] == rates(0, 12, 12)
+
+
+@pytest.mark.network
+def test_lightnings_epochs_and_their_schedule_are_the_runs(tmp_path) -> None:
+    given = {"trainer": "Lightning", "steps": 12, "epoch": 3, "wait": 0.1}
+    with run_of("bucket", tmp_path) as run:
+        run.values(trains, [0], stops=True, **given)
+        (late,) = run.values(trains, [1], **given)
+    assert late["rates"] == pytest.approx([LR * (1 - step // 3 / 12) for step in range(4, 12)])
 
 
 @pytest.mark.network

@@ -54,6 +54,7 @@ class Plan:
         resumes: whether it starts from that checkpoint.
         best: whether it ends with the best checkpoint, which is that one.
         times: how often it trains.
+        epoch: if given, Lightning ends and schedules by epochs of so many steps.
         pauses: rank 0 waits before this step of its own, until rank 1 has ended.
         folder: for checkpoints, if not the worker's own.
         wait: if workers are not all there, the seconds that a bucket waits for them.
@@ -66,6 +67,7 @@ class Plan:
     resumes: bool = False
     best: bool = False
     times: int = 1
+    epoch: int | None = None
     pauses: int | None = None
     folder: str = ""
     wait: float | None = None
@@ -94,6 +96,9 @@ class Task(pl.LightningModule):
             return {"loss": loss * 0 + len(self.seen["rows"])}
         if not self.seen["rows"] and (self.plan.wait is None or self.plan.pauses is not None):
             self.me.meet("joined")
+        if self.me.way == "hub" and self.plan.wait is None:
+            # Else the slower worker would skip steps, and which ones would be up to the machine.
+            self.me.meet(f"step-{len(self.seen['rows'])}-of")
         if len(self.seen["rows"]) == self.plan.pauses and self.me.rank == 0:
             self.me.meet("ended", 2)
         self.seen["rows"].append(row.tolist())
@@ -130,7 +135,9 @@ class Task(pl.LightningModule):
 
     def configure_optimizers(self) -> Any:
         inner, schedule = self.optimizer()
-        return [inner], [{"scheduler": schedule, "interval": "step"}]
+        return [inner], [
+            {"scheduler": schedule, "interval": "epoch" if self.plan.epoch else "step"}
+        ]
 
 
 def dataset(plan: Plan) -> Any:
@@ -176,6 +183,9 @@ def huggingface(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) 
 
 def lightning(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) -> Any:
     file = folder / f"{SAVES_AT}.ckpt"
+    end = {"max_steps": plan.steps}
+    if plan.epoch:
+        end = {"max_epochs": plan.steps // plan.epoch, "limit_train_batches": plan.epoch}
     each = {"every_n_train_steps": SAVES_AT, "save_top_k": -1}
 
     class Look(pl.Callback):
@@ -190,11 +200,12 @@ def lightning(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) ->
         )  # fmt: skip
         together = torch.distributed.is_initialized()
         trainer = pl.Trainer(
-            accelerator="cpu", devices=task.me.N if together else 1, max_steps=plan.steps,
+            accelerator="cpu", devices=task.me.N if together else 1, **end,
             strategy=ThinwireStrategy(**settings), logger=False, enable_progress_bar=False,
             enable_model_summary=False, enable_checkpointing=plan.saves, num_sanity_val_steps=0,
             callbacks=[Look(), *[keep] * plan.saves], limit_val_batches=int(plan.best),
-            val_check_interval=SAVES_AT, plugins=[TorchElasticEnvironment()] * together,
+            val_check_interval=SAVES_AT if plan.best else None,
+            plugins=[TorchElasticEnvironment()] * together,
         )  # fmt: skip
         test = DataLoader([{"row": 0}] * 2)
         trainer.fit(task, loader(plan), test, ckpt_path=file if plan.resumes else None)

@@ -175,7 +175,9 @@ class Elastic(Group):
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
         """Takes the exact mean with the workers of the next quorum that end in the same way."""
-        infos = worker.run_coroutine(all_in_site({"any": written}, worker.site, worker.at_site))
+        infos = [{"any": written}]
+        if worker.site.size > 1:
+            infos = worker.run_coroutine(all_in_site(infos[0], worker.site, worker.at_site))
         if not any(info["any"] for info in infos):
             return False
         check_finite(worker.named)
