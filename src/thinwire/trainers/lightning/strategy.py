@@ -132,7 +132,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
                 None
             }:
                 argument = "default_root_dir, or dirpath of ModelCheckpoint"
-                self._folders.enter_context(own_folder(folder, self._share.name, argument))
+                self._folders.enter_context(own_folder(str(folder), self._share.name, argument))
         if self.world_size > 1:
             check_apart(self.lightning_module, self.optimizers)
         # A single optimizer gets the whole module, so that its tensors have names.
