@@ -29,8 +29,8 @@ test-all: test ## then the long ones: whole enumerations, training, chaos, load,
 fast: .venv/ready ## the tests of `make test` alone
 	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
 
-exhaustive: .venv/ready ## every fault at every yield of every exchange, N of 3 and 4; kernels without AVX-512: over half an hour
-	$(BIN)/python -m pytest -n 2 -m exhaustive
+exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and cards: over an hour
+	$(BIN)/python -m pytest -n 2 --dist loadgroup -m exhaustive
 
 # About 3 GB, once: PyPI's old torch for Linux brings CUDA. What warns here are old versions, of each other.
 # torchft asks for a newer torch, and atheris for a newer Python: their tests are skipped, as are those of trainers.

@@ -56,12 +56,15 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
 
 @pytest.hookimpl(tryfirst=True)  # before pytest chooses by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks as slow what `sample(n)` leaves out: all but n of a test's cases.
+    """Marks as slow what `sample(n)` leaves out, and as exhaustive what `in_ci(...)` does.
 
-    They are drawn by their names: the same everywhere, and scattered over the cases' order.
+    A sample is drawn by the cases' names: the same everywhere, and scattered over their order.
     """
     cases: dict[str, list[pytest.Item]] = {}
     for item in items:
+        kept = item.get_closest_marker("in_ci")
+        if kept and not any(part in "[" + item.name.partition("[")[2] for part in kept.args):
+            item.add_marker(pytest.mark.exhaustive)
         if item.get_closest_marker("sample") and not item.get_closest_marker("slow"):
             cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
     for each in cases.values():

@@ -64,6 +64,7 @@ def test_a_worker_that_returns_takes_its_residual_up_again(play: Play) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.exhaustive
 def test_the_command_writes_what_it_says_it_does(tmp_path: Path) -> None:
     # A group of one kind and one of another that talk alike: their baselines are the same.
     out = tmp_path / "out.json"

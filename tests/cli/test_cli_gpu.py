@@ -39,6 +39,7 @@ def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.exhaustive
 def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "TRITON_INTERPRET", "1")
     for part in PARTS:

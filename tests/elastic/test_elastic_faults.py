@@ -62,6 +62,7 @@ def test_no_fault_at_any_yield_of_a_small_group_does_harm(N: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["dies", "errs"])
+@pytest.mark.in_ci("dies")
 def test_no_fault_at_any_yield_of_three_does_harm(what: str) -> None:
     assert run_all(SETTINGS["gather"], 3, [(what, None)]) >= 30
 
@@ -87,6 +88,7 @@ def test_replicas_that_part_between_two_quorums_are_found_and_named() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("N", [1, 2])
 @pytest.mark.parametrize("name", [name for name in SETTINGS if name != "gather"])  # as above
+@pytest.mark.in_ci("-1]", "sharded")
 def test_no_fault_at_any_yield_of_any_exchange_of_two_does_harm(name: str, N: int) -> None:
     survives(name, N)
 

@@ -58,6 +58,7 @@ def test_no_fault_of_a_rank_tears_its_site() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_no_fault_of_many_tears_a_site() -> None:
     assert run_all(GATHER, each=12) > 120
 

@@ -215,6 +215,7 @@ def test_peers_without_mnist_says_so_in_a_sentence(tmp_path: Path, options, said
 @needs_root
 @pytest.mark.slow
 @pytest.mark.network
+@pytest.mark.exhaustive
 def test_peers_quick_runs_from_nothing_and_prints_its_table(tmp_path: Path) -> None:
     data, runs = write_digits(tmp_path, zipped=False), tmp_path / "runs"
     call = ("--quick", "--data", data, "--runs", runs, "--peers", "DDP", "thinwire SignTopK",

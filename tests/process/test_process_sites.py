@@ -89,6 +89,7 @@ def test_a_site_sends_each_entry_once(four: Ranks, alone, name: str) -> None:
     assert sum(rank["sent"] for rank in site) == alone[1].stats.uplink + more
 
 
+@pytest.mark.exhaustive
 def test_a_model_held_by_three_ends_in_the_same_bits_though_some_hold_nothing(alone, tmp_path):
     ranks = torchrun(["exact", "copied"], 6, tmp_path)
     assert all(torch.equal(rank[name]["model"], alone[0]) for rank in ranks for name in rank)

@@ -125,6 +125,7 @@ def test_two_seeds_choose_a_step_size_and_all_of_them_measure_it() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_one_command_draws_every_figure_and_a_second_runs_nothing_again(
     folder: Path, tmp_path: Path
 ) -> None:

@@ -156,6 +156,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 @pytest.mark.usefixtures("second_device_fails")
+@pytest.mark.in_ci(*QUICK, "qsparse_local_sgd")
 def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
     settings: dict,
 ) -> None:
@@ -175,6 +176,7 @@ def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", tw.PRESETS)
+@pytest.mark.in_ci("qsparse", "qprsgd_ring", "diloco")
 def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
     settings = tw.PRESETS[name]()
     settings["H"] = 1

@@ -106,6 +106,7 @@ def rough(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
 @pytest.mark.network
 @pytest.mark.slow
 @methods
+@pytest.mark.in_ci("server")
 def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, method) -> None:
     same_bits(bits(rough(method)), calm(method))
     third = said(rough(method), 2)
@@ -159,6 +160,7 @@ def test_sigterm_to_torchrun_itself_leaves_a_complete_snapshot(tmp_path) -> None
 @pytest.mark.network
 @pytest.mark.slow
 @methods
+@pytest.mark.in_ci("server")
 def test_three_stop_and_two_go_on(tmp_path, rough, method) -> None:
     shutil.copytree(rough(method) / "snapshots", tmp_path / "snapshots")
     gang = torchrun(spec(method, steps=STEPS + 14), tmp_path, n=2)
