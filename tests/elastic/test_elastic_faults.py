@@ -160,6 +160,7 @@ def breaks(setting: Setting, N: int, kinds) -> bool:
 def test_taking_up_a_round_before_all_are_done_would_be_noticed(monkeypatch) -> None:
     def at_once(*_):
         yield from ()
+        return {}
 
     monkeypatch.setattr(rounds, "_all_done", at_once)
     assert breaks(SETTINGS["gather"], 3, [("errs", None)])

@@ -86,7 +86,7 @@ def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(numbe
         try:
             assert alone.stderr is not None
             said = next(line for line in alone.stderr if "no quorum of 3 yet; waiting" in line)
-            assert said.startswith("w0:")
+            assert said.startswith("thinwire: w0:")
             alone.send_signal(number)
             told = time.monotonic()
             _, left = alone.communicate(timeout=30)

@@ -75,9 +75,8 @@ def test_a_torchft_that_cannot_be_imported_is_named(
 
 def test_a_policy_that_could_not_be_taken_back_is_refused() -> None:
     elastic = Simulated(2, "a")
-    made = worker(elastic, watch=tw.Watch(nonfinite="skip"))
     with pytest.raises(ConfigError, match="use 'raise'"):
-        next(elastic.joining(made.worker))
+        worker(elastic, watch=tw.Watch(nonfinite="skip"))
 
 
 def hello(name: str, **other: Any) -> dict[str, Any]:

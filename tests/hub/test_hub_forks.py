@@ -22,7 +22,10 @@ def test_no_forked_child_stops_its_parent_or_makes_it_print(tmp_path: Path) -> N
             env={**os.environ, "PYTHONPATH": path},
             capture_output=True, text=True, timeout=150, check=False,
         )  # fmt: skip
-        assert done.stderr == ""
+        # The parent's two lines, and none of a child.
+        begins, ends = done.stderr.splitlines()
+        assert begins.startswith("thinwire: a hub's workers train 47 parameters")
+        assert ends.startswith("thinwire: training ended after 13 rounds")
         *goes_on, trains, joins, told = done.stdout.splitlines()
         # Every update was answered, and on the connection of the first.
         assert goes_on == ["dropped: 2", "ended: 3", "process: 4", "killed: 5", "loaded: 12"]

@@ -135,6 +135,7 @@ def test_a_log_goes_on_where_its_name_is(tmp_path: Path, capsys) -> None:
     handler = LogFile(file, encoding="utf-8")
     logger.addHandler(handler)
     logger.propagate = False
+    logger.setLevel(logging.ERROR)
     try:
         logger.error("one")
         file.rename(tmp_path / "hub.log.1")

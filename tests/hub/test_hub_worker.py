@@ -59,18 +59,14 @@ def test_a_join_that_fails_takes_no_seat(tmp_path: Path) -> None:
 
 
 @pytest.mark.network
-def test_a_worker_of_a_hub_is_neither_loaded_nor_snapshot_and_knows_when_it_left(
-    tmp_path: Path,
-) -> None:
+def test_a_worker_of_a_hub_loads_its_state_and_knows_when_it_left(tmp_path: Path) -> None:
     with live(tmp_path / "state") as hub:
         optimizer, model = join(hub, worker="a")
         train(optimizer, model, 1)
         saved = optimizer.state_dict()
-        with pytest.raises(ConfigError, match="resume=this state"):
-            optimizer.load_state_dict(saved)
-        with pytest.raises(ConfigError, match="joins again by itself"):
-            tw.Snapshots(tmp_path / "snapshots", every=1, signals=()).resume(model, optimizer)
+        optimizer.load_state_dict(saved)
         train(optimizer, model, 1)
+        assert hub.state.applied == 2
         optimizer.leave()
         with pytest.raises(TransportError, match="has left its hub"):
             train(optimizer, model, 1)

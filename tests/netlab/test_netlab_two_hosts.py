@@ -105,7 +105,7 @@ def test_what_is_missing_is_named_in_one_line(
 @pytest.mark.network
 def test_one_command_prints_loss_seconds_memory_and_bytes_of_both(model, tmp_path) -> None:
     results = tmp_path / "R.md"
-    options = "--model", model, "--steps", 16, "--tokens", 32, "--rate", "20mbit"
+    options = "--model", model, "--steps", 32, "--tokens", 32, "--rate", "20mbit"
     with popen(RECIPE / "run.py", *options, "--results", results) as process:
         out, err = process.communicate(timeout=600)
     assert process.returncode == 0, err
@@ -118,9 +118,9 @@ def test_one_command_prints_loss_seconds_memory_and_bytes_of_both(model, tmp_pat
     before, after = numbers("held-out loss before"), numbers("held-out loss after")
     assert before[0] == before[1]
     assert max(after) < before[0] - 0.3
-    # DDP sends the model's 0.94 MB at its start, and as much in each of 16 steps.
+    # DDP sends the model's 0.94 MB at its start, and as much in each of 32 steps.
     ours, ddp = numbers("bytes on the busiest link")
-    assert 17 * 0.94 < ddp < 18 * 0.94
+    assert 33 * 0.94 < ddp < 1.058 * 33 * 0.94
     assert 0 < ours < ddp / 30
     assert ["extrapolated" in cell for cell in rows["seconds"]] == [False, True]
     assert numbers("seconds")[1] > 8 * ddp / 20
