@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial, wraps
 from typing import Any, Generic, TypeVar, cast
-from weakref import finalize, ref
+from weakref import WeakKeyDictionary, finalize, ref
 
 import torch
 from torch import Tensor
@@ -254,6 +254,7 @@ class LocalSGD(torch.optim.Optimizer):
         # The inner optimizer's own `load_state_dict` gives it new groups.
         hook = self.inner.register_load_state_dict_post_hook(partial(_adopt_anew, ref(self)))
         finalize(self, hook.remove)
+        _NEWEST[self.inner] = ref(self)
         hook = self.inner.register_step_post_hook(partial(_stepped, ref(self)))
         finalize(self, hook.remove)
         for name in (*STATE_HOOKS, *self._modes.names):
@@ -542,12 +543,18 @@ def _adopt_anew(shown: ref[LocalSGD], _inner: torch.optim.Optimizer) -> None:
         optimizer._agreed.inner_loaded(optimizer.inner)
 
 
-def _stepped(shown: ref[LocalSGD], _inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
+_NEWEST: WeakKeyDictionary[torch.optim.Optimizer, ref[LocalSGD]] = WeakKeyDictionary()
+"""The last LocalSGD that was made for each inner optimizer."""
+
+
+def _stepped(shown: ref[LocalSGD], inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
     optimizer = shown()
     if optimizer is None or optimizer._steps_inner or only_makes_state(optimizer.inner):
         return
     # The next round sends what such steps learned; that is not a change by the program.
     optimizer.worker.tracked.learned()
+    if _NEWEST.get(inner, shown)() is not optimizer:  # The program steps a newer one.
+        return
     # Every rank that does it warns, since the other ranks may call the right step().
     members = optimizer.worker.members
     if members.has_peers and not members.is_simulated and not optimizer._warned_of_inner:

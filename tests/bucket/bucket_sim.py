@@ -77,6 +77,7 @@ class Life:
         self.optimizer = tw.LocalSGD(
             [self.p], self.inner, group=self.group, ledger=tw.Ledger(), **METHOD
         )
+        self.optimizer._warned_of_inner = True  # The simulation takes steps and rounds itself.
         self.steps, self.calls, self.dead, self.saved = 0, 0, False, None
         self.frames: set[bytes] = set()
         self.error: Exception | None = None

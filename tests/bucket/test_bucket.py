@@ -379,7 +379,7 @@ def test_weights_that_the_program_loads_amid_the_run_are_refused(tmp_path: Path)
     optimizer.step()
     model.load_state_dict(model_of(5).state_dict())
     gradients(model, torch.Generator())
-    with pytest.raises(tw.ConfigError, match="has written other weights"):
+    with pytest.raises(tw.ConfigError, match="was written to"):
         optimizer.step()
 
 

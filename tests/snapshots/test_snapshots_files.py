@@ -117,7 +117,7 @@ def test_a_full_disk_is_one_error_on_every_rank_and_older_snapshots_stay(
     run.settle()
     before = files_of(tmp_path)
     shelf = run.keepers[full]._files_of_rank
-    write = shelf._folder.write
+    write = shelf.folder.write
 
     def no_room(name, fill):
         def some(file):
@@ -126,7 +126,7 @@ def test_a_full_disk_is_one_error_on_every_rank_and_older_snapshots_stay(
 
         write(name, some)
 
-    monkeypatch.setattr(shelf._folder, "write", no_room)
+    monkeypatch.setattr(shelf.folder, "write", no_room)
     run.step()
     run.settle()
     with pytest.raises(tw.SnapshotError, match=f"rank {full}: .*No space left on device") as error:
@@ -308,7 +308,7 @@ def test_a_snapshot_of_another_version_is_refused(tmp_path: Path, monkeypatch) -
     monkeypatch.setattr("thinwire.snapshots.content.FORMAT", 99)
     kept(tmp_path).steps(2).close()
     monkeypatch.undo()
-    with pytest.raises(tw.ConfigError, match=r"in format 99, by thinwire .* reads format 1"):
+    with pytest.raises(tw.ConfigError, match=r"in format 99, by thinwire .* reads formats 1 and 2"):
         kept(tmp_path)
 
 
