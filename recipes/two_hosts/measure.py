@@ -1,4 +1,4 @@
-"""Runs a Python program, and records when it prints each line and how much memory it needs.
+"""Runs a Python program, and records the time and the bytes at each line it prints, and its memory.
 
     python measure.py FOLDER train.py --its --arguments
 
@@ -28,13 +28,22 @@ def peak_memory() -> int:
     return 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
 
 
+def link() -> list[list[int]]:
+    """Returns the bytes and packets that eth0 has received, and those it has sent; [] without."""
+    for line in Path("/proc/net/dev").read_text().splitlines():
+        name, _, counts = line.partition(":")
+        if name.strip() == "eth0":
+            return [[int(count) for count in counts.split()[at : at + 2]] for at in (0, 8)]
+    return []
+
+
 def main() -> None:
     _, folder, *sys.argv = sys.argv
     rank, lines = os.environ["RANK"], {}
 
     def record(line: str) -> None:
         name, _, value = line.partition(": ")
-        lines[name] = {"value": float(value), "seconds": age()}
+        lines[name] = {"value": float(value), "seconds": age(), "link": link()}
         if rank == "0":
             builtins.print(f"{age():7.1f} s  {line}", file=sys.stderr, flush=True)
 

@@ -90,11 +90,11 @@ class Run:
         return float(max(host["lines"][line]["seconds"] for host in self.hosts))
 
 
-def train(method: str, rate: str | None, **options: object) -> Run:
-    """Runs train.py on two new hosts, with these options; the link is unshaped without a rate."""
+def train(method: str, rate: str | None, program: str = "train.py", **options: object) -> Run:
+    """Runs a program on two new hosts, with these options; the link is unshaped without a rate."""
     print(f"{method}, {options['steps']} steps, link {rate or 'unshaped'}", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="two-hosts-") as folder:
-        command = [str(HERE / "measure.py"), folder, str(HERE / "train.py"), f"--method={method}"]
+        command = [str(HERE / "measure.py"), folder, str(HERE / program), f"--method={method}"]
         command += [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
         with Lab(2, None if rate is None else units.rate(rate)) as lab:
             traffic = lab.job(command, HOSTS_ENVIRONMENT, torchrun=False)
@@ -210,9 +210,9 @@ def search(args: argparse.Namespace, folder: Path) -> list[str]:
     ]
 
 
-def origin() -> str:
+def origin(program: str = "run.py") -> str:
     """Returns the date, the command and the machine."""
-    command = shlex.join(["python", "recipes/two_hosts/run.py", *sys.argv[1:]])
+    command = shlex.join(["python", f"recipes/two_hosts/{program}", *sys.argv[1:]])
     return f"{date.today()}, `{command}`. {ran_on()}."
 
 

@@ -28,6 +28,7 @@ from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.outer import Outer
 from thinwire.process.group import as_group
+from thinwire.process.inner import InnerTraffic
 from thinwire.replica.connect import Ranks, SiteGroup
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Buffers, Late, LeftOut, OuterOn, ResidualDtype
@@ -243,6 +244,7 @@ class LocalSGD(torch.optim.Optimizer):
         self.inner = optimizer
         joined, self.worker = as_group(group).enter(model_or_params, optimizer, options, site)
         self.runner = RoundRunner(self.worker, joined, on_round)
+        self._inner_traffic = InnerTraffic(optimizer, joined.global_ranks)
         self._modes = Modes(optimizer, self.worker)
         self._agreed = AgreedModel(self.runner, model_or_params, self._modes)
         self._show_inner()
@@ -489,7 +491,9 @@ class LocalSGD(torch.optim.Optimizer):
 
     def _local_step(self, closure: Closure | None) -> Any:
         self.runner.notice_changes()
+        self._inner_traffic.before_step(closure)
         loss = self._inner_step(closure)
+        self._inner_traffic.after_step()
         # Learning-rate schedulers wrap only `step`, and read this flag to see that it was called.
         self._opt_called = True
         return loss

@@ -24,7 +24,7 @@ ROOMS = (
     ("optimizer", "presets"),
     ("simulate",),
     ("hub", "runs", "snapshots", "elastic", "bucket", "trainers"),
-    ("names", "flat", "ledger", "value", "huggingface", "lightning"),
+    ("names", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
     ("door",),
     ("cli",),
 )

@@ -152,7 +152,7 @@ EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 @pytest.mark.slow
 @pytest.mark.parametrize("path", EXAMPLES, ids=[p.name for p in EXAMPLES])
 def test_an_example_runs_and_says_something(path: Path, tmp_path: Path) -> None:
-    if path.name in ("huggingface_trainer.py", "lightning_trainer.py"):
+    if path.name in ("huggingface_trainer.py", "lightning_trainer.py", "lora.py"):
         pytest.skip("tests/trainers runs it")
     # A sharded model needs several ranks, as its first lines say.
     ranks = {"fsdp2.py": 4, "fsdp2_checkpoints.py": 4, "complete.py": 2}

@@ -93,6 +93,8 @@ class TrackedModel:
         self.named: Named = named_parameters(given)
         self.fresh = True
         self._stepped: list[int] = []
+        self._trained, self._switched = set(self._trainable()), set[int]()
+        self._in_turns: set[int] = set()
         self._written: list[tuple[int, int, int]] = []
         self._gathers = gathers_weights(given)
 
@@ -127,18 +129,31 @@ class TrackedModel:
             before: the change that an earlier look before the same round has found.
         """
         change, stepped = before, self._trainable()
+        if between_rounds:
+            self._switched = set()
         if stepped != self._stepped:
             self._stepped = stepped
+            self._note_switches(set(stepped))
             old = change or Change(self.named, anchor, site=self._site)
-            named = trained_parameters(self._given, self._inner)
+            named = trained_parameters(self._given, self._inner, self._in_turns)
             if [id(p) for _, p in named] != [id(p) for _, p in old.named]:
-                change = Change(named, _joined(old, named), old.loaded, self._site)
+                began = split(anchor, self.named, self._site)
+                change = Change(named, _joined(old, named, began), old.loaded, self._site)
         if between_rounds and (loaded := self._loaded(anchor)):
             named = change.named if change else self.named
             start = flat.read(self._site.pieces(named), device=anchor.device)
             change = Change(named, start, loaded, self._site)
         self.fresh = False
         return change
+
+    def _note_switches(self, trained: set[int]) -> None:
+        """Keeps tensors in the rounds for good that are switched off and on within one round.
+
+        If adapters take turns, the one that is frozen at the round holds local steps, too.
+        """
+        switched, self._trained = trained ^ self._trained, trained
+        self._in_turns |= switched & self._switched
+        self._switched |= switched
 
     def change_to(self, names: Sequence[str], device: torch.device) -> Change:
         """Returns the change after which the rounds move the named tensors, as they are now.
@@ -228,10 +243,16 @@ def _more(names: Sequence[str]) -> str:
     return f" (and {len(names) - 1} more)" if len(names) > 1 else ""
 
 
-def _joined(old: Change, named: Named) -> Tensor:
-    """Returns where local steps began on these tensors; new ones start as they are."""
+def _joined(old: Change, named: Named, began: dict[int, Tensor]) -> Tensor:
+    """Returns where local steps began on these tensors; new ones start as they are.
+
+    Args:
+        old: the tensors until now, with their starts.
+        named: the tensors from now on.
+        began: the last round's result by tensor, for one that was frozen since and trains again.
+    """
     site = old.site
-    starts = split(old.start, old.named, site)
+    starts = began | split(old.start, old.named, site)
     start = host.empty(site.spans(named).d, device=old.start.device)
     for (_, p), piece in zip(named, split(start, named, site).values(), strict=True):
         piece.copy_(starts[id(p)] if id(p) in starts else site.piece(p).detach().reshape(-1))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 import torch
@@ -41,14 +41,18 @@ def named_parameters(given: Given) -> Named:
     return [(name, p) for name, p in tensors_of(own) if p.requires_grad]
 
 
-def trained_parameters(given: Given, inner: torch.optim.Optimizer) -> Named:
+def trained_parameters(
+    given: Given, inner: torch.optim.Optimizer, also: Container[int] = ()
+) -> Named:
     """Returns the named parameters that the inner optimizer steps now, in the order of the model.
 
     Args:
         given: what `LocalSGD` was given.
         inner: its groups may have gained parameters since, and layers may have been frozen.
+        also: identities of its parameters that count although they are frozen now.
     """
-    groups = [p for group in inner.param_groups for p in group["params"] if p.requires_grad]
+    held = (p for group in inner.param_groups for p in group["params"])
+    groups = [p for p in held if p.requires_grad or id(p) in also]
     stepped = {id(p) for p in groups}
     named = [(name, p) for name, p in tensors_of(given) if id(p) in stepped]
     known = {id(p) for _, p in named}

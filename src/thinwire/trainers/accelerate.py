@@ -21,7 +21,8 @@ from typing import Any
 import torch
 from torch.utils.data import RandomSampler
 
-from thinwire.base.heap import objects_of
+from thinwire.base.heap import gradient_senders, objects_of
+from thinwire.base.log import warn
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.group import Share
@@ -35,6 +36,7 @@ from thinwire.trainers.rank_state import (
     saved_position,
     write_own_state,
 )
+from thinwire.trainers.start import broadcasts, unequal
 
 
 def hooks_of_accelerator(
@@ -64,6 +66,8 @@ def hooks_of_accelerator(
             "train on the same data and write the same files. Without GPUs, pass use_cpu=True to "
             "TrainingArguments, or cpu=True to Accelerator"
         )
+    if after_step is not None and 1 < ranks == len(rounds.runner.group.global_ranks):
+        _warn_of_start(accelerator, rounds)
     if reorders and (share := rounds.runner.group.share()) is not None:
         _reorder_training_data(accelerator, rounds, share)
     schedules, hooks = None, []
@@ -79,6 +83,28 @@ def hooks_of_accelerator(
         accelerator.register_save_state_pre_hook(kept.save),
         accelerator.register_load_state_pre_hook(kept.load),
     ]
+
+
+def _warn_of_start(accelerator: Any, rounds: LocalSGD) -> None:
+    """Warns if `prepare` has sent the model, or the ranks' loaders have unequal lengths."""
+    try:
+        batches = len(accelerator._dataloaders[0])
+    except (IndexError, TypeError):
+        batches = None
+    difference = unequal("batches in its first loader", batches)
+    if not rounds.worker.members.is_first:
+        return
+    if difference:
+        warn(f"{difference}: all ranks must take the same number of steps, or one waits for ever")
+    trained = [p for _, p in rounds.worker.named]
+    wrapped = gradient_senders(trained, rounds.runner.group.global_ranks)
+    if wrapped and broadcasts(accelerator.ddp_handler):
+        size = sum(p.nbytes for p in wrapped[0].parameters())
+        warn(
+            f"accelerator.prepare() has sent rank 0's whole model, {size / 1e6:,.1f} MB, to all "
+            "ranks. To send only what differs, call "
+            "thinwire.accelerate.skip_broadcast(accelerator) before it"
+        )
 
 
 def _reorder_training_data(accelerator: Any, rounds: LocalSGD, share: Share) -> None:

@@ -85,7 +85,7 @@ class Attached(LocalSGD):
         self.worker.detach()
         self.runner.group.release()
 
-    def _before_step(self, inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
+    def _before_step(self, inner: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         self._makes_state = only_makes_state(self.inner)
         if self._makes_state:
             return
@@ -94,6 +94,8 @@ class Attached(LocalSGD):
         self.runner.notice_changes()
         if not self._scales_itself:
             self._unscale(inner)
+        # The first argument is the optimizer itself.
+        self._inner_traffic.before_step(args[1] if len(args) > 1 else kwargs.get("closure"))
 
     def _unscale(self, inner: torch.optim.Optimizer) -> None:
         """Does what a gradient scaler leaves to the optimizer."""
@@ -116,6 +118,7 @@ class Attached(LocalSGD):
             p.grad = grad
         self._left_out = []
         if not self._makes_state:
+            self._inner_traffic.after_step()
             self.runner.local_step_done()
             self._agreed.stepped()
             for call in self.after_step:

@@ -48,6 +48,8 @@ SURE = 2
 GRACE = 2
 """Further checks before the wait is ended. By then all ranks of the chain have found it, so none
 believes that a rank which closes its connections was lost."""
+LONG = 30.0
+"""Seconds after which the log names any wait, and again after twice as many."""
 ENDING = 1
 """The tag of a message that is never sent."""
 
@@ -90,6 +92,9 @@ class Progress:
     ended: bool = False
     _seen: Wait | None = None
     _found: int = 0
+    _waited: float = 0.0
+    _named: float = 0.0
+    _longest: float = 0.0
 
     def counts(self) -> Record:
         """Returns how far the run is, by global ranks."""
@@ -105,11 +110,26 @@ class Progress:
         wait, before = self.wait, self._seen
         self._seen = wait
         if wait is not None and wait is before:
+            self._name_long(wait)
             return True
-        self._found = 0
+        self._found, self._waited, self._named = 0, 0.0, 0.0
         if not self.ended:
             self.problem = ""
         return False
+
+    def _name_long(self, wait: Wait) -> None:
+        self._waited += TICK
+        if self._waited < max(LONG, 2 * self._named):
+            return
+        # On a slow line every round may take so long: that is a warning only the first time.
+        level = logging.WARNING if self._waited > self._longest else logging.INFO
+        self._named, self._longest = self._waited, max(self._longest, self._waited)
+        own = self.ranks[self.rank]
+        whom = [r for r in self.ranks if r != own] if wait[1] == ALL else [self.ranks[wait[1]]]
+        LOG.log(
+            level, "rank %d %s, and has waited %.0f s for %s", own, self.place, self._waited,
+            _listed(whom),
+        )  # fmt: skip
 
     def judge(self, problem: str) -> None:
         """Takes the reason why this wait is in vain, or ""; ends the wait when that is certain."""
@@ -352,6 +372,34 @@ class Watchdog:
             "this rank waits for %s",
             self.rank, round, self.clock() - began, median(self.past), limit, whom,
         )  # fmt: skip
+
+
+@contextmanager
+def waiting(where: str) -> Iterator[None]:
+    """Logs it if a `with` block, which waits for all ranks of the default group, takes long.
+
+    Args:
+        where: what this rank waits in or for, such as "in barrier()".
+    """
+    began = time.monotonic()
+
+    def name() -> None:
+        whom = _listed([other for other in range(N) if other != rank])
+        seconds = time.monotonic() - began
+        LOG.warning("rank %d has waited %.0f s for %s %s", rank, seconds, whom, where)
+
+    rank, N = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+    over = repeated(name, LONG)
+    try:
+        yield
+    finally:
+        over.set()
+
+
+def _listed(ranks: list[int]) -> str:
+    more = f" and {len(ranks) - 8} more" if len(ranks) > 8 else ""
+    named = ", ".join(map(str, ranks[:8]))
+    return f"rank {named}" if len(ranks) == 1 else f"one or more of ranks {named}{more}"
 
 
 def repeated(call: Callable[[], None], seconds: float) -> threading.Event:

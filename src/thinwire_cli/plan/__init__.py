@@ -29,7 +29,11 @@ if TYPE_CHECKING:
 
 def plan(
     params: Annotated[
-        str, typer.Option(help="How many parameters the model has: 1.1e9, 350M, 70B.")
+        str,
+        typer.Option(
+            help="How many parameters are trained: 1.1e9, 350M, 70B. Frozen ones are never sent; "
+            "with LoRA, count the adapters."
+        ),
     ],
     step_time: Annotated[
         str | None, typer.Option(help="Time of one training step on one machine: 0.8s, 350ms.")
@@ -380,8 +384,8 @@ def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: s
     console = Console(highlight=False)
     asked = f"{job.utilisation:.0%}"
     drawn = Table(
-        title=f"{job.params:,} parameters, {job.workers} workers{of_ranks(job.shards)}, a step of "
-        f"{units.format_seconds(job.step)};\n{job.link.say()}",
+        title=f"{job.params:,} trained parameters, {job.workers} workers{of_ranks(job.shards)}, "
+        f"a step of {units.format_seconds(job.step)};\n{job.link.say()}",
         box=box.SIMPLE_HEAD,
         padding=0,
     )

@@ -24,6 +24,8 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
 from thinwire.base.log import warn
 from thinwire.errors import ConfigError
 from thinwire.trainers.attach import Attached, attach, check_trainer
@@ -31,10 +33,16 @@ from thinwire.trainers.follow import follower_of
 from thinwire.trainers.huggingface.checkpoints import OwnFiles
 from thinwire.trainers.huggingface.evaluation import Evaluation
 from thinwire.trainers.huggingface.pace import Pace
-from thinwire.trainers.huggingface.traffic import LocalSteps, what_remains
+from thinwire.trainers.huggingface.traffic import (
+    LocalSteps,
+    keep_model_home,
+    name_waits,
+    what_remains,
+)
 from thinwire.trainers.order import reorder, reseed, share_of
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.rank_state import own_folder, resume_rounds
+from thinwire.trainers.start import check_same_steps, with_other_parameters
 
 AVERAGES_TOKENS = "average_tokens_across_devices"
 
@@ -78,11 +86,15 @@ class ThinwireCallback:
         raise AttributeError(f"ThinwireCallback has no attribute {name!r}")
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Makes each rank read streamed data itself; else rank 0 would send every batch to all."""
+        """Keeps rank 0 from sending its model, and every batch of a stream, to all ranks."""
+        trainer = self._trainer()[0]
         # A search of hyperparameters creates new accelerators from the arguments.
-        for loading in (self._trainer()[0].accelerator.dataloader_config, args.accelerator_config):
+        for loading in (trainer.accelerator.dataloader_config, args.accelerator_config):
             if loading.dispatch_batches is None:
                 loading.dispatch_batches = False
+        if self._settings.get("site") is None:
+            # Inside a site DDP does its usual work, over a fast network.
+            keep_model_home(trainer, self)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Attaches to the optimizer that the trainer has made.
@@ -108,12 +120,19 @@ class ThinwireCallback:
         share = share_of(self._settings.get("group"))
         if share is not None and args.should_save and args.save_strategy != "no":
             self._to_undo.enter_context(own_folder(args.output_dir, share.name, "output_dir"))
+        check_same_steps("steps to take", state.max_steps)
+        if "epoch" in (args.eval_strategy, args.save_strategy, args.logging_strategy):
+            check_same_steps("batches in an epoch", _length(given.get("train_dataloader")))
+        trained = with_other_parameters(given["model"], given["optimizer"])
         # Both are done below: this callback knows the training data and the scheduler.
         self.rounds = attach(
-            given["model"], given["optimizer"], reorder=False, follow=False, **self._settings
+            trained, given["optimizer"], reorder=False, follow=False, **self._settings
         )
         self._to_undo.callback(self.rounds.detach)
         check_trainer(self.rounds)
+        if isinstance(reference := getattr(trainer, "ref_model", None), nn.Module):
+            # TRL can let it follow the policy, which holds local steps between two rounds.
+            self.rounds.worker.frozen_watch.add("ref_model", reference)
         self._files, anew = OwnFiles(args, state), not state.global_step
         resumed = not anew and resume_rounds(self.rounds, str(self._files.to_resume(checkpoint)))
         if share is not None and self._reorders:
@@ -205,6 +224,8 @@ class ThinwireCallback:
         handler = trainer.callback_handler
         handler.callbacks = [*(one for one in handler.callbacks if one is not self), self]
         steps = LocalSteps(trainer, self.rounds)
+        if trainer.args.world_size > 1:
+            self._to_undo.enter_context(name_waits(trainer))
         self._wrap(trainer, "compute_loss", steps.compute_loss)
         self._wrap(trainer, "training_step", partial(self._train, steps))
         if hasattr(trainer, "_track_num_input_tokens"):
@@ -257,6 +278,13 @@ class ThinwireCallback:
             logs["link_megabytes"] = round(stats.link / 1e6, 3)
             if stats.fewer_than_ddp is not None:
                 logs["fewer_than_ddp"] = round(stats.fewer_than_ddp, 2)
+
+
+def _length(loader: Any) -> int | None:
+    try:
+        return len(loader)
+    except TypeError:
+        return None
 
 
 def _nothing(*_: Any, **__: Any) -> None:

@@ -2,27 +2,65 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
 from thinwire.base.log import warn
+from thinwire.process.inner import collectives
+from thinwire.replica.summary import LOG
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.patch import replaced
+from thinwire.trainers.start import broadcasts, without_broadcast
+from thinwire.transport.waits import waiting
 
 COLLECTS = ("gather", "gather_for_metrics", "pad_across_processes", "reduce")
 """The methods of an Accelerator that collect values from all ranks."""
+
+ONLY_FOR_LOGS = tuple(f"trl.trainer.{name}_trainer" for name in ("sft", "dpo", "reward", "rloo"))
+"""Modules in which `compute_loss` collects only figures for logs. Those of KTO and GRPO also
+collect terms of their loss."""
+
+
+def keep_model_home(trainer: Any, callback: object) -> None:
+    """Makes a trainer wrap its model in DDP without sending it, while it has this callback."""
+    trainer._wrap_model = partial(_wrap_model, trainer, callback, trainer._wrap_model)
+
+
+def _wrap_model(trainer: Any, callback: object, wrap: Any, *args: Any, **named: Any) -> Any:
+    # Older versions make the handler in this call, just before the Accelerator uses it.
+    model, accelerator = wrap(*args, **named), trainer.accelerator
+    if (handler := accelerator.ddp_handler) is not None:
+        ours = any(one is callback for one in trainer.callback_handler.callbacks)
+        usual = getattr(handler, "usual", handler)
+        accelerator.ddp_handler = without_broadcast(handler) if ours else usual
+    return model
+
+
+@contextmanager
+def name_waits(trainer: Any) -> Iterator[None]:
+    """Makes the trainer's own long waits for other ranks show in the log."""
+    module = sys.modules["transformers.trainer"]
+    waits = {"_nested_gather": trainer, "nested_gather": module, "store_flos": trainer}
+    waits |= dict.fromkeys(("gather", "pad_across_processes"), trainer.accelerator)
+    with ExitStack() as stack:
+        for name, holder in waits.items():
+            if (call := getattr(holder, name, None)) is not None:
+                stack.enter_context(replaced(holder, name, waiting(f"in {name}()")(call)))
+        yield
 
 
 class LocalSteps:
     """Keeps a trainer's steps from waiting for other ranks.
 
     TRL's trainers collect figures for their logs from all ranks, several times a step. Here they
-    get only this rank's own. What other trainers send in a step may be part of their loss, so they
-    still send it, with a warning.
+    get only this rank's own. What other code sends in a step may be part of its loss, also in a
+    subclass of these trainers. So it is still sent, with a warning.
 
     Args:
         trainer: the trainer, when it begins to train.
@@ -31,29 +69,35 @@ class LocalSteps:
 
     def __init__(self, trainer: Any, rounds: Attached) -> None:
         self._name, self._accelerator = type(trainer).__name__, trainer.accelerator
-        self._only_logs = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
+        self._logs = any(kind.__module__ in ONLY_FOR_LOGS for kind in type(trainer).__mro__)
         self._warns = (
             rounds.worker.members.is_first and dist.is_available() and dist.is_initialized()
         )
-        self._steps_to_watch = 3
+        self._steps_to_watch, self._warned_of_logs = 3, False
 
     def compute_loss(
         self, compute: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any
     ) -> Any:
         """Computes the loss of a step as the trainer does."""
-        if not (self._only_logs and model.training):
+        if not (self._logs and model.training):
             return compute(model, *args, **kwargs)
-        if self._warns:
-            self._warns = False
-            warn(
-                f"{self._name} collects figures for its logs, such as num_tokens, from all ranks "
-                "several times a step, and waits for the link each time. With ThinwireCallback it "
-                "logs those of rank 0 alone"
-            )
         with ExitStack() as collecting:
             for name in COLLECTS:
-                collecting.enter_context(replaced(self._accelerator, name, _as_alone))
+                collect = partial(self._collect, getattr(self._accelerator, name))
+                collecting.enter_context(replaced(self._accelerator, name, collect))
             return compute(model, *args, **kwargs)
+
+    def _collect(self, collect: Callable[..., Any], value: Any, *args: Any, **named: Any) -> Any:
+        """Returns a figure for the logs as it is, and collects any other value from all ranks."""
+        if sys._getframe(1).f_globals.get("__name__") not in ONLY_FOR_LOGS:
+            return collect(value, *args, **named)
+        if self._warns and not self._warned_of_logs:
+            self._warned_of_logs = True
+            LOG.info(
+                "%s logs num_tokens, entropy and its other figures of a step for rank 0 alone, so "
+                "that no step waits for the link", self._name,
+            )  # fmt: skip
+        return value
 
     def count_tokens(self, count: Callable[..., Any], *args: Any) -> Any:
         """Counts the tokens of a batch as if all ranks had as many as this one."""
@@ -72,8 +116,9 @@ class LocalSteps:
             self._steps_to_watch = 0
             warn(
                 f"{self._name} sends something between ranks in each of its steps, so every local "
-                "step waits for the link. Look for gather, gather_for_metrics or all_reduce in "
-                "its compute_loss and training_step, and leave out what the loss does not need"
+                "step waits for the link; its loss is unchanged. Look for gather, "
+                "gather_for_metrics or all_reduce in its compute_loss and training_step, and leave "
+                "out what the loss does not need"
             )
         return result
 
@@ -86,6 +131,12 @@ def what_remains(trainer: Any, rounds: Attached) -> list[str]:
         rounds: attached to its optimizer.
     """
     args, found = trainer.args, []
+    wrapped = isinstance(trainer.model_wrapped, nn.parallel.DistributedDataParallel)
+    if wrapped and rounds.worker.site.size == 1 and broadcasts(trainer.accelerator.ddp_handler):
+        found.append(
+            "the trainer has sent rank 0's whole model to all ranks. To send only what differs, "
+            "pass ThinwireCallback to Trainer(callbacks=[...]), and use torch 2.6 or newer"
+        )
     if type(trainer.callback_handler.train_dataloader).__name__ == "DataLoaderDispatcher":
         found.append(
             "rank 0 reads the training data and sends every batch to all other ranks. To have each "
@@ -124,16 +175,3 @@ def _logits_of_a_token(trainer: Any) -> int:
         return 0
     head = getattr(trainer.model, "get_output_embeddings", lambda: None)()
     return 0 if head is None else len(head.weight)
-
-
-def collectives() -> int:
-    """Returns how often the default process group has been used; 0 if it does not count that."""
-    count = getattr(dist.group.WORLD, "_get_sequence_number_for_group", int)
-    with suppress(RuntimeError):
-        return int(count())
-    return 0
-
-
-def _as_alone(value: Any, *_: Any, **__: Any) -> Any:
-    """Returns the value itself, as the methods of an Accelerator with one process do."""
-    return value

@@ -25,15 +25,12 @@ class Pace:
 
     def __init__(self, trainer: Any, follower: Follower) -> None:
         self._trainer, self._follower = trainer, follower
-        loop, batches = trainer.fit_loop.epoch_loop, trainer.num_training_batches
+        loop = trainer.fit_loop.epoch_loop
         self._automatic = trainer.lightning_module.automatic_optimization
         self._counts = loop.manual_optimization.optim_step_progress.total
         if self._automatic:
             self._counts = loop.automatic_optimization.optim_progress.optimizer.step.total
-        self._epoch = inf if batches == inf else ceil(batches / trainer.accumulate_grad_batches)
-        epochs, steps = trainer.max_epochs, trainer.max_steps
-        by_epochs = inf if epochs in (None, -1) else epochs * self._epoch
-        self._total = min(by_epochs, inf if steps == -1 else steps)
+        self._epoch, self._total = steps_of_epoch(trainer), last_step(trainer)
         self._by_epochs: list[tuple[Any, int]] = []
         self._seen = trainer.global_step
         # A checkpoint may be of a fit that had skipped steps.
@@ -79,6 +76,19 @@ class Pace:
                 "cannot skip them: your module steps it, or it goes by epochs of unknown length. "
                 "Take the rate from trainer.global_step, which is the run's"
             )
+
+
+def steps_of_epoch(trainer: Any) -> float:
+    """Returns the steps of an epoch; infinite if the data has no length."""
+    batches = trainer.num_training_batches
+    return inf if batches == inf else ceil(batches / trainer.accumulate_grad_batches)
+
+
+def last_step(trainer: Any) -> float:
+    """Returns the step after which a fit ends; infinite if that is not known."""
+    epochs, steps = trainer.max_epochs, trainer.max_steps
+    by_epochs = inf if epochs in (None, -1) else epochs * steps_of_epoch(trainer)
+    return min(by_epochs, inf if steps == -1 else steps)
 
 
 def _passed(before: int, after: int, every: float) -> int:

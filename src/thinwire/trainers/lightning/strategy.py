@@ -6,7 +6,7 @@ import atexit
 import copy
 import importlib
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch.distributed as dist
@@ -24,14 +24,15 @@ from thinwire.trainers.lightning.checks import (
     check_same_start,
     params_of,
 )
-from thinwire.trainers.lightning.pace import Pace, is_last_step, only_looks
+from thinwire.trainers.lightning.pace import Pace, is_last_step, last_step, only_looks
 from thinwire.trainers.lightning.stop import Stop
 from thinwire.trainers.lightning.waits import Waits
 from thinwire.trainers.order import reorder, reseed, share_of
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.rank_state import own_folder, state_of
-from thinwire.trainers.start import broadcast_differing
+from thinwire.trainers.start import broadcast_differing, check_same_steps, with_other_parameters
 from thinwire.transport.groups import init_process_group
+from thinwire.transport.waits import waiting
 
 WAY_OUT = "To begin the rounds anew from this checkpoint, delete its files .thinwire-*"
 _DDPStrategy: Any = object
@@ -138,7 +139,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         # A single optimizer gets the whole module, so that its tensors have names.
         whole = len(self.optimizers) == 1
         for optimizer in self.optimizers:
-            given = self.lightning_module if whole else params_of(optimizer)
+            module = self.lightning_module
+            given = with_other_parameters(module, optimizer) if whole else params_of(optimizer)
             self.rounds.append(attach(given, optimizer, **self._settings))
             check_trainer(self.rounds[-1])
         callback = importlib.import_module(f"{self.package}.callbacks").Callback
@@ -158,6 +160,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     def on_train_start(self) -> None:
         """Starts at the run's position; makes averages of callbacks follow the agreed model."""
         trainer = self._trainer
+        check_same_steps("steps to take", last_step(trainer))
         self._averages.follow(self.rounds, self.lightning_module, trainer.callbacks)
         if self._share is not None and self._reorders:
             reseed(self._share)
@@ -345,7 +348,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Waits for all ranks; then each links or removes its files as rank 0 did checkpoints."""
-        super().barrier(*args, **kwargs)
+        with self._waiting("barrier"):
+            super().barrier(*args, **kwargs)
         if not self._trains or self._trainer.interrupted:
             return
         for callback in self._trainer.checkpoint_callbacks:
@@ -362,17 +366,23 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     def reduce(self, *args: Any, **kwargs: Any) -> Any:
         """Does the same as in `DDPStrategy`; warns once if it is called at every step."""
         self._note_wait("reduce")
-        return super().reduce(*args, **kwargs)
+        with self._waiting("reduce"):
+            return super().reduce(*args, **kwargs)
 
     def broadcast(self, *args: Any, **kwargs: Any) -> Any:
         """Does the same as in `DDPStrategy`; warns once if it is called at every step."""
         self._note_wait("broadcast")
-        return super().broadcast(*args, **kwargs)
+        with self._waiting("broadcast"):
+            return super().broadcast(*args, **kwargs)
 
     def all_gather(self, *args: Any, **kwargs: Any) -> Any:
         """Does the same as in `DDPStrategy`; warns once if it is called at every step."""
         self._note_wait("all_gather")
-        return super().all_gather(*args, **kwargs)
+        with self._waiting("all_gather"):
+            return super().all_gather(*args, **kwargs)
+
+    def _waiting(self, method: str) -> AbstractContextManager[None]:
+        return waiting(f"in Lightning's {method}()") if self.world_size > 1 else nullcontext()
 
     def _note_wait(self, method: str) -> None:
         if self._trains and self.world_size > 1 and self.is_global_zero and self._trainer.training:
