@@ -25,8 +25,8 @@ import torch.distributed as dist
 
 import thinwire as tw
 from thinwire.base.encryption import SharedKey, encrypted_size, make_key_file
+from thinwire.base.link import Link
 from thinwire.runs import ran_on
-from thinwire.transport.link import Link
 from thinwire.transport.private import HEAD, RECEIVER
 from thinwire_cli.local_group import LocalGroup
 

@@ -30,8 +30,8 @@ from typing import Any
 import jobs
 
 from thinwire.base import units
+from thinwire.base.link import Link
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.transport.link import Link
 from thinwire_cli.signals import run_program, signals_deferred
 
 PREFIX = "twlab"

@@ -27,12 +27,12 @@ from tune import MOST
 
 import thinwire as tw
 from thinwire.base import units
+from thinwire.base.link import Link
 from thinwire.exchange.traffic import Sizes
 from thinwire.runs import ran_on
 from thinwire.simulate.plan import Coding
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
-from thinwire.transport.link import Link
 from thinwire_cli.output import machine, write_atomically
 from thinwire_cli.plan.measure import measured_coding
 from thinwire_cli.signals import run_program

@@ -26,10 +26,10 @@ from rounds import METHODS
 
 from thinwire.base import units
 from thinwire.base.flat import Spans
+from thinwire.base.link import Link
 from thinwire.exchange.traffic import Sizes, TrafficContext
 from thinwire.simulate.plan import Coding, Cost, Job, Option, cost
 from thinwire.simulate.virtual_time import Busy, Cores, Program, VirtualTime
-from thinwire.transport.link import Link
 from thinwire_cli.output import write_atomically
 from thinwire_cli.signals import run_program
 

@@ -1,1 +1,1 @@
-from thinwire.transport.link import *
+from thinwire.base.link import *

@@ -40,7 +40,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lightning.averages": ("trainers.lightning.averages",),
     "lightning.own_files": ("trainers.lightning.own_files",),
     "lightning.strategy": ("trainers.lightning.strategy",),
-    "link": ("transport.link",),
+    "link": ("base.link",),
     "membership": ("replica.membership", "replica.connect"),
     "model": ("replica.parameters", "replica.changes", "replica.buffers"),
     "nonfinite": ("algorithm.nonfinite",),

@@ -2,6 +2,7 @@
 
 from thinwire.algorithm.ledger import Ledger
 from thinwire.algorithm.stats import RoundReport
+from thinwire.base.link import Link
 from thinwire.base.rng import Key
 from thinwire.base.schedules import RandomGaps, Timed
 from thinwire.base.watch import Deadline, Watch
@@ -103,7 +104,6 @@ from thinwire.trainers.order import own_order
 from thinwire.trainers.per_rank import PerRank
 from thinwire.transport.emulated import Paced
 from thinwire.transport.groups import init_process_group
-from thinwire.transport.link import Link
 from thinwire.transport.private import Private
 from thinwire.version import __version__
 

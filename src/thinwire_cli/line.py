@@ -20,8 +20,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from thinwire.base.link import PACKET, SEGMENT
 from thinwire.errors import ConfigError
-from thinwire.transport.link import PACKET, SEGMENT
 from thinwire.version import __version__
 
 AllGather = Callable[[str, Any], list[Any]]

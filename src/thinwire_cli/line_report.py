@@ -101,8 +101,8 @@ def settings(found: dict[str, Any], ranks: int = 1) -> tuple[str, str, str]:
     import torch
 
     from thinwire import kernels
+    from thinwire.base.link import Link
     from thinwire.simulate.plan import DEFAULT, MOST_WORKERS, Job, advice, cost, options
-    from thinwire.transport.link import Link
     from thinwire_cli.plan import code
 
     bandwidth = min(min(line["to"], line["from"]) for line in found["lines"])

@@ -10,7 +10,7 @@ import pytest
 from launcher_jobs import alive
 
 from thinwire.base.busiest import format_times
-from thinwire.transport.link import Link
+from thinwire.base.link import Link
 from thinwire_cli.demo import sentence, table
 from thinwire_cli.demo.train import LEARNING_RATES, METHODS, save_digits
 

@@ -12,13 +12,13 @@ from simulate.test_simulate_sizes import asks, really_said
 import thinwire as tw
 from thinwire import kernels
 from thinwire.base.flat import Spans
+from thinwire.base.link import Link
 from thinwire.base.rng import Key
 from thinwire.compress.layout import share, stage, stages
 from thinwire.exchange import RoundContext
 from thinwire.exchange.traffic import Sizes, TrafficContext
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute, Timeline
-from thinwire.transport.link import Link
 
 THIN = tw.TopK(density=0.05, thinning=0.75) >> tw.TwoLevel()
 RANDOM = tw.RandK(density=0.7, rescale=True, thinning=0.5)

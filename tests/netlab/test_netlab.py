@@ -23,8 +23,8 @@ from netlab_hosts import (
     script_of,
 )
 
+from thinwire.base.link import Link
 from thinwire.errors import ThinwireError
-from thinwire.transport.link import Link
 
 ROUNDS = BENCH / "rounds.py"
 FORMS = pytest.mark.parametrize("form", [(), ("--plain",)], ids=["torchrun", "plain"])

@@ -8,8 +8,8 @@ import torch
 
 import thinwire as tw
 from thinwire.base import host
+from thinwire.base.link import Link
 from thinwire.kernels import cpu
-from thinwire.transport.link import Link
 from thinwire.wire.frame import HEADER, length
 from thinwire_cli.plan.measure import measured_link
 

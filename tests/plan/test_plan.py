@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 import thinwire as tw
+from thinwire.base.link import Link
 from thinwire.exchange.traffic import Sizes
 from thinwire.simulate.plan import (
     DEFAULT,
@@ -26,7 +27,6 @@ from thinwire.simulate.plan import (
 )
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
-from thinwire.transport.link import Link
 from thinwire.wire.frame import HEADER
 from thinwire_cli import main
 from thinwire_cli.mesh import mesh_code

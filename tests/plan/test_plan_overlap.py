@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 import thinwire as tw
+from thinwire.base.link import Link
 from thinwire.simulate.plan import (
     SHARE,
     Coding,
@@ -18,7 +19,6 @@ from thinwire.simulate.plan import (
     overlapped,
     with_density,
 )
-from thinwire.transport.link import Link
 from thinwire_cli import main
 
 JOBS = [

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.base.link import Link
 from thinwire.exchange.traffic import Sizes
 from thinwire.simulate.run import Method, run_sizes, run_training
 from thinwire.simulate.virtual_time import Compute, Timeline
-from thinwire.transport.link import Link
 
 EIGHT = tw.QSGD(bits=8, norm="max", scale="none", bucket=1024, coding="fixed")
 N, S, ROUNDS = 3, 2, 3

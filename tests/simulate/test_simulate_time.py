@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.base.link import Link
 from thinwire.errors import FrameError, TransportError
 from thinwire.exchange.traffic import Sized, Sizes
 from thinwire.simulate import run
@@ -26,7 +27,6 @@ from thinwire.simulate.virtual_time import (
     VirtualTime,
 )
 from thinwire.transport.base import AllReduceOp, Recv, Send, sendrecv
-from thinwire.transport.link import Link
 from thinwire.wire import body
 
 EIGHT = tw.QSGD(bits=8, norm="max", scale="none", bucket=64, coding="fixed")

@@ -7,8 +7,8 @@ import torch
 import torch.distributed as dist
 
 import thinwire as tw
+from thinwire.base.link import Link
 from thinwire.transport import CommStep, Recv, Send
-from thinwire.transport.link import Link
 from thinwire.wire.frame import HEADER, Address, Kind, length, seal
 
 

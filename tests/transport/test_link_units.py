@@ -5,9 +5,9 @@ import re
 import pytest
 
 from thinwire.base import units
+from thinwire.base.link import MESSAGE, PACKET, SEGMENT, Link, Port
 from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
-from thinwire.transport.link import MESSAGE, PACKET, SEGMENT, Link, Port
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ import time
 
 import pytest
 
+from thinwire.base.link import Link
 from thinwire.errors import ThinwireError
 from thinwire.transport import CommStep, Recv, Send
 from thinwire.transport.emulated import PacedTransport
-from thinwire.transport.link import Link
 from thinwire_cli.local_group import LocalGroup
 
 SLACK = 3.0

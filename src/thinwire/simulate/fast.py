@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from thinwire.base.link import MESSAGE, PACKET, SEGMENT, Link
 from thinwire.base.schedules import HSchedule
 from thinwire.compress import Compressor
 from thinwire.exchange import Exchange, Marsit
@@ -25,7 +26,6 @@ from thinwire.kernels.cpu.support import kernel
 from thinwire.simulate.site import traffic_of
 from thinwire.simulate.virtual_time import Compute, Outcome
 from thinwire.transport.base import AllReduceOp, CommOp, SiteOp
-from thinwire.transport.link import MESSAGE, PACKET, SEGMENT, Link
 
 Ints = npt.NDArray[np.int64]
 

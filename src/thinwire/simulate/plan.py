@@ -28,6 +28,7 @@ from thinwire.base import host
 from thinwire.base.arguments import whole
 from thinwire.base.busiest import ddp_link, ring_bytes
 from thinwire.base.flat import Spans
+from thinwire.base.link import Link
 from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Compressor, Identity, TopK, TwoLevel
 from thinwire.errors import ConfigError
@@ -58,7 +59,6 @@ from thinwire.presets import (
 from thinwire.replica.summary import expected_bytes
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
-from thinwire.transport.link import Link
 from thinwire.wire.update import ROOM
 
 MOST_WORKERS = 1024

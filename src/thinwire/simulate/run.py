@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 from thinwire.algorithm.fragments import fragments_of, steps_to
 from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans
+from thinwire.base.link import Link
 from thinwire.base.schedules import H_at, HSchedule, Timed
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
@@ -30,7 +31,6 @@ from thinwire.simulate.virtual_time import (
     VirtualTime,
 )
 from thinwire.transport.base import CommCoroutine, CommOp, CommResult, CommStep
-from thinwire.transport.link import Link
 from thinwire.transport.work import Await, Begin, Work
 from thinwire.wire.body import decoded_once
 

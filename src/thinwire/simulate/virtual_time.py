@@ -21,6 +21,7 @@ from torch import Tensor
 
 from thinwire.base.arguments import in_range, whole
 from thinwire.base.host import Bytes
+from thinwire.base.link import Link, Port
 from thinwire.base.rng import Key
 from thinwire.base.schedules import H_at, HSchedule, Timed
 from thinwire.base.value import Value
@@ -33,7 +34,6 @@ from thinwire.transport.base import (
     Send,
     SiteOp,
 )
-from thinwire.transport.link import Link, Port
 from thinwire.transport.network import Mail, Network
 from thinwire.transport.run import Observer
 from thinwire.transport.work import Await, Begin, Work, WorkOp

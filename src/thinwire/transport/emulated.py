@@ -21,10 +21,10 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 
 from thinwire.base.host import Bytes
+from thinwire.base.link import FINE, Link, Port
 from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
 from thinwire.transport.base import CommStep, Recv, Send
-from thinwire.transport.link import FINE, Link, Port
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.process_group import DistributedTransport
 

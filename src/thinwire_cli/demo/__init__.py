@@ -18,10 +18,10 @@ from rich.table import Table
 
 from thinwire.base.busiest import fewer_or_more, format_times, times_fewer
 from thinwire.base.files import check_writable, write_atomically
+from thinwire.base.link import Link
 from thinwire.base.text import for_figure, for_rich
 from thinwire.errors import ConfigError
 from thinwire.runs import RunLog
-from thinwire.transport.link import Link
 from thinwire_cli.local_group import LocalGroup, Message
 from thinwire_cli.output import Bars, bars, check_picture, document, echo, logged, size, write_json
 

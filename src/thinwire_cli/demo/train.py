@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire.algorithm.stats import DOWN, UP
 from thinwire.base import flat
 from thinwire.base.busiest import ddp_link
+from thinwire.base.link import Link
 from thinwire.base.schedules import H_at
 from thinwire.compress import QSGD, TopK
 from thinwire.errors import ConfigError
@@ -30,7 +31,6 @@ from thinwire.presets import PRESETS, Preset, local_sgd, qsparse_local_sgd, topk
 from thinwire.replica.membership import Seat
 from thinwire.simulate import LockStep
 from thinwire.transport import Paced
-from thinwire.transport.link import Link
 from thinwire.wire.frame import HEADER, length
 from thinwire_cli.local_group import Emit
 

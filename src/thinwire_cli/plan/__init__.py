@@ -17,8 +17,8 @@ from rich.table import Table
 from thinwire.base import units
 from thinwire.base.busiest import fewer_or_more, times_fewer
 from thinwire.base.files import check_writable
+from thinwire.base.link import Link
 from thinwire.errors import ConfigError
-from thinwire.transport.link import Link
 from thinwire_cli.mesh import group_code, mesh_code, of_ranks
 from thinwire_cli.output import bars, document, size, write_json
 from thinwire_cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from thinwire.base.flat import Spans
+from thinwire.base.link import Link
 from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
 from thinwire.exchange.traffic import Sizes, normal
@@ -26,7 +27,6 @@ from thinwire.replica.membership import Seat
 from thinwire.simulate import LockStep
 from thinwire.simulate.plan import Coding, Job, Option, cost, options
 from thinwire.transport import CommStep, DistributedTransport, Recv, Send, Transport
-from thinwire.transport.link import Link
 from thinwire.wire.body import Reader, pack, unpack
 from thinwire.wire.frame import HEADER, Address, Kind, length, seal
 

@@ -18,9 +18,9 @@ import typer
 from thinwire.base import units
 from thinwire.base.busiest import ddp_link, fewer_or_more, times_fewer
 from thinwire.base.files import check_writable, write_atomically
+from thinwire.base.link import Link
 from thinwire.errors import ConfigError
 from thinwire.runs import RunLog
-from thinwire.transport.link import Link
 from thinwire_cli.mesh import of_ranks
 from thinwire_cli.output import (
     Bars,

@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from thinwire.base.link import Link
 from thinwire.optimizer import LocalSGD
 from thinwire.presets import Preset
 from thinwire.replica.membership import Seat
 from thinwire.simulate.run import Method, check_frames, run_training
 from thinwire.simulate.virtual_time import Compute, Outcome, Timeline
-from thinwire.transport.link import Link
 
 INPUTS, CLASSES = 784, 10
 TEST = 1000
