@@ -119,6 +119,11 @@ def same_json(a: str, b: str) -> bool:
         return False
 
 
+@pytest.fixture(autouse=True)
+def _log_level_restored(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.NOTSET, "thinwire.hub")  # pytest undoes it, and `check_fuzz`'s too.
+
+
 def check_fuzz(folder: Path, count: int) -> tuple[Counter[str], int]:
     logging.getLogger("thinwire.hub").setLevel(logging.CRITICAL)
     draw, codes, before_memory = random.Random(7), Counter(), 0

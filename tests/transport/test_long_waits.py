@@ -12,6 +12,11 @@ from thinwire.transport import waits
 from thinwire.transport.waits import Progress
 
 
+@pytest.fixture(autouse=True)
+def _a_check_a_second(monkeypatch) -> None:
+    monkeypatch.setattr(waits, "TICK", 1.0)  # Importing order_cases shortens it.
+
+
 def waited(progress: Progress, rank: int, seconds: int) -> None:
     progress.wait = ("posted", rank, seconds)
     for _ in range(seconds + 1):
