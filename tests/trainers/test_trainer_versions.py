@@ -8,8 +8,8 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 import thinwire as tw
-from thinwire import lightning
 from thinwire.huggingface import ThinwireCallback
+from thinwire.trainers import lightning
 
 
 def test_a_lightning_without_a_hook_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

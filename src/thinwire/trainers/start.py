@@ -28,7 +28,7 @@ def skip_broadcast(accelerator: Any) -> None:
     Example:
         >>> skip_broadcast(accelerator)  # doctest: +SKIP
     """
-    from accelerate import DistributedDataParallelKwargs
+    from accelerate import DistributedDataParallelKwargs  # type: ignore[import-untyped]
 
     handler = accelerator.ddp_handler or DistributedDataParallelKwargs()
     accelerator.ddp_handler = without_broadcast(handler)
