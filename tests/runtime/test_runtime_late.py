@@ -121,7 +121,7 @@ def wait_for(rank: int, N: int, args: dict, say) -> None:
     try:
         for _ in range(100_000):
             optimizer.zero_grad()
-            model(torch.ones(1, 4)).sum().backward()
+            model(torch.ones(1, 4) + rank).sum().backward()
             began = time.monotonic()
             optimizer.step()
             if optimizer.round in (10, 11):

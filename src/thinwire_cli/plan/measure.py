@@ -132,7 +132,8 @@ def coding_in_job(option: Option, d: int, link: Link) -> Coding:
     received = 0
     for _ in range(ROUNDS):
         with torch.no_grad():
-            weight.add_(delta, alpha=1e-3)
+            # By rank, since the log warns of identical updates.
+            weight.add_(delta, alpha=1e-3 * (1 + dist.get_rank()))
         before = optimizer.stats.totals()[2]
         work.note(optimizer.sync)
         received = optimizer.stats.totals()[2] - before
