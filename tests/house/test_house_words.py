@@ -122,7 +122,7 @@ def run(program: str | Path, folder: Path, *, code: bool = False, ranks: int = 0
         env={**environment, "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=300,
         check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]

@@ -226,7 +226,7 @@ def adapters_in_turns(me: Me, turns: str) -> dict[str, list[float]]:
     model.add_adapter("other", LoraConfig(r=2))
     adapters = {name: p for name, p in model.named_parameters() if "lora" in name}
     inner = torch.optim.SGD(adapters.values(), lr=0.1)
-    optimizer = tw.LocalSGD(model, inner, H=4)
+    optimizer = tw.LocalSGD(model, inner, **METHOD)
     for step, turn in enumerate(turns):
         model.set_adapter({"d": "default", "o": "other"}[turn])
         backward(model, 2 * step + me.rank)

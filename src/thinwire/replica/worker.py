@@ -212,6 +212,9 @@ class Worker:
         state = carried(self.state, self.named, change)
         self.lay_out(change.named)
         self.state, self.change = state, None
+        if self.summary is not None:
+            # It compares the model with its start, which may have held other tensors.
+            self.summary.forget_start()
 
     def check_frozen(self, agreed: bool = False) -> None:
         """Raises a ConfigError if the program has given this worker frozen weights of its own.
