@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-hub proto test test-all fast exhaustive oldest gpu dist lint warm table clean
+.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest gpu dist lint warm table clean
 
 demo: .venv/demo ## train the digits with five methods and see what the wire carried
 	$(BIN)/thinwire demo --picture demo.png
@@ -31,6 +31,10 @@ fast: .venv/ready ## the tests of `make test` alone
 
 exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and cards: over an hour
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m exhaustive
+
+# MINIO=path names the server's program, if it is not on the PATH.
+minio: .venv/ready ## the bucket's contract and stores against a real MinIO on loopback, which it starts and ends
+	$(BIN)/python tests/bucket/with_minio.py $(MINIO)
 
 # About 3 GB, once: PyPI's old torch for Linux brings CUDA. What warns here are old versions, of each other.
 # torchft asks for a newer torch, and atheris for a newer Python: their tests are skipped, as are those of trainers.

@@ -91,7 +91,7 @@ def rounds_over(where: str, far: bool = False, options: Any = None) -> str:
         p = nn.Parameter(torch.zeros(ENTRIES))
         inner = torch.optim.SGD([p], lr=0.1)
         group = tw.Bucket(where, rank=rank, N=WORKERS, options=options)
-        group._store = store = Metered(group._store, far)
+        group._driver.store = store = Metered(group._driver.store, far)
         optimizer = tw.LocalSGD([p], inner, H=1, exchange=tw.Gather(), group=group)
         store.counts.clear()
         for _ in range(TIMED_ROUNDS):
@@ -148,7 +148,7 @@ def worker(rank: int, life: int, folder: str, data: Path) -> None:
     digits, model = load_mnist(data), mlp()
     inner = torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9)
     group = tw.Bucket(f"{folder}/run", rank=rank, N=N, wait=4 * SECONDS)
-    group._store = store = Metered(group._store)
+    group._driver.store = store = Metered(group._driver.store)
 
     def on_round(report: tw.RoundReport) -> None:
         store.counts[f"steps {rank}"] += report.local_steps

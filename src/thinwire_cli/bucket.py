@@ -1,11 +1,14 @@
-"""`thinwire bucket-status`: how far a run over a bucket is, and who takes part."""
+"""Commands about a bucket: `thinwire bucket-status`, and what `thinwire doctor` says of one."""
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Annotated
 
 import typer
+
+from thinwire_cli.output import document, echo, size, write_json
 
 
 def bucket_status(
@@ -21,10 +24,10 @@ def bucket_status(
     from thinwire.base.store import open_store
     from thinwire.bucket.reader import progress
 
-    run = progress(open_store(where, key=key))
+    run = progress(store := open_store(where, key=key))
     own, N = run.settings["settings"], int(run.settings["settings"]["N"])
     tensors = sum(t[3] == "parameter" for t in run.settings["tensors"])
-    typer.echo(f"{where}: {run.round} rounds done; the newest stored state is of round {run.state}")
+    typer.echo(f"{store}: {run.round} rounds done; the newest stored state is of round {run.state}")
     typer.echo(f"{tensors} tensors, H = {own['H']}, {next(iter(own['compressor']))}")
     last = run.listed[-1] if run.listed else ()
     for rank in range(N):
@@ -40,3 +43,28 @@ def bucket_status(
         restarts = run.lives[rank] - 1
         again = f", started again {restarts} time{'s' * (restarts > 1)}" if restarts else ""
         typer.echo(f"rank {rank}: {state}; in {took} of the last {len(run.listed)} rounds{again}")
+
+
+def examine_bucket(where: str, json: Path | None) -> int:
+    """Prints what a store allows and how fast it is; returns 1 if no run can train there."""
+    from thinwire.base.store import open_store
+    from thinwire.bucket.examine import examine
+
+    found = examine(store := open_store(where), time.perf_counter)
+    if json is not None:
+        write_json(json, document("doctor", None, [{"bucket": {"where": str(store), **found}}]))
+    echo(f"store: {store}")
+    for what in ("write", "read", "list", "delete"):
+        result = {"ok": "ok", None: "not tried"}.get(found[what], f"FAILED: {found[what]}")
+        echo(f"{what}: {result}")
+    if found["left"]:
+        echo(f"a run can remove no old objects here, so its bucket grows; remove {found['left']}/")
+    if found["conditional"] is not None:
+        without = "no, so rank 0 alone ends rounds, and the others wait while it is away"
+        echo(f"conditional writes: {'yes' if found['conditional'] else without}")
+    if found["write_rate"] is not None:
+        up, down = (size(int(found[f"{way}_rate"])) for way in ("write", "read"))
+        echo(f"latency: {found['latency_ms']:.1f} ms for a small object")
+        echo(f"rate: writes {up}/s and reads {down}/s, one object at a time")
+    echo("a run can train here" if found["ok"] else "no run can train here")
+    return int(not found["ok"])

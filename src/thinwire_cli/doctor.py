@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from thinwire.base.files import check_writable
-from thinwire.errors import ThinwireError
+from thinwire.errors import ConfigError, ThinwireError
 from thinwire.runs import machine
+from thinwire_cli.bucket import examine_bucket
 from thinwire_cli.line import examined_lines
 from thinwire_cli.line_report import check_options, show_lines
 from thinwire_cli.local_group import LocalGroup
@@ -27,6 +28,10 @@ ROUNDS = 20
 
 
 def doctor(
+    bucket: Annotated[
+        str | None,
+        typer.Argument(help="Folder or URL for tw.Bucket: test that store, not this machine."),
+    ] = None,
     json: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write the findings as JSON.")
     ] = None,
@@ -73,12 +78,20 @@ def doctor(
     Under torchrun it tests the same lines, and shows the mesh of all ranks:
     which would be a site, whether they reach each other, and the code for it.
 
+    With a bucket, such as s3://bucket/run, it tries whether this machine may
+    write, read, list and delete there, whether the store has conditional
+    writes, and how fast it is. A run that is there notices nothing.
+
     With --gpu it writes thinwire-gpu.json, or --json FILE, and a Markdown file
     beside it: what to send with a report on a card.
 
     Exits with 1 if a test fails, or if --warm leaves kernels uncompiled.
     """
     check_writable(json)
+    if bucket is not None:
+        if warm or gpu or master_addr is not None or node_rank is not None:
+            raise ConfigError("a bucket is tested by itself: leave out all options but --json")
+        raise typer.Exit(examine_bucket(bucket, json))
     check_options(master_addr, node_rank, launched())
     if master_addr is not None and node_rank is not None:
         raise typer.Exit(examine_lines(node_rank, nnodes, master_addr, master_port, json))

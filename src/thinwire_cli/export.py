@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from thinwire.base.location import locate
 from thinwire.errors import ConfigError
 
 KINDS = ("safetensors", "dcp")
@@ -41,7 +42,7 @@ def export(
 
     if kind not in KINDS:
         raise ConfigError(f"--as {kind}: choose {' or '.join(KINDS)}")
-    if "://" not in snapshots and not Path(snapshots).is_dir():
+    if isinstance(place := locate(snapshots), Path) and not place.is_dir():
         raise ConfigError(f"{snapshots} is no folder; give the folder of the run's Snapshots")
     from thinwire.base.store import open_store
     from thinwire.bucket.reader import newest_model, settings_in
@@ -49,10 +50,10 @@ def export(
     from thinwire.snapshots.export import export as write
     from thinwire.snapshots.export import write_model
 
-    if "://" not in snapshots and is_hub_state(Path(snapshots)):
+    if isinstance(place, Path) and is_hub_state(place):
         if step is not None:
             raise ConfigError(f"--step {step}: a hub holds the newest model alone; leave it out")
-        updates, trained = hub_model(Path(snapshots))
+        updates, trained = hub_model(place)
         write_model(folder, trained, kind, {"updates": updates})  # type: ignore[arg-type]
         echo(f"{folder}: the trained parameters of the hub {snapshots} after {updates} updates")
         return
@@ -61,7 +62,7 @@ def export(
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")
         round, model = newest_model(store)
         write_model(folder, model, kind, {"round": round})  # type: ignore[arg-type]
-        echo(f"{folder}: the model of {snapshots} after {round} rounds")
+        echo(f"{folder}: the model of {store} after {round} rounds")
         return
     first = write(snapshots, folder, step, kind)  # type: ignore[arg-type]
     where = folder / "model.safetensors" if (folder / "model.safetensors").exists() else folder

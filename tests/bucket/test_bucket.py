@@ -13,12 +13,13 @@ import fsspec
 import pytest
 import torch
 from like_s3 import LikeS3
+from with_minio import bucket_for
 
 import thinwire as tw
 from thinwire.base import store as stores
 from thinwire.base.encryption import make_key_file
 from thinwire.base.store import open_store
-from thinwire.bucket import group as bucket
+from thinwire.bucket import driver
 from thinwire.bucket.protocol import check
 from thinwire.bucket.reader import newest_model, progress
 from thinwire_cli import main
@@ -30,7 +31,8 @@ N, ROUNDS = 3, 5
 def _like_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     fsspec.register_implementation("likes3", LikeS3, clobber=True)
     monkeypatch.setattr(stores, "EXCLUSIVE", (*stores.EXCLUSIVE, "likes3"))
-    monkeypatch.setattr(bucket, "FIRST_PAUSE", 0.05)
+    monkeypatch.setattr(stores, "RANGED", (*stores.RANGED, "likes3"))
+    monkeypatch.setattr(driver, "FIRST_PAUSE", 0.05)
     LikeS3.start()
     yield
     LikeS3.start()
@@ -39,6 +41,9 @@ def _like_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
     """Serves S3 on loopback, with a bucket named "runs"; gives the options that reach it."""
+    if (minio := bucket_for(Path())[1]) is not None:
+        yield minio
+        return
     why = "needs: pip install 'moto[server]' s3fs"
     moto = pytest.importorskip("moto.server", reason=why)
     s3fs = pytest.importorskip("s3fs", reason=why)
@@ -149,7 +154,7 @@ def test_a_run_has_the_bits_of_lock_step_wherever_its_objects_are(
     fresh = model_of(1)
     fresh.load_state_dict(model)  # buffers are there, too
     if kind == "like s3":
-        assert LikeS3.requests["PUT"] <= 2 * N * ROUNDS + 5 * N
+        assert LikeS3.requests["PUT"] <= 2 * N * ROUNDS + 7 * N
         assert LikeS3.requests["HEAD"] == 0
 
 
@@ -193,10 +198,11 @@ def test_a_store_that_refuses_from_the_start_ends_the_program() -> None:
 
 @pytest.mark.slow
 def test_where_a_store_may_create_twice_rank_0_alone_makes_lists(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
+    # Such a store is written as FTP is: to another name, and then renamed.
     monkeypatch.setattr(stores, "EXCLUSIVE", ())
-    assert together("likes3://b/run")[2].anchor.tolist() == in_lock_step()
+    assert together(f"memory://{tmp_path}")[2].anchor.tolist() == in_lock_step()
     assert "rank 0 alone ends rounds" in caplog.text
 
 

@@ -25,7 +25,7 @@ def test_a_calm_run_has_all_on_every_list_and_writes_little() -> None:
     world.check()
     assert [world.listed(round) for round in range(world.rounds)] == [[0, 1, 2]] * world.rounds
     puts = sum(n for (_, call), n in world.calls.items() if call == "Create")
-    start_and_end = 2 + 5 * N
+    start_and_end = 4 + 4 * N
     assert (puts - start_and_end) / (N * world.rounds) <= 2
 
 

@@ -12,17 +12,22 @@ from typing import Any
 import fsspec
 import pytest
 from like_s3 import LikeS3
+from with_minio import ENDPOINT, bucket_for
 
 import thinwire as tw
 from thinwire.base.store import Store, open_store
 
 
-@pytest.fixture(params=["folder", "file://", "memory://", "likes3://"])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
+@pytest.fixture(
+    params=["folder", "file://", "memory://", "likes3://", *["minio"] * (ENDPOINT in os.environ)]
+)
+def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: Any) -> Iterator[Store]:
+    monkeypatch.setattr("thinwire.base.store.EXCLUSIVE", ("memory", "likes3", "s3"))
     fsspec.register_implementation("likes3", LikeS3, clobber=True)
     LikeS3.start()
     kind = request.param
-    yield open_store(tmp_path / "run" if kind == "folder" else f"{kind}{tmp_path}/run")
+    where = tmp_path / "run" if kind == "folder" else f"{kind}{tmp_path}/run"
+    yield open_store(*bucket_for(tmp_path)) if kind == "minio" else open_store(where)
     LikeS3.start()
 
 
@@ -35,9 +40,11 @@ def test_an_object_is_made_once_and_read_whole(store: Store) -> None:
     assert store.get("a/1") == b"first"
     assert store.get("a/b/2") == b"x" * 100_000
     assert sorted(store.names("a")) == ["1", "b"]
-    store.remove(["a/1", "a/b", "never/there"])
+    store.remove(["a/1", "a/b/", "never/there", "never/"])
     assert store.get("a/1") is None
-    assert store.names("a/b") == []
+    assert store.names("a/b") == ["2"], "only what is named is removed"
+    store.remove(["a/b/2", "a/b/"])
+    assert store.names("a") == []
 
 
 @pytest.mark.parametrize("name", ["seed[1]", "seed?", "seed*"])
@@ -45,7 +52,9 @@ def test_a_name_is_never_read_as_a_pattern(store: Store, name: str) -> None:
     for run in (name, "seed1"):
         assert store.create(f"{run}/lists/0", b"list")
         assert store.create(f"{run}/rounds/0/1", b"update")
-    store.remove([f"{name}/lists/0", f"{name}/rounds/0", f"{name}/never/there"])
+    store.remove(
+        [f"{name}/lists/0", f"{name}/rounds/0/1", f"{name}/rounds/0/", f"{name}/never/there"]
+    )
     assert store.names(f"{name}/lists") == store.names(f"{name}/rounds") == []
     assert (store.get("seed1/lists/0"), store.get("seed1/rounds/0/1")) == (b"list", b"update")
 

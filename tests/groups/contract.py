@@ -27,7 +27,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "frozen weights that differ": ("all take rank 0's", REFUSED, REFUSED, REFUSED),
     "`finish()` with local steps left": ALL,
     "`finish()` after all loaded the same weights": ALL,
-    "`finish()` after each loaded other weights": ("their mean",) * 2 + ("each keeps its own",) * 2,
+    "`finish()` after each loaded other weights": ("their mean",) * 3 + ("each keeps its own",),
     "stop, and resume by `Snapshots`": ALL,
     "stop, and resume by `state_dict`": ALL,
     "`Timed`": ALL,

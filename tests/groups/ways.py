@@ -25,6 +25,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from with_minio import bucket_for
 
 import thinwire as tw
 
@@ -56,7 +57,8 @@ class Me:
 
             return Quorum(self.address, self.N, f"w{self.rank}", host="127.0.0.1", deadline=20)
         if self.way == "bucket":
-            return tw.Bucket(self.folder / "bucket", self.rank, self.N, wait=20)
+            where, options = bucket_for(self.folder / "bucket")
+            return tw.Bucket(where, self.rank, self.N, wait=20, options=options)
         if self.way == "hub":
             return tw.HubGroup(self.address, worker=f"w{self.rank}", patience=20)
         if not dist.is_initialized():

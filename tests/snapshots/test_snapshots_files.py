@@ -18,7 +18,7 @@ from snapshot_cases import Kept, files_of, in_memory
 import thinwire as tw
 from thinwire.snapshots import folder as folders
 from thinwire.snapshots.content import filler, to_plain
-from thinwire.snapshots.folder import File, Local, Remote, complete, folder_of
+from thinwire.snapshots.folder import File, complete, folder_of
 
 SETTINGS = {"H": 1, "compressor": tw.TopK(k=2), "exchange": tw.Server()}
 
@@ -170,28 +170,28 @@ def test_a_dead_job_holds_no_folder(tmp_path: Path) -> None:
 
 def test_a_lock_of_a_dead_process_of_this_machine_is_taken_over_by_url() -> None:
     url = in_memory()
-    first = Remote(url)
+    first = folder_of(url)
     first.claim("a", set())
     assert first.dead() is None
     dead = subprocess.Popen([sys.executable, "-c", ""])
     dead.wait()
     held = {**first._holder(), "process": dead.pid}
-    first._fs.pipe_file(first._at("lock"), json.dumps(held).encode())
-    assert Remote(url).dead() == "a"
+    first.store.put("lock", json.dumps(held).encode())
+    assert folder_of(url).dead() == "a"
     kept(url).close()
     elsewhere = json.dumps({**held, "host": "elsewhere"}).encode()
-    first._fs.pipe_file(first._at("lock"), elsewhere)
+    first.store.put("lock", elsewhere)
     with pytest.raises(tw.ConfigError, match="if it has ended, remove lock there"):
         kept(url)
     # A rank on that machine can tell.
-    Remote(url).claim("b", {"a"})
+    folder_of(url).claim("b", {"a"})
 
 
 @pytest.mark.parametrize("name", ["seed[1]", "seed?", "seed*"])
 def test_a_url_is_never_read_as_a_pattern(name: str) -> None:
     url = in_memory()
-    own, other = Remote(f"{url}/{name}"), Remote(f"{url}/seed1")
-    other._fs.pipe_file(other._at("x.part"), b"another run is writing this")
+    own, other = folder_of(f"{url}/{name}"), folder_of(f"{url}/seed1")
+    other.store.put("x.part", b"another run is writing this")
     own.write("x.tws", lambda file: file.write(b"own"))
     assert (own.names(), other.names()) == (["x.tws"], ["x.part"])
     with own.open("x.tws") as content:
@@ -222,7 +222,7 @@ def test_tied_weights_are_copied_once() -> None:
 
 def test_who_lost_the_lock_writes_no_more() -> None:
     url = in_memory()
-    first, second = Remote(url), Remote(url)
+    first, second = folder_of(url), folder_of(url)
     first.claim("a", set())
     second.claim("b", {"a"})
     with pytest.raises(tw.ConfigError, match="another job writes its snapshots"):
@@ -344,7 +344,7 @@ def test_no_code_of_a_file_is_run(tmp_path: Path) -> None:
             return os.mkdir, (str(tmp_path / "evil"),)
 
     kept(tmp_path).steps(1).close()
-    local = Local(tmp_path)
+    local = folder_of(tmp_path)
     with local.open(File(1, 2, 0).name) as opened:
         content = opened.read()
     head = content[: 8 + int.from_bytes(content[:8], "little")]
@@ -370,7 +370,7 @@ def test_a_file_under_another_files_name_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [b"", b"\xff" * 40, b"\2" + b"\0" * 7 + b"[]"], ids=repr)
 def test_whole_bytes_that_are_no_snapshot_are_refused(tmp_path: Path, content: bytes) -> None:
     for rank in range(2):
-        Local(tmp_path).write(File(1, 2, rank).name, lambda file: file.write(content))
+        folder_of(tmp_path).write(File(1, 2, rank).name, lambda file: file.write(content))
     with pytest.raises(tw.SnapshotError, match="contains no snapshot"):
         kept(tmp_path)
 

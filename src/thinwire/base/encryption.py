@@ -123,7 +123,7 @@ class SharedKey:
         """
         from cryptography.exceptions import InvalidTag
 
-        random = self._checked(sealed, place)
+        random = self.checked(sealed, place)
         n = _decrypted_size(len(sealed))
         room = _room(n + LINE)
         room = room[-aligned % LINE :][:n]
@@ -141,10 +141,14 @@ class SharedKey:
         Raises:
             FrameError: as `decrypt`, but altered data is left for the receiver to find.
         """
-        sealed[_TAG] = self._tag(self._checked(sealed, place), next_place)
+        sealed[_TAG] = self._tag(self.checked(sealed, place), next_place)
 
-    def _checked(self, sealed: Bytes, place: bytes) -> bytes:
-        """Returns the random bytes, after checking that they belong to that place."""
+    def checked(self, sealed: Bytes, place: bytes) -> bytes:
+        """Returns the random bytes, after checking that they belong to that place.
+
+        Raises:
+            FrameError: they do not, or were encrypted with another key.
+        """
         if len(sealed) < START + PIECE_TAG:
             raise FrameError(f"{len(sealed)} bytes are too few to be encrypted ones")
         if (theirs := bytes(sealed[:FINGERPRINT])) != self._fingerprint:

@@ -1,35 +1,47 @@
-"""Objects that several machines share: in a folder that all see, or in a bucket by fsspec.
+"""Files that several machines share: in a folder that all see, or at a URL of fsspec.
 
-An object is whole or not there, and is never changed. `create` makes one only if there is none of
-that name, so that exactly one of several workers succeeds.
+A file is whole or not there. Buckets `create` theirs, which succeeds for exactly one of several
+workers. Snapshots `write` theirs in pieces, and replace what was there.
 """
 
 from __future__ import annotations
 
+import errno
 import os
-import shutil
+import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from glob import has_magic
 from pathlib import Path
 from typing import Any
 
-from thinwire.base.encryption import SharedKey, read_key_file
-from thinwire.base.files import sync_folder
+from thinwire.base.encryption import PIECE_TAG, START, SharedKey, read_key_file
+from thinwire.base.files import Sealed, sync_folder, written
+from thinwire.base.location import HIDDEN, locate, secrets_in, shown
 from thinwire.errors import ConfigError, FrameError
 
-EXCLUSIVE = ("s3", "s3a", "gcs", "gs", "abfs", "abfss", "az", "adl", "memory")
-"""Protocols of fsspec whose stores themselves refuse to create an object twice. With any other
-fsspec looks first and then writes, so that two workers may both succeed."""
+EXCLUSIVE = ("s3", "s3a", "gcs", "gs", "abfs", "abfss", "az", "memory")
+"""Protocols of object stores: they have no folders, show an object only when it is whole, and may
+refuse to create one twice. With any other fsspec looks first and then writes."""
+RANGED = ("s3", "s3a")
+"""Protocols whose client reads a range with one request, but asks for the size if given none."""
 UNBOUNDED = 1 << 50
-"""An end for reads. Given one, s3fs sends one request; without one it asks for the size first."""
-_ONE = threading.Lock()
-
-
+"""An end for such reads."""
 TRIES = 100
 """How often a folder is listed anew if something vanishes from it meanwhile."""
+_ONE = threading.RLock()
+_PART = re.compile(r"\.(.+)-[0-9a-f]{12}\.part")
+_SECRET = re.compile("secret|pass|token|key|credential|connection_string")
+_REFUSALS = (
+    "ClientAuthenticationError", "AuthenticationException", "NoCredentialsError", "RefreshError",
+    "ParamValidationError", "error_perm",
+)  # fmt: skip
+"""Errors of clients, by name, since none of these needs to be installed."""
+
+Reading = tuple[Callable[[int, int], bytes], int]
+"""A function that returns a file's bytes from one place up to another, and the file's size."""
 
 
 class Store(ABC):
@@ -55,38 +67,97 @@ class Store(ABC):
 
     @abstractmethod
     def remove(self, names: Iterable[str]) -> None:
-        """Removes objects, and folders with all that is in them; missing ones are ignored."""
+        """Removes exactly these objects; a name that ends in a slash is a folder, if empty."""
+
+    def probe(self, name: str) -> bool:
+        """Tries with an object of this name whether the store is `exclusive`, and returns that."""
+        self.create(name, b"1")
+        self.exclusive = self.exclusive and not self.create(name, b"2")
+        return self.exclusive
+
+    def bind(self, run: str, but: tuple[str, ...]) -> None:  # noqa: B027
+        """Makes encrypted objects valid in one run alone, unless their names begin like `but`."""
+
+    def renew(self) -> None:  # noqa: B027
+        """Makes the next call connect again, with the credentials that are found then."""
+
+    def explain(self, error: BaseException) -> str:
+        """Returns an error of this store as text, without any secret."""
+        return f"{type(error).__name__}: {error}"
+
+
+class Backend(Store):
+    """A store that holds bytes as they are, and so can also write and read files in pieces."""
+
+    @abstractmethod
+    def make(self) -> None:
+        """Makes the store's own folder, if it is missing."""
+
+    @abstractmethod
+    def write(self, name: str, magic: bytes, fill: Callable[[Sealed], None]) -> None:
+        """Has `fill` write a file with a checksum, whole or not at all, over an older one."""
+
+    @abstractmethod
+    def reading(self, name: str) -> AbstractContextManager[Reading]:
+        """Opens a file to read pieces of it."""
+
+
+def open_backend(
+    where: str | Path, options: Mapping[str, Any] | None = None
+) -> FolderStore | UrlStore:
+    """Returns the backend at a path or URL.
+
+    Args:
+        where: a folder, or a URL of fsspec such as "s3://bucket/run".
+        options: for fsspec, such as credentials.
+
+    Raises:
+        ConfigError: fsspec does not know the URL, lacks a package for it, or cannot connect.
+    """
+    place = locate(where)
+    if isinstance(place, str):
+        return UrlStore(place, options or {})
+    if options:
+        raise ConfigError(f"{place} is a folder, and takes no options; leave them out")
+    return FolderStore(place)
 
 
 def open_store(
     where: str | Path, options: Mapping[str, Any] | None = None, key: str | Path | None = None
 ) -> Store:
-    """Returns the store at a path or URL.
-
-    Args:
-        where: a folder, or any URL that fsspec knows, such as "s3://bucket/run".
-        options: for fsspec, such as credentials.
-        key: a key file with which all objects are encrypted; see `EncryptedStore`.
+    """Returns `open_backend(where, options)`; with a key file, all its objects are encrypted.
 
     Raises:
-        ConfigError: fsspec does not know the URL, or lacks a package for it; or the key file holds
-            no key.
+        ConfigError: it cannot be opened, or the key file holds no key.
     """
-    if key is not None:
-        return EncryptedStore(open_store(where, options), read_key_file(key))
-    text = str(where)
-    if "://" not in text or text.startswith(("file://", "local://")):
-        if options:
-            raise ConfigError(f"{text} is a folder, and takes no options; leave them out")
-        return FolderStore(Path(text.removeprefix("file://").removeprefix("local://")))
-    return UrlStore(text, options or {})
+    backend = open_backend(where, options)
+    return backend if key is None else EncryptedStore(backend, read_key_file(key))
+
+
+def lasts(error: BaseException) -> bool:
+    """Returns whether a store has refused a call, so that trying again will not help.
+
+    Example:
+        >>> lasts(PermissionError("Access Denied")), lasts(TimeoutError())
+        (True, False)
+    """
+    return (
+        isinstance(error, PermissionError | NotImplementedError | TypeError)
+        or getattr(error, "errno", None) in (errno.ENOSYS, errno.EPERM, errno.EROFS)
+        or any(
+            getattr(error, n, 0) in (401, 403, 405, 501) for n in ("status", "status_code", "code")
+        )
+        or type(error).__name__ in _REFUSALS
+        or str(error).startswith("Forbidden")  # gcsfs raises a plain OSError.
+    )
 
 
 class EncryptedStore(Store):
     """Another store, whose objects only the holders of a key can read or make.
 
-    Names and sizes of objects stay readable. An object is valid only under its own name, so one
-    that was altered, or copied to another name, is refused.
+    Names and sizes of objects stay readable. An object is valid only under its own name and, after
+    `bind`, in its own run: one that was copied from elsewhere is refused. One that was cut short or
+    altered reads as empty, which its reader takes for damaged.
 
     Args:
         store: holds the encrypted objects.
@@ -95,23 +166,32 @@ class EncryptedStore(Store):
 
     def __init__(self, store: Store, key: SharedKey) -> None:
         self._store, self.key, self.exclusive = store, key, store.exclusive
+        self._run = ""
+        self._unbound: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return str(self._store)
 
     def create(self, name: str, data: bytes) -> bool:
-        return self._store.create(name, bytes(self.key.encrypt(data, _place(name))))
+        return self._store.create(name, bytes(self.key.encrypt(data, self._place(name))))
 
     def get(self, name: str) -> bytes | None:
         sealed = self._store.get(name)
         if sealed is None:
             return None
+        if len(sealed) < START + PIECE_TAG:
+            return b""
         try:
-            return bytes(self.key.decrypt(sealed, _place(name)))
+            self.key.checked(sealed, self._place(name))
         except FrameError as error:
-            raise ConfigError(
-                f"{self}: the object {name} is refused: {error}. Give all workers the same key="
-            ) from error
+            why = f"{error}. Give all workers the same key=, and copy no objects between runs"
+            if sealed.startswith(b'{"'):
+                why = "it is not encrypted. Leave out key=, or start a new run in another folder"
+            raise ConfigError(f"{self}: the object {name} is refused: {why}") from error
+        try:
+            return bytes(self.key.decrypt(sealed, self._place(name)))
+        except FrameError:
+            return b""
 
     def names(self, folder: str) -> list[str]:
         return self._store.names(folder)
@@ -119,28 +199,53 @@ class EncryptedStore(Store):
     def remove(self, names: Iterable[str]) -> None:
         self._store.remove(names)
 
+    def probe(self, name: str) -> bool:
+        self.exclusive = self._store.probe(name)
+        return self.exclusive
 
-def _place(name: str) -> bytes:
-    return f"object {name}".encode()
+    def bind(self, run: str, but: tuple[str, ...]) -> None:
+        self._run, self._unbound = run, but
+
+    def renew(self) -> None:
+        self._store.renew()
+
+    def explain(self, error: BaseException) -> str:
+        return self._store.explain(error)
+
+    def _place(self, name: str) -> bytes:
+        bound = self._run and not name.startswith(self._unbound)
+        return (f"run {self._run} object {name}" if bound else f"object {name}").encode()
 
 
-class FolderStore(Store):
+def _part_of(name: str) -> str:
+    """Returns a name, hidden and unique, under which a file is written before it gets its own."""
+    folder, slash, file = name.rpartition("/")
+    return f"{folder}{slash}.{file}-{os.urandom(6).hex()}.part"
+
+
+class FolderStore(Backend):
     """A folder of this machine, or one that is mounted on all.
 
     Args:
-        path: created when something is written to it.
+        path: made at the first write, and never again: if it vanishes later, its disk is gone.
     """
 
     def __init__(self, path: Path) -> None:
-        self.path = path
+        self.path, self._made = path, False
 
     def __str__(self) -> str:
         return str(self.path)
 
+    def make(self) -> None:
+        if not self._made:
+            self.path.mkdir(parents=True, exist_ok=True)
+        self._made = True
+
     def create(self, name: str, data: bytes) -> bool:
-        path = self.path / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        part = path.parent / f".{path.name}-{os.urandom(6).hex()}.part"
+        self.make()
+        for folder in list(Path(name).parents)[-2::-1]:
+            (self.path / folder).mkdir(exist_ok=True)
+        path, part = self.path / name, self.path / _part_of(name)
         try:
             with open(part, "wb") as file:
                 file.write(data)
@@ -151,7 +256,7 @@ class FolderStore(Store):
         except FileExistsError:
             return False
         except OSError as error:
-            if part.exists() and error.filename2 is not None:
+            if error.filename2 and error.errno in (errno.EPERM, errno.ENOSYS, errno.ENOTSUP):
                 raise ConfigError(
                     f"{self}: its disk cannot link files ({error.strerror}), so two workers could "
                     "write the same file; use a folder on another disk"
@@ -183,105 +288,219 @@ class FolderStore(Store):
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
-            path = self.path / name
-            if path.is_dir():
-                shutil.rmtree(path, ignore_errors=True)
+            path, is_folder = self.path / name, name.endswith("/")
+            # A writer that was killed has left a part.
+            for part in (path if is_folder else path.parent).glob(".*.part"):
+                if (of := _PART.fullmatch(part.name)) and (is_folder or of[1] == path.name):
+                    part.unlink(missing_ok=True)
+            if is_folder:
+                with suppress(OSError):
+                    path.rmdir()
             else:
                 path.unlink(missing_ok=True)
 
+    def write(self, name: str, magic: bytes, fill: Callable[[Sealed], None]) -> None:
+        with written(self.path / name, magic) as file:
+            fill(file)
 
-class UrlStore(Store):
-    """A path in an object store, by fsspec.
+    @contextmanager
+    def reading(self, name: str) -> Iterator[Reading]:
+        with open(self.path / name, "rb") as file:
+
+            def read_at(low: int, high: int) -> bytes:
+                file.seek(low)
+                return file.read(high - low)
+
+            yield read_at, os.fstat(file.fileno()).st_size
+
+
+class UrlStore(Backend):
+    """A path in an object store or on another host, by fsspec.
+
+    fsspec's `rm`, `mv`, `copy` and `cat` read a path with *, ? or [ as a pattern: for them
+    "seed[1]" means "seed1". So this class uses the calls for a single file.
 
     Args:
         url: such as "s3://bucket/run".
         options: for fsspec; never shown.
+
+    Raises:
+        ConfigError: fsspec does not know the URL, lacks a package for it, or cannot connect.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        import fsspec
-
-        self.url = url.rstrip("/")
-        protocol = self.url.partition("://")[0]
-        self.exclusive = protocol in EXCLUSIVE
-        # By default s3fs lists a folder once, and never notices new objects.
+        self._protocol = url.partition("://")[0]
+        self.exclusive = self._holds_objects = self._protocol in EXCLUSIVE
+        if "::" not in url and isinstance(options.get(self._protocol), Mapping):
+            # They were given for a URL with a cache in front.
+            options = options[self._protocol]
+        # A client that others share would keep its old credentials. And s3fs lists a folder once,
+        # by default, and never notices new objects.
+        fresh = {"use_listings_cache": False} if self._holds_objects else {}
+        self._given = url, {"skip_instance_cache": True, **fresh, **options}
+        given = [v for k, v in options.items() if _SECRET.search(k) and isinstance(v, str)]
+        self._secrets = [*secrets_in(url), *(secret for secret in given if len(secret) > 3)]
+        # memory:// belongs to this process, whose threads could come between look and write.
+        self._one_call = _ONE if self._protocol == "memory" else threading.RLock()
+        self._fs: Any = None
         try:
-            self._fs, self._path = fsspec.core.url_to_fs(
-                self.url, **{"use_listings_cache": False, **options}
-            )
-        except (ImportError, ValueError) as error:
-            raise ConfigError(f"{self.url} cannot be opened: {error}") from error
+            self._connect()
+        except Exception as error:
+            raise ConfigError(f"{self} cannot be opened: {self.explain(error)}") from None
 
     def __str__(self) -> str:
-        return self.url
+        return shown(self._given[0])
+
+    def _connect(self) -> Any:
+        import fsspec
+
+        with self._one_call:
+            if self._fs is None:
+                self._fs, self._path = fsspec.core.url_to_fs(self._given[0], **self._given[1])
+            return self._fs
+
+    @contextmanager
+    def _client(self) -> Iterator[Any]:
+        """Yields the file system, which has forgotten what it has listed."""
+        fs = self._connect()
+        # FTP and SFTP have one connection, which carries one call at a time.
+        with nullcontext() if fs.async_impl else self._one_call:
+            fs.invalidate_cache()
+            yield fs
+
+    def _at(self, name: str) -> str:
+        return f"{self._path}/{name}".rstrip("/")
+
+    def renew(self) -> None:
+        self._fs = None
+
+    def explain(self, error: BaseException) -> str:
+        text = super().explain(error)
+        for secret in self._secrets:
+            text = text.replace(secret, HIDDEN)
+        return text
+
+    def make(self) -> None:
+        with self._client() as fs:
+            fs.makedirs(self._path, exist_ok=True)
+
+    def probe(self, name: str) -> bool:
+        try:
+            return super().probe(name)
+        except Exception as error:
+            if not (self.exclusive and lasts(error)):
+                raise
+        # The store or its client knows no conditional writes, if a plain write succeeds.
+        self.put(name, b"1")
+        self.exclusive = False
+        return False
 
     def create(self, name: str, data: bytes) -> bool:
-        path = f"{self._path}/{name}"
-        # memory:// belongs to this process, whose threads could come between look and write.
-        with _ONE if self.url.startswith("memory://") else nullcontext():
+        with self._client() as fs:
+            if not self.exclusive:
+                if fs.exists(self._at(name)):
+                    return False
+                self.put(name, data)
+                return True
             try:
-                self._fs.pipe_file(path, data, mode="create")
+                fs.pipe_file(self._at(name), data, mode="create")
             except FileExistsError:
                 return False
-            except OSError:
+            except Exception as error:
                 # Some stores raise another error if the object exists.
-                if self.get(name) is None:
+                if lasts(error) or self.get(name) is None:
                     raise
                 return False
         return True
 
-    def get(self, name: str) -> bytes | None:
+    def put(self, name: str, data: bytes) -> None:
+        """Writes an object, whole or not at all, in place of one of that name."""
+        with self._client() as fs:
+            if self._holds_objects:
+                fs.pipe_file(self._at(name), data)
+                return
+            folder = self._at(name.rpartition("/")[0])
+            try:
+                fs.makedirs(folder, exist_ok=True)
+            except Exception:
+                # Another worker has made a part of it meanwhile.
+                fs.invalidate_cache()
+                fs.makedirs(folder, exist_ok=True)
+            with self._renamed(fs, _part_of(name), name) as file:
+                file.write(data)
+
+    def write(self, name: str, magic: bytes, fill: Callable[[Sealed], None]) -> None:
+        part = Path(name).with_suffix(".part").name
+        with self._client() as fs, self._renamed(fs, part, name) as file:
+            sealed = Sealed(file, magic)
+            fill(sealed)
+            sealed.end()
+
+    @contextmanager
+    def _renamed(self, fs: Any, part: str, name: str) -> Iterator[Any]:
+        """Yields a file to write, which gets its name after the block."""
+        source, target = self._at(part), self._at(name)
         try:
-            return bytes(self._fs.cat_file(f"{self._path}/{name}", start=0, end=UNBOUNDED))
-        except FileNotFoundError:
-            return None
+            with fs.open(source, "wb") as file:
+                yield file
+            # A file system that cannot copy has an `mv` of its own, which only renames.
+            with suppress(NotImplementedError):
+                if has_magic(source):
+                    fs.cp_file(source, target)
+                    fs.rm_file(source)
+                    return
+            fs.mv(source, target)
+        except BaseException:
+            with suppress(Exception):
+                fs.rm_file(source)
+            raise
+
+    def get(self, name: str) -> bytes | None:
+        with self._client() as fs, suppress(FileNotFoundError):
+            if self._protocol in RANGED:
+                try:
+                    return bytes(fs.cat_file(self._at(name), start=0, end=UNBOUNDED))
+                except OSError as error:
+                    # An empty object has no range.
+                    if error.errno != errno.EINVAL:
+                        raise
+            return bytes(fs.cat_file(self._at(name)))
+        return None
+
+    @contextmanager
+    def reading(self, name: str) -> Iterator[Reading]:
+        def read_at(low: int, high: int) -> bytes:
+            with self._client() as fs:
+                return bytes(fs.cat_file(self._at(name), start=low, end=high))
+
+        with self._client() as fs:
+            size = fs.size(self._at(name))
+        yield read_at, size
 
     def names(self, folder: str) -> list[str]:
         for tries_left in reversed(range(TRIES)):
-            self._fs.invalidate_cache()
-            try:
-                found = self._fs.ls(f"{self._path}/{folder}", detail=False)
-            except FileNotFoundError:
-                return []
-            except KeyError:
-                # memory:// fails if another thread removes something meanwhile.
-                if not tries_left:
+            with self._client() as fs:
+                try:
+                    found = fs.ls(self._at(folder), detail=False)
+                except KeyError:
+                    # memory:// fails if another thread removes something meanwhile.
+                    if tries_left:
+                        continue
                     raise
-            else:
-                return [name for path in found if (name := path.rstrip("/").rpartition("/")[2])]
+                except FileNotFoundError:
+                    break
+            names = (path.rstrip("/").rpartition("/")[2] for path in found)
+            return [name for name in names if name and not name.startswith(".")]
         return []
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
-            with suppress(FileNotFoundError):
-                remove_tree(self._fs, f"{self._path}/{name}")
-
-
-# fsspec's `rm`, `mv`, `copy` and `cat` read a path with *, ? or [ as a pattern: for them "seed[1]"
-# means "seed1". Its calls for a single file, and `find`, take a path literally.
-
-
-def remove_tree(fs: Any, path: str) -> None:
-    """Removes the object or the folder of exactly this path from a file system of fsspec."""
-    if not has_magic(path):
-        # An object store then removes many objects with one request.
-        fs.rm(path, recursive=True)
-        return
-    for file in fs.find(path):
-        with suppress(FileNotFoundError):
-            fs.rm_file(file)
-    # Only a store that has real folders keeps them once they are empty.
-    for folder in sorted(fs.find(path, withdirs=True), reverse=True):
-        with suppress(OSError):
-            fs.rmdir(folder)
-
-
-def move_file(fs: Any, source: str, target: str) -> None:
-    """Moves the file of exactly this path, in a file system of fsspec."""
-    # A file system that cannot copy has an `mv` of its own, which only renames.
-    with suppress(NotImplementedError):
-        if has_magic(source):
-            fs.cp_file(source, target)
-            fs.rm_file(source)
-            return
-    fs.mv(source, target)
+            with self._client() as fs:
+                if not name.endswith("/"):
+                    if self._holds_objects or fs.exists(self._at(name)):
+                        with suppress(FileNotFoundError):
+                            fs.rm_file(self._at(name))
+                elif not self._holds_objects:
+                    # It fails if the folder is not empty, and each protocol has its own error.
+                    with suppress(Exception):
+                        fs.rmdir(self._at(name))

@@ -3,33 +3,20 @@
 from __future__ import annotations
 
 import logging
-import time
-from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor, wait
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 from thinwire.base.store import EncryptedStore, open_store
-from thinwire.bucket.protocol import (
-    USUAL_WAIT,
-    Create,
-    ListedRounds,
-    Names,
-    Pause,
-    Remove,
-    StoreCoroutine,
-    StoreOp,
-)
+from thinwire.bucket.calls import StoreCoroutine
+from thinwire.bucket.driver import Driver
+from thinwire.bucket.lists import USUAL_WAIT
+from thinwire.bucket.protocol import USUAL_PATIENCE, ListedRounds
 from thinwire.errors import ConfigError
+from thinwire.replica.worker import Worker
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
-AT_ONCE = 8
-"""Objects that are read at the same time."""
-FIRST_PAUSE, LONGEST_PAUSE, REMINDER = 0.5, 30.0, 60.0
-"""Seconds before a call to a store that failed is tried again, and between two warnings of it."""
-MISTAKES = (ConfigError, TypeError, AttributeError, LookupError, NameError, ArithmeticError)
-"""Errors that mean a mistake, not a store that is away."""
 
 
 class Bucket(ListedRounds):
@@ -40,8 +27,8 @@ class Bucket(ListedRounds):
     any time. The exchange is the default or `Gather()`.
 
     Args:
-        where: a folder that all workers see, or any URL that fsspec knows, such as
-            "s3://bucket/run". Each run needs its own.
+        where: a folder that all workers see, or a URL of fsspec such as "s3://bucket/run";
+            docs/bucket.md lists the stores that were tried. Each run needs its own.
         rank: this worker's number, from 0 to N - 1; the same when it returns.
         N: the most workers that the run can have. Not all of them need to be there.
         wait: seconds after which a round goes on without workers that have written nothing. Their
@@ -52,6 +39,8 @@ class Bucket(ListedRounds):
             it finds credentials as usual. They are never stored or logged.
         key: a key file, which `thinwire key` makes and all workers need: then nobody without it can
             read what is in the bucket, nor change the model.
+        patience: seconds for which a store that fails or is gone is waited for; then the worker
+            ends with a `TransportError`.
 
     Raises:
         ConfigError: the store cannot be opened, or the file holds no key.
@@ -79,94 +68,34 @@ class Bucket(ListedRounds):
         every: int = 20,
         options: Mapping[str, Any] | None = None,
         key: str | Path | None = None,
+        patience: float = USUAL_PATIENCE,
     ) -> None:
-        self._store = open_store(where, options, key)
-        if isinstance(self._store, EncryptedStore) and rank == 0:
+        if not str(where):
+            raise ConfigError("Bucket was given an empty name; give a folder or a URL")
+        store = open_store(where, options, key)
+        super().__init__(rank, N, wait, every, patience, str(store))
+        self._driver = Driver(store, patience)
+        if isinstance(store, EncryptedStore) and rank == 0:
             LOG.info(
                 "%s: all objects are encrypted and authenticated (%s, fingerprint %s). Not "
                 "private: their names, sizes and times",
-                where, self._store.key.name, self._store.key.fingerprint,
-            )  # fmt: skip
-        super().__init__(rank, N, wait, every, self._store.exclusive)
-        self._readers = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="thinwire-bucket")
-        self._reached = False
-        if not self._store.exclusive and rank == 0 and N > 1:
-            LOG.warning(
-                "%s: this kind of store may let two workers create the same object, so rank 0 "
-                "alone ends rounds, and the others wait while it is away", self._store,
+                store, store.key.name, store.key.fingerprint,
             )  # fmt: skip
 
     def __repr__(self) -> str:
-        return f"Bucket({str(self._store)!r}, rank={self.rank}, N={self.N})"
+        return f"Bucket({str(self._driver.store)!r}, rank={self.rank}, N={self.N})"
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
         """Makes the calls to the store that a coroutine asks for, and returns its result."""
-        answer: Any = None
-        try:
-            while True:
-                answer = self._answer(coroutine.send(answer))
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
-        finally:
-            coroutine.close()
+        return self._driver.drive(coroutine)
 
-    def _answer(self, ask: StoreOp) -> Any:
-        store = self._store
-        if isinstance(ask, Pause):
-            time.sleep(ask.seconds)
-            return time.monotonic()
-        if isinstance(ask, Create):
-            return self._patiently(lambda: store.create(ask.name, ask.data))
-        if isinstance(ask, Names):
-            return self._patiently(lambda: store.names(ask.folder))
-        if isinstance(ask, Remove):
-            return self._patiently(lambda: store.remove(ask.names))
-        objects: dict[str, bytes | None] = {}
-        self._patiently(lambda: self._read(ask.names, objects))
-        return [objects[name] for name in ask.names]
+    def join(self, worker: Worker) -> None:
+        """Adds this worker to the run; it then holds the run's newest model."""
+        super().join(worker)
+        self._driver.settled = True
 
-    def _read(self, names: tuple[str, ...], objects: dict[str, bytes | None]) -> None:
-        """Adds to `objects` those of these names that are not in it yet.
-
-        Only the caller tries again, so that no thread keeps a program from ending.
-        """
-        missing = [name for name in names if name not in objects]
-        if len(missing) == 1:
-            objects[missing[0]] = self._store.get(missing[0])
-            return
-        reads = {name: self._readers.submit(self._store.get, name) for name in missing}
-        wait(reads.values())
-        for name, read in reads.items():
-            if read.exception() is None:
-                objects[name] = read.result()
-        for read in reads.values():
-            read.result()
-
-    def _patiently(self, call: Callable[[], R]) -> R:
-        """Calls the store until it answers; only the first call of all may fail.
-
-        Raises:
-            ConfigError: the store cannot be used.
-        """
-        pause, warned = FIRST_PAUSE, None
-        while True:
-            try:
-                result = call()
-            except MISTAKES:
-                raise
-            except Exception as error:
-                why = f"{type(error).__name__}: {error}"
-                if not self._reached:
-                    raise ConfigError(f"{self._store} cannot be used: {why}") from error
-                now = time.monotonic()
-                if warned is None or now - warned > REMINDER:
-                    warned = now
-                    LOG.warning("%s: does not answer (%s); trying again", self._store, why)
-                time.sleep(pause)
-                pause = min(LONGEST_PAUSE, 2 * pause)
-            else:
-                self._reached = True
-                if warned is not None:
-                    LOG.warning("%s: answers again", self._store)
-                return result
+    def leave(self, worker: Worker) -> None:
+        """Tells the others not to wait for this worker any more."""
+        # A program that leaves because its store has failed would wait for it once more.
+        if not self._driver.failed:
+            super().leave(worker)

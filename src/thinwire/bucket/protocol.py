@@ -1,18 +1,6 @@
 """Rounds over a store of objects: each worker posts its update, and a list says which ones count.
 
-    run.json              the run's settings, and a random name
-    tried/2               worker 2 has tried whether the store creates objects once only
-    lives/2/3             worker 2 was started for the third time
-    rounds/123/2          the frame of worker 2 in round 123
-    rounds/124/2.left     worker 2 has left
-    lists/123             which frames of that round count; created once, never changed or removed
-    state/120             the parameters before round 120
-    rest/120              buffers and frozen tensors of the worker that stored them
-
-Start with `rounds`. A worker posts its frame and waits for the list. The first worker of the last
-list makes the new one when the frames of all on the last list are there; if it does not, others do,
-and after `wait` seconds with those that are there. The store refuses a second list. So all workers
-take the same frames, in rank order, and there is nothing to agree on.
+Start with `rounds`. layout.py names the objects, and lists.py decides a round.
 
 A worker that is not on a list keeps its whole update in its residual, applies the round, and posts
 at once in the next one. If it first took local steps again, a slow worker would be late for ever.
@@ -21,97 +9,67 @@ A worker that is new, or was away, reads the newest state, and applies the lists
 An update counts once. If a worker dies after it has posted, and starts again, it finds its frame
 and leaves it there. No other worker has its residual: that is lost with the process, unless a
 snapshot holds it.
-
-These are coroutines that ask for one call to the store at a time. So a simulation that breaks them
-at each of their yields runs this code.
 """
 
 from __future__ import annotations
 
-import json
 import logging
-import os
 from abc import abstractmethod
-from collections.abc import Generator, Sequence
-from dataclasses import dataclass, replace
+from collections import deque
+from dataclasses import replace
+from statistics import median_low
 from typing import Any, TypeVar, cast
-
-from isal.isal_zlib import crc32
-from torch import nn
 
 from thinwire.algorithm.ledger import Entry
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.arguments import in_range, whole
+from thinwire.base.backoff import doubling
 from thinwire.base.host import Bytes
-from thinwire.bucket.reader import LEFT, SETTINGS, fingerprint, numbers, rest_of
-from thinwire.errors import ConfigError, DivergedError, FrameError
+from thinwire.bucket.calls import (
+    LAG,
+    SHORTEST,
+    Create,
+    Get,
+    Names,
+    Pause,
+    Probe,
+    StoreCoroutine,
+    get,
+)
+from thinwire.bucket.ending import Ending
+from thinwire.bucket.layout import RoundList, fingerprint, frame_name, numbers
+from thinwire.bucket.lists import GRACE, USUAL_WAIT, Decided, Lists, Terms
+from thinwire.bucket.opening import (
+    Run,
+    await_run,
+    compare,
+    proposal,
+    run_or_nothing,
+    write_settings,
+)
+from thinwire.bucket.presence import Life, arrive, roll_of
+from thinwire.bucket.states import States, Stored, clean_up
+from thinwire.errors import ConfigError, DivergedError, TransportError
 from thinwire.exchange import Auto, Exchange, Feedback, Gather
-from thinwire.exchange.consensus import difference, digest
+from thinwire.exchange.consensus import digest
 from thinwire.exchange.partial_gather import ListedGather, over_a_bucket
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership, Place
-from thinwire.replica.parameters import Given
+from thinwire.replica.parameters import Given, check_finite
 from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
-from thinwire.runtime.catch_up import StateTransfer, catch_up, resumed, with_local_steps
+from thinwire.runtime.catch_up import catch_up, resumed, with_local_steps
 from thinwire.runtime.group import GROUP, Group, Share, warn_of_twins
-from thinwire.runtime.handshake import handshake, join_site
+from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport import Alone, CommCoroutine
 from thinwire.transport.base import CommStep
-from thinwire.wire.frame import HEADER, Address, Kind, unseal
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
-GRACE = 5.0
-"""Seconds after which the next worker in order makes a list that the one before it has not made."""
-USUAL_WAIT = 60.0
-"""Seconds after which a round goes on without workers that are silent."""
-SHORTEST, LONGEST, PART = 0.02, 5.0, 0.15
-"""A worker that waits pauses for this part of the time waited so far, within these seconds."""
-KEPT = 2
-"""States that are kept, with the frames since the older one."""
-
-
-@dataclass(frozen=True)
-class Create:
-    """Asks for an object to be made; the answer is whether there was none of that name."""
-
-    name: str
-    data: bytes
-
-
-@dataclass(frozen=True)
-class Get:
-    """Asks for objects; the answer is a list with None for each that is not there."""
-
-    names: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class Names:
-    """Asks for the names of what is in a folder."""
-
-    folder: str
-
-
-@dataclass(frozen=True)
-class Remove:
-    """Asks for objects and folders to be removed."""
-
-    names: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class Pause:
-    """Asks to wait so many seconds; the answer is the time now, in seconds."""
-
-    seconds: float
-
-
-StoreOp = Create | Get | Names | Remove | Pause
-StoreCoroutine = Generator[StoreOp, Any, R]
+USUAL_PATIENCE = 3600.0
+"""Seconds for which a store that is away is waited for."""
 
 
 class ListedRounds(Group):
@@ -123,27 +81,43 @@ class ListedRounds(Group):
         wait: seconds after which a round goes on without workers that have posted nothing; None
             always waits for all N.
         every: rounds from one state to the next.
-        exclusive: whether the store refuses to create an object twice. If not, rank 0 alone makes
-            lists.
+        patience: seconds for which a run that is gone is waited for.
+        place: the store, as logs and errors name it.
     """
 
     def __init__(
-        self, rank: int, N: int, wait: float | None, every: int, exclusive: bool = True
+        self,
+        rank: int,
+        N: int,
+        wait: float | None,
+        every: int,
+        patience: float = USUAL_PATIENCE,
+        place: str = "the bucket",
     ) -> None:
         whole(self, "N", N, 1, 65535)
         whole(self, "rank", rank, 0, N - 1)
         whole(self, "every", every, 1, 1 << 20)
+        in_range(self, "patience", patience, 0.1, 1e9)
         if wait is not None:
             in_range(self, "wait", wait, 0.1, 1e6)
-        self.rank, self.N, self.wait, self.every, self.exclusive = rank, N, wait, every, exclusive
-        self.name, self.fingerprint, self._life = f"rank {rank}", 0, 0
-        self._listed: tuple[int, ...] = tuple(range(N))
-        self._left: tuple[int, ...] = ()
-        self._first = False
+        self.rank, self.N, self.wait, self.every = rank, N, wait, every
+        self.name, self._terms = f"rank {rank}", Terms(place, rank, N, wait, patience, every)
+        self._life: Life
+        self._states: States
+        self._lists: Lists
+        self._ending: Ending
+        self._steps_began, self._alone = 0.0, 0
+        self._first: int | None = None
+        self._steps_took: deque[float] = deque(maxlen=3)
 
     @abstractmethod
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
         """Carries out the requests of one of this worker's coroutines, and returns its result."""
+
+    @property
+    def fingerprint(self) -> int:
+        """The number that the frames of this run carry; 0 before the worker has joined."""
+        return self._terms.run
 
     # What `LocalSGD` asks for.
 
@@ -168,6 +142,15 @@ class ListedRounds(Group):
         self.drive(self.rounds(round))
         yield from ()
 
+    def keep_written(self, worker: Worker, written: bool) -> bool:
+        """Takes the exact mean with the workers that end after the same round in the same way."""
+        if self.N > 1 and written:
+            check_finite(worker.named)
+            self.drive(self._ending.with_loaded(worker, self._lists.last, self.N))
+        elif self.N > 1:
+            self.drive(self._ending.without_loaded(worker.round))
+        return super().keep_written(worker, written)
+
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
         self.drive(self.leaving(worker))
@@ -176,17 +159,38 @@ class ListedRounds(Group):
         return self.drive(self.resuming(worker, state, saved[GROUP]))
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
-        """Adds a worker to the run: it then holds the run's newest model."""
+        """Adds a worker to the run: it then holds the run's newest model.
+
+        Raises:
+            ConfigError: the place holds something else than a run with this worker's settings, or
+                the run's model cannot be read.
+        """
         worker.run_coroutine(join_site(worker))
         if isinstance(worker.settings.exchange, Auto) and self.rank == 0:
             LOG.info("the exchange is Gather: in a bucket each worker reads the updates of all")
-        yield from self._try_store()
-        first = yield from self._agree(worker)
-        self._life = yield from self._new_life()
-        yield from self._first_state(worker, first)
-        yield from self._catch_up(Round.of(worker, worker.round, 0, 0, False), report=False)
-        if worker.round and (last := (yield from self._list(worker.round - 1))) is not None:
-            self._listed, self._left = tuple(last["ranks"]), tuple(last["left"])
+        own = proposal(worker, self.N)
+        run = yield from self._open(own)
+        terms, created = self._terms, run["name"] == own["name"]
+        self._life, self._states = Life(self.rank, terms.place, run), States(worker, run)
+        self._lists = Lists(terms, self._life, self._states)
+        wait = self.wait or USUAL_WAIT
+        self._ending = Ending(self.rank, terms.run, wait, terms.patience, terms.closes)
+        yield from self._take(worker, None, (yield from self._first_state(worker, created)))
+        yield from self._catch_up(Round.of(worker, worker.round, 0, 0, False), careful=True)
+        # Only now: a process that cannot join must not end the one that has this rank.
+        yield from self._life.begin()
+        rested = yield from arrive(self.rank, worker.round, self._lists.last)
+        self._lists.lag, self._steps_began = max(LAG, wait), (yield Pause(0))
+        if created:
+            LOG.info("rank %d creates a new run in %s, at round 0", self.rank, terms.place)
+            return
+        other = own["start"] != run["start"]
+        LOG.log(
+            logging.WARNING if rested and other else logging.INFO,
+            "rank %d continues the run in %s at round %d%s", self.rank, terms.place, worker.round,
+            ". That run began with other weights, and its model replaces this program's; for a "
+            "new run, give another folder" * (other and worker.round > 0),
+        )  # fmt: skip
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:
         """Runs a worker's round, and all that it has missed, until its update counts.
@@ -194,153 +198,122 @@ class ListedRounds(Group):
         Raises:
             NonFiniteError: this worker's update holds a NaN or an infinity. Nothing was sent, and
                 the others go on without it.
-            ConfigError: another process trains under this rank.
+            ConfigError: another process trains under this rank, or an object is missing for good.
             DivergedError: this worker's model differs from that of the others.
+            TransportError: the run has been gone for `patience` seconds.
         """
-        counted, self._first = False, self.first_checksum(round) is not None
+        worker, began = round.worker, round.worker.round
+        self._steps_took.append((yield Pause(0)) - self._steps_began)
+        self._first, counted = self.first_checksum(round) if self.N > 1 else None, False
         while not counted:
-            yield from self._catch_up(round, report=True)
-            counted = yield from self._run(round, None, None)
+            lost = yield from self._life.check(self._terms.patience)
+            if missed := (yield from self._catch_up(round, careful=lost)):
+                LOG.warning(
+                    "rank %d: %d round%s went on without this worker; its update counts in the "
+                    "next one", self.rank, missed, "s" * (missed > 1),
+                )  # fmt: skip
+            if lost and not numbers((yield Names("state"))):
+                yield from self._states.store(worker)
+            counted = yield from self._run(round, None, late=worker.round > began)
+        self._note_company(worker.round - 1)
+        self._steps_began = yield Pause(0)
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         """Tells the others not to wait for this worker any more."""
-        yield Create(self._frame(worker.round, self.rank) + LEFT, b"left")
+        if (yield from self._life.is_over()):
+            return
+        yield from self._states.store_buffers(worker, leaves=True)
+        roll = yield from roll_of(worker.round, None)
+        yield roll.mark(worker.round, self.rank, "left")
+        if self.N > 1:
+            yield from self._ending.without_loaded(worker.round)
 
     # The start of a run.
 
-    def _try_store(self) -> StoreCoroutine[None]:
-        """Finds out whether the store refuses to create an object twice, as it should."""
-        name, twice = f"tried/{self.rank}", False
-        if self.exclusive and (yield Create(name, b"1")):
-            twice = yield Create(name, b"2")
-        if twice:
-            self.exclusive = False
+    def _open(self, own: Run) -> StoreCoroutine[Run]:
+        """Returns the run in the store, after creating it if there is none."""
+        place, patience = self._terms.place, self._terms.patience
+        if (run := (yield from run_or_nothing(place))) is not None:
+            compare(run, own, place)
+        exclusive = (yield Probe(f"tried/{self.rank}")) and (run or {}).get("exclusive", True)
+        if not exclusive and self.N > 1:
             LOG.warning(
                 "rank %d: the store lets two workers create the same object, so rank 0 alone ends "
                 "rounds, and the others wait while it is away", self.rank,
             )  # fmt: skip
-
-    def _agree(self, worker: Worker) -> StoreCoroutine[bool]:
-        """Compares this worker's settings with the run's; returns whether it has started the run.
-
-        Raises:
-            ConfigError: they differ.
-        """
-        own = handshake(worker)
-        if "problem" in own:
-            raise ConfigError(own["problem"])
-        own = {
-            **own,
-            "settings": {**own["settings"], "N": self.N},
-            # Frozen tensors with their checksums: nobody sends them, so they must be equal.
-            "tensors": [*own["tensors"], *own.pop("still", [])],
-            "name": os.urandom(16).hex(),
-        }
-        own = json.loads(json.dumps(own))
-        first, pause = False, SHORTEST
-        while True:
-            (text,) = yield Get((SETTINGS,))
-            if text is not None:
-                break
-            if self.exclusive or self.rank == 0:
-                first = yield Create(SETTINGS, json.dumps(own).encode())
-            yield Pause(pause)
-            pause = min(LONGEST, 2 * pause)
-        try:
-            theirs = json.loads(text)
-            self.fingerprint = fingerprint(theirs)
-        except (ValueError, KeyError, TypeError, AttributeError):
-            raise ConfigError(
-                f"{SETTINGS} was not written by thinwire; give a folder of its own for each run"
-            ) from None
-        if (found := difference(theirs, own, self.rank)) is not None:
-            raise ConfigError(
-                f"{found.replace('rank 0', 'the run in this bucket')}. For a run with other "
-                "settings, give another folder"
+        if run is not None or exclusive or self.rank == 0:
+            # An object of that name stays; one that has expired is put back.
+            yield write_settings(run or {**own, "exclusive": exclusive})
+        if (run := run or (yield from await_run(place, patience))) is None:
+            raise TransportError(
+                f"no run has appeared in {place} for {patience:g} s. On this store rank 0 creates "
+                "it: start rank 0 with the same URL, and then this worker again"
             )
-        return first
+        compare(run, own, place)
+        exclusive = exclusive and run.get("exclusive", True)
+        self._terms = replace(self._terms, exclusive=exclusive, run=fingerprint(run))
+        return run
 
-    def _new_life(self) -> StoreCoroutine[int]:
-        """Returns how often this worker was started, this time included."""
-        lives = yield Names(f"lives/{self.rank}")
-        life = 1 + max((int(name) for name in lives if name.isdigit()), default=0)
-        while not (yield Create(f"lives/{self.rank}/{life}", b"started")):
-            life += 1
-        return life
+    def _first_state(self, worker: Worker, created: bool) -> StoreCoroutine[Stored | None]:
+        """Returns the newest state; None if this worker has stored its own as the first one."""
+        terms, began, pauses = self._terms, (yield Pause(0)), doubling(SHORTEST, 1.0)
+        while (stored := (yield from self._states.newest(worker, after=-1))) is None:
+            waited, damaged = (yield Pause(0)) - began, sorted(self._states.damaged)
+            begun = bool(damaged or (yield Names("lists")))
+            if waited > (LAG if begun else terms.patience):
+                names = ", ".join(f"state/{n}" for n in damaged)
+                raise ConfigError(
+                    f"{terms.place}: {f'{names} is damaged' if names else 'state/ is empty'}, so "
+                    "the run's model cannot be read. Start this worker again when one that still "
+                    "runs has stored a state. If none runs, put a state back, or start a new run "
+                    "in another folder"
+                )
+            may = not begun and terms.closes and (created or waited > GRACE * (1 + self.rank))
+            if may and (yield from self._states.store(worker)):
+                return None
+            yield Pause(next(pauses))
+        return stored
 
-    def _first_state(self, worker: Worker, first: bool) -> StoreCoroutine[None]:
-        """Starts from the newest state; the worker that has started the run makes the first one."""
-        began, pause = (yield Pause(0)), SHORTEST
-        while not (yield from self._take_newest(worker)):
-            waited = (yield Pause(0)) - began
-            may = self.exclusive or self.rank == 0
-            if first or (may and waited > GRACE * (1 + self.rank)):
-                yield from self._store_state(worker)
-            else:
-                yield Pause(pause)
-                pause = min(LONGEST, 2 * pause)
-
-    def _take_newest(
-        self, worker: Worker, round: Round | None = None, after: int = -1
-    ) -> StoreCoroutine[bool]:
-        """Takes the newest state later than a round; returns whether there is one.
-
-        Args:
-            worker: is behind, or new.
-            round: the worker's round, whose local steps go into the residual; None if it has none.
-            after: the number of a round.
-        """
-        for number in numbers((yield Names("state")))[::-1]:
-            if number <= after:
-                break
-            (frame,) = yield Get((f"state/{number}",))
-            if frame is None:
-                continue
-            record = StateTransfer.of(worker, {}).unseal(frame, self.fingerprint, 0)
-            held = with_local_steps(worker, round)
-            worker.run_coroutine(catch_up(worker, round, record, number, held))
-            return True
-        return False
+    def _take(
+        self, worker: Worker, round: Round | None, stored: Stored | None
+    ) -> StoreCoroutine[None]:
+        """Gives a worker a stored state; the local steps of its round go into the residual."""
+        if stored is None:
+            return
+        held = with_local_steps(worker, round)
+        worker.run_coroutine(catch_up(worker, round, stored.state, stored.round, held))
+        self._lists.last = (yield from self._lists.read(stored.round - 1)) if stored.round else None
 
     # Rounds.
 
-    def _catch_up(self, round: Round, report: bool) -> StoreCoroutine[None]:
-        """Applies all rounds whose lists were made without this worker."""
-        worker, missed = round.worker, 0
-        while (listed := (yield from self._list(worker.round))) is not None:
-            frames = yield from self._frames(worker.round, listed["ranks"], {})
-            if frames is None:
-                yield from self._take_newest(worker, round, after=worker.round)
-                continue
-            missed += 1
-            yield from self._run(round, listed, frames)
-        if missed and report:
-            LOG.warning(
-                "rank %d: %d round%s went on without this worker; its update counts in the next "
-                "one", self.rank, missed, "s" * (missed > 1),
-            )  # fmt: skip
+    def _catch_up(self, round: Round, careful: bool) -> StoreCoroutine[int]:
+        """Applies all rounds that were decided without this worker, and returns their number."""
+        worker, began = round.worker, round.worker.round
+        while (past := (yield from self._lists.past(worker, careful))) is not None:
+            careful = True
+            if past.later is None:
+                yield from self._run(round, past)
+            else:
+                yield from self._take(worker, round, past.later)
+        return worker.round - began
 
-    def _run(
-        self,
-        run: Round,
-        listed: dict[str, Any] | None,
-        frames: dict[int, bytes] | None,
-    ) -> StoreCoroutine[bool]:
+    def _run(self, run: Round, decided: Decided | None, late: bool = False) -> StoreCoroutine[bool]:
         """Runs one round of the worker, and returns whether its update counts.
 
         Args:
             run: the worker's; its local steps go into the residual, or are posted.
-            listed: the round's list; None if there is none yet, and the worker takes part.
-            frames: those on the list.
+            decided: the round, if it is over; None if the worker takes part.
+            late: whether the worker has missed the round before.
         """
         began, worker = (yield Pause(0)), run.worker
         agreed = cast(Gather, over_a_bucket(worker.settings.exchange))
-        exchange = ListedGather(agreed, self.N, posts=listed is None)
+        exchange = ListedGather(agreed, self.N, posts=decided is None)
         before, round = worker.capture()[0], worker.round
 
         def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
-            assert listed is not None
-            self._compare(worker, before, listed)
+            assert decided is not None
+            if decided.later is None:
+                self._compare(before, decided.listed)
             yield from ()
             if exchange.counted or tried.entry is None:
                 return tried
@@ -349,7 +322,7 @@ class ListedRounds(Group):
         place = Place(self.rank, 1, self.fingerprint)
         coroutine = run.attempt(place, exchange=cast(Exchange, exchange), confirm=confirm)
         answer: list[Bytes] | None = None
-        own, outdated = b"", False
+        own, posted = b"", False
         try:
             while True:
                 ask = coroutine.send(answer)  # type: ignore[arg-type]
@@ -357,18 +330,21 @@ class ListedRounds(Group):
                 if ask.shares or ask.sends:
                     worker.stats.asked(ask, self.rank)
                     if ask.sends:
-                        own = yield from self._post(round, bytes(ask.sends[0].frame))
+                        posted = yield from self._post(round, own := bytes(ask.sends[0].frame))
                     answer = []
                     continue
-                if listed is None:
-                    listed, frames = yield from self._await_list(worker, own)
-                if frames is None:
-                    # It was away for so long that only the newest state helps. Its own update may
-                    # be in this round, though, and then leaves its residual.
-                    outdated = True
-                    frames = {self.rank: own} if self.rank in listed["ranks"] else {}
-                if not frames:
-                    return False
+                if decided is None:
+                    have, took = {self.rank: own} if posted else {}, median_low(self._steps_took)
+                    extra = self._others_need(worker, took) if late else 0.0
+                    decided = yield from self._lists.decide(worker, have, took, extra)
+                frames = decided.frames
+                if decided.later is not None:
+                    # Only a later state helps. The worker's update leaves its residual if it is in
+                    # this round, or may be: an update counts once at most.
+                    listed = decided.listed
+                    if not (posted if listed is None else listed.holds(self.rank, own)):
+                        break
+                    frames = {self.rank: own}
                 answer = [frames.get(take.source, b"") for take in ask.recvs]
                 there = [n for n, frame in enumerate(answer) if frame]
                 step = CommStep(recvs=tuple(ask.recvs[n] for n in there))
@@ -377,171 +353,57 @@ class ListedRounds(Group):
             done: RoundReport = stop.value
         finally:
             coroutine.close()
-        assert listed is not None
-        self.note_workers(worker, len(listed["ranks"]))
-        if self._first and frames is not None:
-            # A stochastic quantizer draws by rank, and hides it if two updates are identical.
-            warn_of_twins({rank: crc32(frames[rank][HEADER:]) for rank in sorted(frames)})
-        if outdated:
-            yield from self._take_newest(worker, run, after=round)
-            return exchange.counted
-        self._listed, self._left = tuple(listed["ranks"]), tuple(listed["left"])
-        took = (yield Pause(0)) - began
-        run.report = replace(done, took=took, waited=took)
-        yield from self._keep_state(worker)
+        assert decided is not None
+        if decided.later is None and decided.listed is not None:
+            took = (yield Pause(0)) - began
+            run.report = replace(done, took=took, waited=took)
+            yield from self._applied(worker, decided.listed, posted=bool(own))
+        yield from self._take(worker, run, decided.later)
         return exchange.counted
 
-    def _compare(self, worker: Worker, before: RoundState, listed: dict[str, Any]) -> None:
-        if "anchor" in listed and listed["anchor"] != digest(before.anchor):
+    def _post(self, round: int, frame: bytes) -> StoreCoroutine[bool]:
+        """Posts this worker's frame; returns False if one is there already."""
+        if self._first is not None:
+            yield Create(f"{frame_name(round, self.rank)}.first", str(self._first).encode())
+        return (yield from self._lists.post(round, frame))
+
+    def _others_need(self, worker: Worker, own: float) -> float:
+        """Returns the seconds of the others' local steps, if this worker's own take `own`."""
+        last, timed = self._lists.last, worker.settings.timed
+        seconds = max(own, last.took if last else 0.0)
+        return seconds if timed is None else min(seconds, timed.seconds)
+
+    def _compare(self, before: RoundState, listed: RoundList | None) -> None:
+        if listed and listed.anchor is not None and listed.anchor != digest(before.anchor):
             raise DivergedError([self.rank], "the anchor", before.round)
 
-    def _post(self, round: int, frame: bytes) -> StoreCoroutine[bytes]:
-        """Posts this worker's frame, unless there is one of a former life; returns what stands.
-
-        Raises:
-            ConfigError: there is one of a later life: another process has this rank.
-        """
-        if (yield Create(self._frame(round, self.rank), frame)):
-            return frame
-        (held, newer) = yield Get(
-            (self._frame(round, self.rank), f"lives/{self.rank}/{self._life + 1}")
-        )
-        if newer is not None:
-            raise ConfigError(
-                f"another process was started as rank {self.rank} of this run, so this one ends. "
-                "Give each worker a rank of its own"
-            )
-        if held != frame:
-            LOG.info("rank %d, round %d: its earlier update stands", self.rank, round)
-        return held or frame
-
-    def _await_list(
-        self, worker: Worker, own: bytes
-    ) -> StoreCoroutine[tuple[dict[str, Any], dict[int, bytes] | None]]:
-        """Waits for the list of the worker's round, or makes it; returns it with its frames."""
-        round, began = worker.round, (yield Pause(0))
-        expected = yield from self._expected(round)
-        frames = self._whole(round, {self.rank: own})
-        gone: set[int] = set()
-        complete_since, warned = None, False
-        while True:
-            now = yield Pause(0)
-            silent = [rank for rank in expected if rank not in frames and rank not in gone]
-            names = [self._frame(round, rank) for rank in silent]
-            left = [name + LEFT for name in names]
-            text, *got = yield Get((self._list_name(round), *names, *left))
-            if (listed := read_list(text)) is not None:
-                return listed, (yield from self._frames(round, listed["ranks"], frames))
-            frames |= self._whole(round, dict(zip(silent, got, strict=False)))
-            goodbyes = zip(silent, got[len(silent) :], strict=True)
-            gone |= {rank for rank, goodbye in goodbyes if goodbye is not None}
-            silent = [rank for rank in silent if rank not in frames and rank not in gone]
-            waited = now - began
-            if not silent:
-                complete_since = now if complete_since is None else complete_since
-            if frames and self._may_close(waited, now, complete_since, frames):
-                # Others may have come back, or be new.
-                rest = [rank for rank in range(self.N) if rank not in frames]
-                got = yield Get(tuple(self._frame(round, rank) for rank in rest))
-                frames |= self._whole(round, dict(zip(rest, got, strict=True)))
-                yield Create(self._list_name(round), self._new_list(worker, frames, gone))
-                continue
-            if silent and not warned and waited > (self.wait or USUAL_WAIT) / 2:
-                warned = True
-                LOG.warning("rank %d, round %d: waits for ranks %s", self.rank, round, silent)
-            yield Pause(min(LONGEST, max(SHORTEST, PART * waited)))
-
-    def _expected(self, round: int) -> StoreCoroutine[tuple[int, ...]]:
-        """Returns the ranks that a round waits for: those on the last list, or too late for it."""
-        if self.wait is None:
-            return tuple(r for r in range(self.N) if r not in self._left or r == self.rank)
-        late: Sequence[int] = ()
-        if round and len(self._listed) < self.N:
-            late = numbers((yield Names(f"rounds/{round - 1}")))
-        return tuple(sorted({*self._listed, *late, self.rank}))
-
-    def _may_close(
-        self, waited: float, now: float, complete: float | None, frames: dict[int, bytes]
-    ) -> bool:
-        """Whether this worker makes the list now."""
-        if not self.exclusive and self.rank != 0:
-            return False
-        if complete is not None:
-            place = sorted(frames).index(self.rank) if self.rank in frames else len(frames)
-            return now - complete >= (GRACE * place if self.exclusive else 0)
-        return self.wait is not None and waited >= self.wait
-
-    def _new_list(self, worker: Worker, frames: dict[int, bytes], gone: set[int]) -> bytes:
-        left = sorted({*self._left, *gone} - frames.keys())
-        listed: dict[str, Any] = {"ranks": sorted(frames), "left": left}
-        if worker.settings.watch.compare and worker.round % worker.settings.watch.compare == 0:
-            listed["anchor"] = digest(worker.anchor)
-        return json.dumps(listed).encode()
-
-    def _whole(self, round: int, frames: dict[int, bytes | None]) -> dict[int, bytes]:
-        """Returns those frames that are there and whole, by rank."""
-        whole = {}
-        for rank, frame in frames.items():
-            if frame is None:
-                continue
-            try:
-                unseal(frame, Address(self.fingerprint, round, rank), Kind.UPDATE)
-                whole[rank] = frame
-            except FrameError as error:
-                LOG.warning("rank %d: %s. It counts as not there", self.rank, error)
-        return whole
-
-    def _list(self, round: int) -> StoreCoroutine[dict[str, Any] | None]:
-        (text,) = yield Get((self._list_name(round),))
-        return read_list(text)
-
-    def _frames(
-        self, round: int, ranks: list[int], have: dict[int, bytes]
-    ) -> StoreCoroutine[dict[int, bytes] | None]:
-        """Returns the frames of a list; None if they were removed, since there is a newer state."""
-        frames = {rank: frame for rank, frame in have.items() if rank in ranks}
-        pause = SHORTEST
-        while missing := tuple(rank for rank in ranks if rank not in frames):
-            got = yield Get(tuple(self._frame(round, rank) for rank in missing))
-            frames |= self._whole(round, dict(zip(missing, got, strict=True)))
-            if all(rank in frames for rank in ranks):
-                break
-            if any(state > round for state in numbers((yield Names("state")))):
-                return None
-            yield Pause(pause)
-            pause = min(LONGEST, 2 * pause)
-        return frames
-
-    def _keep_state(self, worker: Worker) -> StoreCoroutine[None]:
-        """Stores the model once in `every` rounds, and removes what no worker needs any more."""
-        round = worker.round
-        if round % self.every or self.rank != self._listed[0]:
+    def _applied(self, worker: Worker, listed: RoundList, posted: bool) -> StoreCoroutine[None]:
+        """Does what follows a round; the first worker on its list keeps the store in order."""
+        self._lists.last = listed
+        self.note_workers(worker, len(listed.ranks))
+        if posted and self._first is not None:
+            names = tuple(f"{frame_name(worker.round - 1, rank)}.first" for rank in listed.ranks)
+            self._first, sums = None, zip(listed.ranks, (yield Get(names)), strict=True)
+            warn_of_twins({rank: checksum for rank, checksum in sums if checksum})
+        if not posted or self.rank != listed.ranks[0]:
             return
-        if not (yield from self._store_state(worker)):
-            return
-        states = numbers((yield Names("state")))
-        if len(states) < KEPT:
-            return
-        oldest = states[-KEPT]
-        old = [f"{what}/{r}" for r in states if r < oldest for what in ("state", "rest")]
-        old += [f"rounds/{r}" for r in numbers((yield Names("rounds"))) if r < oldest]
-        if old:
-            yield Remove(tuple(old))
+        if worker.round % self.every:
+            yield from self._states.store_buffers(worker)
+        elif (yield from self._states.store(worker)):
+            yield from clean_up()
 
-    def _store_state(self, worker: Worker) -> StoreCoroutine[bool]:
-        """Stores the model as it is after the last round; returns whether nobody else has."""
-        # Stored first, so that there is no state without its rest.
-        yield Create(f"rest/{worker.round}", rest_of(module_of(worker), set(worker.spans.names)))
-        # Every release reads a history here, though a bucket has its lists for that.
-        history = {"round": worker.round, "reigns": [], "stamp": 0}
-        state = StateTransfer.of(worker, history).seal(self.fingerprint, 0)
-        return bool((yield Create(f"state/{worker.round}", state)))
-
-    def _frame(self, round: int, rank: int) -> str:
-        return f"rounds/{round}/{rank}"
-
-    def _list_name(self, round: int) -> str:
-        return f"lists/{round}"
+    def _note_company(self, round: int) -> None:
+        """Warns after 1, 10, 100, ... rounds in a row without any of the expected workers."""
+        last = self._lists.last
+        away = sorted(set(range(self.N)) - {self.rank, *last.left}) if last else []
+        self._alone = self._alone + 1 if away and last and last.ranks == [self.rank] else 0
+        if str(self._alone).rstrip("0") == "1":
+            LOG.warning(
+                "rank %d, round %d: this worker has trained alone for %d round%s; ranks %s have "
+                "written nothing to %s in time. Check that they run, and were given the same place",
+                self.rank, round, self._alone, "s" * (self._alone > 1), away[:16],
+                self._terms.place,
+            )  # fmt: skip
 
     # Snapshots.
 
@@ -566,10 +428,10 @@ class ListedRounds(Group):
         now, _ = worker.capture()
         if "residual" not in state.exchange_state:
             return now
-        sent = (yield Get((self._frame(now.round, self.rank),)))[0] is not None
+        sent = (yield from get(frame_name(now.round, self.rank))) is not None
         for round in range(state.round, now.round):
-            listed = yield from self._list(round)
-            sent = sent or listed is None or self.rank in listed["ranks"]
+            listed = None if sent else (yield from self._lists.read(round))
+            sent = listed is None or self.rank in listed.ranks
         return resumed(worker, state, sent, self.name)
 
 
@@ -605,16 +467,6 @@ def check(worker: Worker) -> None:
         raise ConfigError(why)
 
 
-def module_of(worker: Worker) -> nn.Module | None:
-    """Returns the model, or None if only its parameters were given."""
-    return worker.given if isinstance(worker.given, nn.Module) else None
-
-
 def unsent(entry: Entry) -> Entry:
     """Returns the ledger's entry of a round in which this worker's update does not count."""
     return replace(entry, applied=entry.applied * 0)
-
-
-def read_list(text: bytes | None) -> dict[str, Any] | None:
-    """Returns which ranks' updates count in a round, or None if there is no list yet."""
-    return None if text is None else dict(json.loads(text))

@@ -1,84 +1,40 @@
-"""Reads a run's bucket, also from outside the run: its model, and how far it is."""
+"""Reads a run's bucket from outside the run: its model, and how far it is."""
 
 from __future__ import annotations
 
 import io
-import json
-from collections.abc import Mapping
+import logging
+import pickle
 from dataclasses import dataclass, replace
 from typing import Any
+from zipfile import BadZipFile, ZipFile
 
 import torch
-from isal.isal_zlib import crc32
-from torch import Tensor, nn
+from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.flat import Spans
 from thinwire.base.rng import Key
 from thinwire.base.store import Store
 from thinwire.base.value import Value
+from thinwire.bucket.calls import Get, Names, StoreCoroutine, get
+from thinwire.bucket.driver import Driver
+from thinwire.bucket.layout import FROZEN, RoundList, fingerprint, frame_name, lives_in, numbers
+from thinwire.bucket.opening import Run, find_run
+from thinwire.bucket.presence import roll_of
+from thinwire.bucket.states import read_state
 from thinwire.errors import ConfigError, FrameError
 from thinwire.exchange import RoundContext
 from thinwire.exchange.partial_gather import mean_of_listed
 from thinwire.replica.parameters import unwrapped_name
 from thinwire.runtime.catch_up import StateTransfer
-from thinwire.snapshots.beside import files_beside
 from thinwire.snapshots.export import Exported
 
-SETTINGS = "run.json"
-"""The object with a run's settings and a random name."""
-LEFT = ".left"
-"""Ends the name of an object that says that a worker has left."""
+LOG = logging.getLogger("thinwire")
 TRIES = 5
 """How often reading starts again if the run removes what is being read."""
-
-
-def numbers(names: list[str]) -> list[int]:
-    """Returns the names that are numbers, ascending.
-
-    Example:
-        >>> numbers(["40", "run.json", "120", "9"])
-        [9, 40, 120]
-    """
-    return sorted(int(name) for name in names if name.isdigit())
-
-
-def fingerprint(settings: Mapping[str, Any]) -> int:
-    """Returns the number that the frames of a run carry.
-
-    Raises:
-        KeyError, TypeError, AttributeError: these are no settings of a run.
-    """
-    return crc32(settings["name"].encode()) & 0x7FFFFFFF
-
-
-def rest_of(module: nn.Module | None, trained: set[str]) -> bytes:
-    """Returns what a model has beside the parameters that rounds move, for `newest_model`.
-
-    Args:
-        module: the model; None if only its parameters are known.
-        trained: the names of the parameters that rounds move.
-    """
-    first: dict[int, str] = {}
-    tied: dict[str, str] = {}
-    rest: dict[str, Tensor] = {}
-    files: dict[str, str] = {}
-    if module is not None:
-        files = files_beside(module)
-        named = list(module.named_parameters(remove_duplicate=False))
-        first = {id(p): name for name, p in named if name in trained}
-        for name, p in named:
-            if id(p) in first:
-                tied[name] = first[id(p)]
-            else:
-                rest[name] = host.to_cpu(p.detach())
-        for prefix, inner in module.named_modules(remove_duplicate=False):
-            for name, buffer in inner._buffers.items():
-                if buffer is not None and name not in inner._non_persistent_buffers_set:
-                    rest[f"{prefix}.{name}".lstrip(".")] = host.to_cpu(buffer)
-    file = io.BytesIO()
-    torch.save({"rest": rest, "tied": tied, "files": files}, file)
-    return file.getvalue()
+PATIENCE = 30.0
+"""Seconds for which a store that fails is waited for."""
 
 
 @dataclass(frozen=True)
@@ -104,37 +60,13 @@ class Status:
     lives: dict[int, int]
 
 
-def settings_in(store: Store) -> dict[str, Any] | None:
+def settings_in(store: Store) -> Run | None:
     """Returns the settings of the run in a store, or None if there is no run.
 
     Raises:
-        ConfigError: the store cannot be read, or the object of that name is of another program.
+        ConfigError: the store or the settings cannot be read.
     """
-    try:
-        text = store.get(SETTINGS)
-    except Exception as error:
-        why = f"{type(error).__name__}: {error}"
-        raise ConfigError(f"{store} cannot be read: {why}") from error
-    if text is None:
-        return None
-    try:
-        settings: dict[str, Any] = json.loads(text)
-        fingerprint(settings)
-    except (ValueError, KeyError, TypeError, AttributeError):
-        raise ConfigError(f"{store}/{SETTINGS} was not written by thinwire") from None
-    return settings
-
-
-def run_in(store: Store) -> tuple[dict[str, Any], int]:
-    """Returns the settings of the run in a store, and the round of its newest state.
-
-    Raises:
-        ConfigError: there is no run, or none of its workers has stored the model yet.
-    """
-    settings, states = settings_in(store), numbers(store.names("state"))
-    if settings is None or not states:
-        raise ConfigError(f"{store}: there is no run of workers with group=tw.Bucket(...)")
-    return settings, states[-1]
+    return Driver(store, PATIENCE).drive(find_run(str(store)))
 
 
 def progress(store: Store, last: int = 10) -> Status:
@@ -147,86 +79,147 @@ def progress(store: Store, last: int = 10) -> Status:
     Raises:
         ConfigError: there is no run.
     """
-    settings, state = run_in(store)
-    round = state
-    listed = [store.get(f"lists/{r}") for r in range(max(0, state - last), state)]
-    while (text := store.get(f"lists/{round}")) is not None:
-        listed.append(text)
-        round += 1
-    lives = {int(rank): store.names(f"lives/{rank}") for rank in numbers(store.names("lives"))}
-    written = store.names(f"rounds/{round}")
-    posted, lists = numbers(written), [json.loads(text) for text in listed[-last:] if text]
-    gone = numbers([name.removesuffix(LEFT) for name in written if name.endswith(LEFT)])
-    left = {*gone, *(lists[-1]["left"] if lists else ())} - {*posted}
-    return Status(
-        settings,
-        round,
-        tuple(tuple(each["ranks"]) for each in lists),
-        tuple(posted),
-        tuple(sorted(left)),
-        state,
-        {rank: max(numbers(names), default=0) for rank, names in lives.items()},
-    )
+    return Driver(store, PATIENCE).drive(_progress(str(store), last))
 
 
 def newest_model(store: Store) -> tuple[int, Exported]:
     """Returns the rounds done in a run, and the model that its workers then agree on.
 
-    That is the newest stored state and the updates since, by the same arithmetic as the workers':
-    the same bits. Buffers and frozen tensors are those of the worker that stored the state.
+    That is the newest whole state and the updates since, by the same arithmetic as the workers':
+    the same bits. If an update is lost, it is the model before that round, with a warning. Buffers
+    are the newest that a worker has stored.
 
     Raises:
-        ConfigError: there is no run, or it removes its objects faster than they can be read.
+        ConfigError: there is no run, or an object is lost without which there is no model.
     """
+    return Driver(store, PATIENCE).drive(_newest_model(str(store)))
+
+
+def _run_in(place: str) -> StoreCoroutine[tuple[Run, list[int]]]:
+    """Returns the run in a store, and the rounds of its states."""
+    run, states = (yield from find_run(place)), numbers((yield Names("state")))
+    if run is None:
+        raise ConfigError(f"{place}: there is no run of workers with group=tw.Bucket(...)")
+    if not states:
+        raise ConfigError(
+            f"{place}: state/ is empty: no worker has stored the model, or it is lost"
+        )
+    return run, states
+
+
+def _progress(place: str, last: int) -> StoreCoroutine[Status]:
+    run, (*_, state) = yield from _run_in(place)
+    round, lists = max(0, state - last), []
+    while (text := (yield from get(f"lists/{round}"))) is not None or round < state:
+        lists.append(RoundList.read(text, fingerprint(run), round, place))
+        round += 1
+    roll = yield from roll_of(round, lists[-1] if lists else None)
+    lives = {}
+    for rank in numbers((yield Names("lives"))):
+        lives[rank] = max((n for n, _ in lives_in((yield Names(f"lives/{rank}")))), default=0)
+    listed = tuple(tuple(each.ranks) for each in lists[-last:] if each)
+    posted, left = tuple(sorted(roll.posted)), tuple(sorted(roll.left))
+    return Status(run, round, listed, posted, left, state, lives)
+
+
+def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
     for _ in range(TRIES):
-        settings, round = run_in(store)
-        found = _replayed(store, settings, round)
-        if found is None:
+        run, states = yield from _run_in(place)
+        tensors = [t for t in run["tensors"] if t[3] == "parameter"]
+        shapes = [tuple(int(n) for n in t[1].strip("()").split(",") if n.strip()) for t in tensors]
+        spans = Spans(tuple(t[0] for t in tensors), tuple(shapes))
+        done, anchor, fault = yield from _replayed(place, run, spans, states)
+        rest = yield from _newest_rest(place)
+        if (fault or rest is None) and numbers((yield Names("state"))) != states:
             continue
-        done, anchor, spans = found
-        held = store.get(f"rest/{round}")
-        if held is None:
-            continue
-        rest = torch.load(io.BytesIO(held), map_location="cpu", weights_only=True)
-        dtypes = {name: getattr(torch, dtype) for name, _, dtype, *_ in settings["tensors"]}
+        if anchor is None or rest is None:
+            lost = fault if anchor is None else "rest/ holds no whole object"
+            raise ConfigError(f"{place}: {lost}. Try again when a worker has stored the next state")
+        if fault:
+            LOG.warning("%s: %s, so this is the model after %d rounds", place, fault, done)
+        dtypes = {name: getattr(torch, dtype) for name, _, dtype, *_ in tensors}
         pieces = torch.split(anchor, list(spans.sizes))
         trained = {
-            name: piece.view(shape).to(dtypes[name]).clone()
+            name: piece.view(shape).to(dtypes[name])
             for name, shape, piece in zip(spans.names, spans.shapes, pieces, strict=True)
         }
         tied = rest["tied"] or {name: name for name in trained}
         model = {unwrapped_name(name): trained[first].clone() for name, first in tied.items()}
         model |= {unwrapped_name(name): tensor.clone() for name, tensor in rest["rest"].items()}
         return done, Exported(model, rest["files"])
-    raise ConfigError(f"{store}: the run removes its objects faster than they can be read")
+    raise ConfigError(f"{place}: the run removes its objects faster than they can be read")
 
 
-def _replayed(store: Store, run: dict[str, Any], round: int) -> tuple[int, Tensor, Spans] | None:
-    """Returns (rounds done, anchor, its layout), from a state on; None if objects are gone."""
-    tensors = [t for t in run["tensors"] if t[3] == "parameter"]
-    shapes = [tuple(int(n) for n in t[1].strip("()").split(",") if n.strip()) for t in tensors]
-    spans = Spans(tuple(t[0] for t in tensors), tuple(shapes))
-    own = run["settings"]
+def _newest_rest(place: str) -> StoreCoroutine[dict[str, Any] | None]:
+    """Returns the newest whole `rest`, with the frozen tensors that it names."""
+    for number in numbers((yield Names("rest")))[::-1]:
+        if (rest := _loaded((yield from get(f"rest/{number}")))) is None:
+            LOG.warning("%s: rest/%d is damaged, and is not used", place, number)
+            continue
+        if names := rest.get("frozen"):
+            if (frozen := _loaded((yield from get(FROZEN)))) is None:
+                raise ConfigError(
+                    f"{place}: {FROZEN} is missing or damaged. If it is damaged, remove it; a "
+                    "worker that runs stores it again with the next state"
+                )
+            rest["rest"] |= {name: frozen["rest"][name] for name in names}
+        return rest
+    return None
+
+
+def _loaded(data: bytes | None) -> dict[str, Any] | None:
+    """Returns what `torch.save` wrote; None if it is missing or damaged."""
+    file = io.BytesIO(data or b"")
+    try:
+        # torch does not compare the checksums of its own archive.
+        with ZipFile(file) as archive:
+            if archive.testzip() is not None:
+                return None
+    except BadZipFile:
+        return None
+    file.seek(0)
+    try:
+        return dict(torch.load(file, map_location="cpu", weights_only=True))
+    except pickle.UnpicklingError as error:
+        raise ConfigError(
+            f"the model holds tensors of a class that cannot be read: {error}"
+        ) from None
+
+
+def _replayed(
+    place: str, run: Run, spans: Spans, states: list[int]
+) -> StoreCoroutine[tuple[int, Tensor | None, str]]:
+    """Returns rounds done and anchor, from the newest whole state on; and what is lost, if any."""
+    own, number = run["settings"], fingerprint(run)
     compressor, outer = Value.from_json(own["compressor"]), Value.from_json(own["outer"])
     bound = getattr(Value.from_json(own["exchange"]), "bound", None)
     zeros = host.zeros(spans.d)
     like = StateTransfer({}, zeros, outer.init(zeros), host.zeros(0))
-    frame, number = store.get(f"state/{round}"), fingerprint(run)
-    if frame is None:
-        return None
-    state = like.unseal(frame, number, 0)
-    anchor, outer_state = state.anchor, state.outer
+    for round in states[::-1]:
+        if (stored := (yield from read_state(round, like, number))) is not None:
+            break
+    else:
+        return 0, None, f"{', '.join(f'state/{n}' for n in states)} is damaged"
+    anchor, outer_state, last = stored.state.anchor, stored.state.outer, None
     ctx = RoundContext(0, 1, round, Key(own["seed"], round, 0), compressor, spans, number)
-    while (text := store.get(f"lists/{round}")) is not None:
-        frames = {r: store.get(f"rounds/{round}/{r}") for r in json.loads(text)["ranks"]}
-        there = {rank: frame for rank, frame in frames.items() if frame is not None}
-        if len(there) < len(frames):
-            return None
-        now = replace(ctx, round=round, key=Key(own["seed"], round, 0))
+    while True:
+        # Asked first: a running worker may make this list, and begin the next round, at any time.
+        over = any(n > round for n in numbers((yield Names("rounds"))))
+        if (text := (yield from get(f"lists/{round}"))) is None and not over:
+            return round, anchor, ""
+        listed = RoundList.read(text, number, round, place)
+        if listed is None or not listed.follows(last):
+            return round, anchor, f"lists/{round} is missing or damaged"
+        got = yield Get(tuple(frame_name(round, rank) for rank in listed.ranks))
+        frames = dict(zip(listed.ranks, got, strict=True))
+        if lost := [
+            frame_name(round, r) for r, frame in frames.items() if not listed.holds(r, frame)
+        ]:
+            return round, anchor, f"{', '.join(lost)} is missing or damaged"
         try:
-            direction = mean_of_listed(there, now, bound)
+            now = replace(ctx, round=round, key=Key(own["seed"], round, 0))
+            direction = mean_of_listed(frames, now, bound)
         except FrameError as error:
-            raise ConfigError(f"{store}: round {round} cannot be read: {error}") from error
+            return round, anchor, f"rounds/{round} cannot be read: {error}"
         anchor, outer_state = outer.step(anchor, direction, outer_state)
-        round += 1
-    return round, anchor, spans
+        round, last = round + 1, listed

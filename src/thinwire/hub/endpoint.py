@@ -21,6 +21,7 @@ from urllib.parse import unquote, urlsplit
 import grpc
 
 from thinwire.base.arguments import in_range
+from thinwire.base.backoff import doubling
 from thinwire.errors import ConfigError, TransportError
 from thinwire.hub import protocol
 from thinwire.hub.access import (
@@ -630,7 +631,8 @@ class Backoff:
     def __init__(
         self, endpoint: HubEndpoint, knows: bool = False, worker: str | None = None
     ) -> None:
-        self.endpoint, self._knows, self._wait = endpoint, knows, FIRST_WAIT
+        self.endpoint, self._knows = endpoint, knows
+        self._waits = doubling(FIRST_WAIT, LONGEST_WAIT)
         self._who = "" if worker is None else f"worker {worker!r}: "
         self._since: float | None = None
         self._first = 0.0
@@ -691,8 +693,8 @@ class Backoff:
                 "%s%s: %s; trying again for up to %g s",
                 self._who, where, why, self.endpoint.patience,
             )  # fmt: skip
-        if now + self._wait > self._since + self.endpoint.patience:
+        wait = next(self._waits)
+        if now + wait > self._since + self.endpoint.patience:
             hint = f". {self.endpoint.hint}" if fault is None else ""
             raise TransportError(f"{where} for {self.endpoint.patience:g} s: {why}{hint}") from None
-        time.sleep(self._wait)
-        self._wait = min(LONGEST_WAIT, 2 * self._wait)
+        time.sleep(wait)

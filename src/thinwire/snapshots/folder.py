@@ -9,21 +9,13 @@ import platform
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
-from thinwire.base.files import (
-    Content,
-    NoLocks,
-    Sealed,
-    content_of,
-    lock,
-    open_lock_of_machine,
-    written,
-)
-from thinwire.base.store import move_file
+from thinwire.base.files import Content, NoLocks, content_of, lock, open_lock_of_machine
+from thinwire.base.store import Backend, FolderStore, UrlStore, open_backend
 from thinwire.errors import ConfigError, SnapshotError
 
 MAGIC = b"twsnap\x00\x01"
@@ -230,19 +222,41 @@ class Writer(Protocol):
 
 
 class Folder(ABC):
-    """A folder for one job at a time, in which each file is written whole or not at all."""
+    """A folder for one job at a time, in which each file is written whole or not at all.
 
-    @abstractmethod
+    Args:
+        store: holds the files; its folder is made if it is missing. A subclass adds the lock.
+    """
+
+    def __init__(self, store: Backend) -> None:
+        self.store = store
+        store.make()
+
+    def __str__(self) -> str:
+        return str(self.store)
+
     def names(self) -> list[str]:
         """Returns the names of the files in it."""
+        return self.store.names("")
 
-    @abstractmethod
     def write(self, name: str, fill: Callable[[Writer], None]) -> None:
         """Has `fill` write the file, whole or not at all."""
+        self.store.write(name, MAGIC, fill)
 
-    @abstractmethod
     def remove(self, name: str) -> None:
         """Removes the file if it exists."""
+        self.store.remove([name])
+
+    @contextmanager
+    def open(self, name: str, check: bool = True) -> Iterator[Content | None]:
+        """Yields a file's content, or None if a byte of it is missing or altered.
+
+        Args:
+            name: the file's name.
+            check: False does not read all of it to compare the checksum.
+        """
+        with self.store.reading(name) as (read_at, size):
+            yield content_of(read_at, size, MAGIC, check)
 
     @abstractmethod
     def dead(self) -> str | None:
@@ -264,48 +278,20 @@ class Folder(ABC):
     def free(self) -> None:
         """Releases the folder, so that another job can claim it."""
 
-    @abstractmethod
-    def open(self, name: str, check: bool = True) -> AbstractContextManager[Content | None]:
-        """Yields a file's content, or None if a byte of it is missing or altered.
-
-        Args:
-            name: the file's name.
-            check: False does not read all of it to compare the checksum.
-        """
-
 
 def folder_of(where: str | Path) -> Folder:
-    """Returns the folder at a path of this machine, or at any URL that fsspec knows."""
-    text = str(where)
-    if "://" in text and not text.startswith(("file://", "local://")):
-        return Remote(text)
-    return Local(Path(text.removeprefix("file://").removeprefix("local://")))
+    """Returns the folder at a path of this machine, or at a URL of fsspec."""
+    store = open_backend(where)
+    return Local(store) if isinstance(store, FolderStore) else Remote(store)
 
 
 class Local(Folder):
-    """A folder of this machine, or one that is mounted.
+    """A folder of this machine or a mounted one, which the operating system locks."""
 
-    Args:
-        path: the folder; created if it is missing.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        path.mkdir(parents=True, exist_ok=True)
+    def __init__(self, store: FolderStore) -> None:
+        super().__init__(store)
+        self.path = store.path
         self._lock: int | None = None
-
-    def __str__(self) -> str:
-        return str(self.path)
-
-    def names(self) -> list[str]:
-        return [file.name for file in self.path.iterdir()]
-
-    def write(self, name: str, fill: Callable[[Writer], None]) -> None:
-        with written(self.path / name, MAGIC) as file:
-            fill(file)
-
-    def remove(self, name: str) -> None:
-        (self.path / name).unlink(missing_ok=True)
 
     def dead(self) -> None:
         return None
@@ -352,63 +338,18 @@ class Local(Folder):
             os.close(self._lock)
             self._lock = None
 
-    @contextmanager
-    def open(self, name: str, check: bool = True) -> Iterator[Content | None]:
-        with open(self.path / name, "rb") as file:
-
-            def read_at(low: int, high: int) -> bytes:
-                file.seek(low)
-                return file.read(high - low)
-
-            yield content_of(read_at, os.fstat(file.fileno()).st_size, MAGIC, check)
-
 
 class Remote(Folder):
-    """A path that fsspec knows: an object store, another host, or `memory://` in tests.
+    """A folder at a URL, whose lock is a file with the name of the job."""
 
-    Args:
-        url: such as "s3://bucket/run".
-    """
-
-    def __init__(self, url: str) -> None:
-        import fsspec
-
-        self.url = url.rstrip("/")
-        self._fs, self._path = fsspec.core.url_to_fs(self.url)
-        self._fs.makedirs(self._path, exist_ok=True)
-        self._job: str | None = None
-
-    def __str__(self) -> str:
-        return self.url
-
-    def names(self) -> list[str]:
-        self._fs.invalidate_cache()
-        while True:
-            try:
-                listed = self._fs.ls(self._path, detail=False)
-            except KeyError:
-                continue  # memory:// raises this if another thread moves a file meanwhile.
-            return [path.rpartition("/")[2] for path in listed]
+    store: UrlStore
+    _job: str | None = None
 
     def write(self, name: str, fill: Callable[[Writer], None]) -> None:
         held = self._holder()
         if held is not None and held["job"] != self._job:
             raise ConfigError(_taken(str(self), "it ends"))
-        temporary = self._at(Path(name).with_suffix(".part").name)
-        try:
-            with self._fs.open(temporary, "wb") as file:
-                sealed = Sealed(file, MAGIC)
-                fill(sealed)
-                sealed.end()
-            move_file(self._fs, temporary, self._at(name))
-        except BaseException:
-            if self._fs.exists(temporary):
-                self._fs.rm_file(temporary)
-            raise
-
-    def remove(self, name: str) -> None:
-        if self._fs.exists(self._at(name)):
-            self._fs.rm_file(self._at(name))
+        super().write(name, fill)
 
     def dead(self) -> str | None:
         held = self._holder()
@@ -429,7 +370,7 @@ class Remote(Folder):
         held = self._holder()
         if held is None or held["job"] in dead:
             mine = {"job": job, "host": platform.node(), "process": os.getpid()}
-            self._fs.pipe_file(self._at(LOCK), json.dumps(mine).encode())
+            self.store.put(LOCK, json.dumps(mine).encode())
             held = self._holder()
         if held is None or held["job"] != job:
             raise ConfigError(_taken(str(self), f"it ends; if it has ended, remove {LOCK} there"))
@@ -443,22 +384,10 @@ class Remote(Folder):
 
     def _holder(self) -> dict[str, Any] | None:
         try:
-            held = json.loads(self._fs.cat_file(self._at(LOCK)))
-        except (FileNotFoundError, ValueError):
+            held = json.loads(self.store.get(LOCK) or b"")
+        except ValueError:
             return None
         return held if isinstance(held, dict) and {"job", "host", "process"} <= set(held) else None
-
-    @contextmanager
-    def open(self, name: str, check: bool = True) -> Iterator[Content | None]:
-        path = self._at(name)
-
-        def read_at(low: int, high: int) -> bytes:
-            return bytes(self._fs.cat_file(path, start=low, end=high))
-
-        yield content_of(read_at, self._fs.size(path), MAGIC, check)
-
-    def _at(self, name: str) -> str:
-        return f"{self._path}/{name}"
 
 
 def _taken(where: str, until: str) -> str:

@@ -18,6 +18,7 @@ from weakref import WeakSet
 from torch import nn
 
 from thinwire.base.arguments import whole
+from thinwire.base.location import locate, shown
 from thinwire.base.schedules import Timed
 from thinwire.errors import ConfigError, SnapshotError, ThinwireError
 from thinwire.exchange.consensus import Info, first_problem
@@ -67,7 +68,7 @@ class Snapshots:
     With `H=Timed(...)` ranks take unequal numbers of steps, and `step` counts rounds.
 
     Args:
-        folder: a local or mounted folder, or any URL that fsspec knows. All ranks may share one, or
+        folder: a local or mounted folder, or a URL of fsspec. All ranks may share one, or
             each machine may have its own; to resume with another number of workers, all must share
             one.
         every: rounds from one snapshot to the next: with H = 8, 50 rounds are 400 steps. If workers
@@ -120,7 +121,7 @@ class Snapshots:
         self.keep, self.heed = keep, heed
         self.step = 0
         self.stopped = False
-        self._where = folder
+        self._where = locate(folder)
         self._stop_signal = StopSignal(signals)
         self._writing = BackgroundWriter()
         self._last = RoundEnd(0, 0)
@@ -261,7 +262,7 @@ class Snapshots:
                 _RUNNING.discard(self)
         if trouble is not None:
             raise SnapshotError(
-                f"the last snapshot could not be written to {self._where}: {trouble}"
+                f"the last snapshot could not be written to {shown(self._where)}: {trouble}"
             )
 
     def _write_rest(self, run: RunState, error: BaseException | None) -> str | None:

@@ -1,0 +1,79 @@
+"""What a bucket's coroutines ask of a store: one call at a time, which a driver makes.
+
+So a simulation that breaks them at each of their yields runs the code of a real worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+R = TypeVar("R")
+SHORTEST, LONGEST = 0.02, 5.0
+"""Seconds between two looks of a worker that waits."""
+LAG = 10.0
+"""Seconds after which an object that should be there counts as missing."""
+REMINDER = 60.0
+"""Seconds between two warnings of one wait."""
+
+
+@dataclass(frozen=True)
+class Create:
+    """Asks for an object to be made; the answer is whether there was none of that name."""
+
+    name: str
+    data: bytes
+
+
+@dataclass(frozen=True)
+class Get:
+    """Asks for objects; the answer is a list with None for each that is not there."""
+
+    names: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Names:
+    """Asks for the names of what is in a folder."""
+
+    folder: str
+
+
+@dataclass(frozen=True)
+class Remove:
+    """Asks for objects to be removed, as `Store.remove` does; the answer is whether they were."""
+
+    names: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Probe:
+    """Asks whether the store refuses to create an object twice; it is tried with this name."""
+
+    name: str
+
+
+@dataclass(frozen=True)
+class Bind:
+    """Asks that encrypted objects are valid in this run alone; see `Store.bind`."""
+
+    run: str
+    but: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Pause:
+    """Asks to wait so many seconds; the answer is the time now, in seconds."""
+
+    seconds: float
+
+
+StoreOp = Create | Get | Names | Remove | Probe | Bind | Pause
+StoreCoroutine = Generator[StoreOp, Any, R]
+
+
+def get(name: str) -> StoreCoroutine[bytes | None]:
+    """Returns one object, or None if it is not there."""
+    data: bytes | None = (yield Get((name,)))[0]
+    return data

@@ -1,0 +1,160 @@
+"""Makes the calls that a bucket's coroutines ask for, and tries again while the store fails."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any, TypeVar
+
+from thinwire.base.backoff import doubling
+from thinwire.base.store import Store, lasts
+from thinwire.bucket.calls import (
+    REMINDER,
+    Bind,
+    Create,
+    Names,
+    Pause,
+    Probe,
+    Remove,
+    StoreCoroutine,
+    StoreOp,
+)
+from thinwire.errors import ConfigError, TransportError
+
+LOG = logging.getLogger("thinwire")
+R = TypeVar("R")
+AT_ONCE = 8
+"""Objects that are read or removed at the same time."""
+FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0
+"""Seconds before a call that failed is tried again."""
+RENEWAL = 5.0
+"""Seconds for which a call that the store refuses is tried again, with renewed credentials."""
+MISTAKES = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
+"""Errors that mean a mistake, not a store that is away."""
+
+
+class Driver:
+    """Runs coroutines over a store.
+
+    Args:
+        store: where the objects are.
+        patience: seconds for which a call that fails is tried again.
+
+    Attributes:
+        settled: whether the worker has joined. Until then a store that refuses is not asked again.
+        failed: whether the last call has ended with an error.
+    """
+
+    def __init__(self, store: Store, patience: float) -> None:
+        self.store, self.patience = store, patience
+        self.settled = self.failed = self._reached = self._keeps_all = False
+        self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="thinwire-bucket")
+
+    def drive(self, coroutine: StoreCoroutine[R]) -> R:
+        """Makes the calls to the store that a coroutine asks for, and returns its result.
+
+        Raises:
+            ConfigError: the store refuses a call, or cannot be reached at the first one.
+            TransportError: it has failed for `patience` seconds.
+        """
+        answer: Any = None
+        try:
+            while True:
+                answer = self._answer(coroutine.send(answer))
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+        finally:
+            coroutine.close()
+
+    def _answer(self, ask: StoreOp) -> Any:
+        store = self.store
+        if isinstance(ask, Pause):
+            time.sleep(ask.seconds)
+            return time.monotonic()
+        if isinstance(ask, Bind):
+            return store.bind(ask.run, ask.but)
+        if isinstance(ask, Probe):
+            return self._patiently(f"write {ask.name}", lambda: store.probe(ask.name))
+        if isinstance(ask, Create):
+            return self._patiently(f"write {ask.name}", lambda: store.create(ask.name, ask.data))
+        if isinstance(ask, Names):
+            return self._patiently(f"list {ask.folder}/", lambda: store.names(ask.folder))
+        if isinstance(ask, Remove):
+            return self._removed(ask.names)
+        objects: dict[str, bytes | None] = {}
+        self._patiently(f"read {', '.join(ask.names[:3])}", lambda: self._read(ask.names, objects))
+        return [objects[name] for name in ask.names]
+
+    def _read(self, names: tuple[str, ...], objects: dict[str, bytes | None]) -> None:
+        """Adds to `objects` those of these names that are not in it yet.
+
+        Only the caller tries again, so that no thread keeps a program from ending.
+        """
+        missing = [name for name in names if name not in objects]
+        if len(missing) == 1:
+            objects[missing[0]] = self.store.get(missing[0])
+            return
+        reads = {name: self._threads.submit(self.store.get, name) for name in missing}
+        wait(reads.values())
+        for name, read in reads.items():
+            if read.exception() is None:
+                objects[name] = read.result()
+        for read in reads.values():
+            read.result()
+
+    def _removed(self, names: tuple[str, ...]) -> bool:
+        """Tries once to remove objects and then folders; training does not depend on it."""
+        try:
+            objects = [[name] for name in names if not name.endswith("/")]
+            list(self._threads.map(self.store.remove, objects))
+            self.store.remove([name for name in names if name.endswith("/")])
+        except Exception as error:
+            if not self._keeps_all:
+                LOG.warning(
+                    "%s: old objects such as %s cannot be removed (%s). Training goes on, and the "
+                    "bucket grows: allow workers to delete, or let old objects expire",
+                    self.store, names[0], self.store.explain(error),
+                )  # fmt: skip
+            self._keeps_all = True
+            return False
+        return True
+
+    def _patiently(self, what: str, call: Callable[[], R]) -> R:
+        """Calls the store until it answers, refuses, or the patience has ended."""
+        began, warned, refused = time.monotonic(), None, None
+        pauses, self.failed = doubling(FIRST_PAUSE, LONGEST_PAUSE), True
+        while True:
+            try:
+                result = call()
+                break
+            except MISTAKES:
+                raise
+            except Exception as error:
+                # The error itself is not passed on: its text may hold a password.
+                why, now, lasting = self.store.explain(error), time.monotonic(), lasts(error)
+            refused = (now if refused is None else refused) if lasting else None
+            if not self._reached or (
+                refused is not None and now - refused >= RENEWAL * self.settled
+            ):
+                raise ConfigError(
+                    f"{self.store} cannot be used: {why} (when asked to {what}). Check that it "
+                    "exists, and that this worker's credentials are valid and may read, write and "
+                    "list there; `thinwire doctor` with its URL tries each"
+                )
+            if now - began >= self.patience:
+                raise TransportError(
+                    f"{self.store} has failed for {now - began:.0f} s to {what}: {why}. Start this "
+                    "worker again when the store is back, or give Bucket more patience="
+                )
+            if warned is None or now - warned > REMINDER:
+                warned = now
+                LOG.warning("%s: does not answer (%s); trying again", self.store, why)
+            time.sleep(min(next(pauses), self.patience))
+            self.store.renew()
+        self._reached, self.failed = True, False
+        if warned is not None:
+            LOG.warning("%s: answers again", self.store)
+        return result

@@ -1,0 +1,132 @@
+"""Which run a place holds: finds it, or creates it where there is nothing."""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Any
+
+from thinwire.base.backoff import doubling
+from thinwire.bucket.calls import (
+    LAG,
+    LONGEST,
+    SHORTEST,
+    Bind,
+    Create,
+    Names,
+    Pause,
+    StoreCoroutine,
+    get,
+)
+from thinwire.bucket.layout import FOLDERS, FORMAT, SETTINGS, UNBOUND, fingerprint, numbers
+from thinwire.errors import ConfigError
+from thinwire.exchange.consensus import difference
+from thinwire.replica.worker import Worker
+from thinwire.runtime.handshake import handshake
+
+Run = dict[str, Any]
+"""What `run.json` holds."""
+MARK = f", bucket {FORMAT}"
+"""Ends the version in `run.json`, so that a release that knows only format 1 refuses to join."""
+
+
+def find_run(place: str) -> StoreCoroutine[Run | None]:
+    """Returns the run in a store, or None if there is none; its objects can be read from then on.
+
+    Raises:
+        ConfigError: its settings cannot be read.
+    """
+    text = yield from get(SETTINGS)
+    run = _parsed(text)
+    for number in () if run else numbers((yield Names("settings")))[::-1]:
+        copy = yield from get(f"settings/{number}")
+        if run := _parsed(copy):
+            break
+        text = text or copy
+    if run is None and text is not None:
+        raise ConfigError(
+            f"{place}: {SETTINGS} cannot be read. If the run is encrypted, give its key file "
+            "(key=, or --key). Else it is damaged or not written by thinwire: give another folder"
+        )
+    if run is not None and run.get("format", 1) > FORMAT:
+        raise ConfigError(f"{place} was written by thinwire {run['thinwire']}; install that one")
+    if run is not None and "format" in run:
+        yield Bind(run["name"], UNBOUND)
+    return run
+
+
+def _parsed(text: bytes | None) -> Run | None:
+    try:
+        run: Run = json.loads(text or b"")
+        fingerprint(run)
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return None
+    return run
+
+
+def run_or_nothing(place: str) -> StoreCoroutine[Run | None]:
+    """Returns the run in a store, or None if a new one may be created there.
+
+    Raises:
+        ConfigError: there are objects without a run, which a new run would mix up or remove.
+    """
+    if (run := (yield from find_run(place))) is not None:
+        return run
+    if not (taken := sorted(set(FOLDERS) & set((yield Names(""))))):
+        return None
+    # Another worker may be creating the run just now.
+    began, pauses = (yield Pause(0)), doubling(SHORTEST, 1.0)
+    while (run := (yield from find_run(place))) is None:
+        if (yield Pause(next(pauses))) - began > LAG / 2:
+            raise ConfigError(
+                f"{place} holds {'/, '.join(taken)}/ but no {SETTINGS}. If these are of a run, put "
+                f"its {SETTINGS} back; for a new run, give a folder of its own"
+            )
+    return run
+
+
+def proposal(worker: Worker, N: int) -> Run:
+    """Returns the run that this worker would create.
+
+    Raises:
+        ConfigError: its settings are wrong.
+    """
+    own = handshake(worker)
+    if "problem" in own:
+        raise ConfigError(own["problem"])
+    own = {
+        **own,
+        "thinwire": own["thinwire"] + MARK,
+        "format": FORMAT,
+        "settings": {**own["settings"], "N": N},
+        # Frozen tensors with their checksums: nobody sends them, so they must be equal.
+        "tensors": [*own["tensors"], *own.get("still", [])],
+        "name": os.urandom(16).hex(),
+    }
+    own.pop("still", None)
+    return dict(json.loads(json.dumps(own)))
+
+
+def write_settings(run: Run, name: str = SETTINGS) -> Create:
+    """Returns the call that stores a run's settings, unless they are there."""
+    return Create(name, json.dumps(run).encode())
+
+
+def compare(run: Run, own: Run, place: str) -> None:
+    """Raises a ConfigError that names both sides if a worker's settings are not the run's."""
+    theirs, ours = ({**r, "thinwire": r["thinwire"].removesuffix(MARK)} for r in (run, own))
+    if (found := difference(theirs, ours, 1)) is not None:
+        found = found.removeprefix("rank 1 differs from rank 0 ")
+        raise ConfigError(
+            f"this worker differs from the run in {place} {found}. For a run with other settings, "
+            "give another folder"
+        )
+
+
+def await_run(place: str, patience: float) -> StoreCoroutine[Run | None]:
+    """Returns the run that some worker creates; None if there is none after so many seconds."""
+    began, pauses = (yield Pause(0)), doubling(SHORTEST, LONGEST)
+    while (run := (yield from find_run(place))) is None:
+        if (yield Pause(next(pauses))) - began > patience:
+            break
+    return run

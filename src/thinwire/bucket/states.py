@@ -1,0 +1,194 @@
+"""The model in a store: stores and reads states, and removes what no worker needs any more."""
+
+from __future__ import annotations
+
+import io
+import logging
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.base import host, piecewise
+from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
+from thinwire.bucket.layout import FROZEN, OF_A_ROUND, fingerprint, numbers
+from thinwire.bucket.opening import Run, write_settings
+from thinwire.errors import FrameError
+from thinwire.replica.frozen import is_quantized
+from thinwire.replica.worker import Worker
+from thinwire.runtime.catch_up import StateTransfer
+from thinwire.snapshots.beside import files_beside
+
+LOG = logging.getLogger("thinwire")
+KEPT = 2
+"""States that are kept, with the frames since the older one."""
+LARGE = 4096
+"""Entries from which a buffer is stored with the frozen parameters, until it changes."""
+CHEAP = 1 << 20
+"""Bytes up to which buffers that change are stored in every round."""
+
+
+@dataclass(frozen=True, eq=False)
+class Stored:
+    """A state from the store, and the rounds that it has done."""
+
+    round: int
+    state: StateTransfer
+
+
+def read_state(number: int, like: StateTransfer, run: int) -> StoreCoroutine[Stored | None]:
+    """Returns the state of that round in the shapes of `like`; None if it is lost or damaged."""
+    if (frame := (yield from get(f"state/{number}"))) is None:
+        return None
+    try:
+        state = like.unseal(frame, run, 0)
+        if state.history.get("round") != number:
+            raise FrameError(f"it is the state of round {state.history.get('round')}")
+    except FrameError as error:
+        LOG.warning("state/%d is damaged, and is not used: %s", number, error)
+        return None
+    return Stored(number, state)
+
+
+class States:
+    """Stores one worker's model in its run, and finds the newest state there.
+
+    Args:
+        worker: joins the run.
+        run: its settings.
+
+    Attributes:
+        damaged: the rounds of the states that could not be read.
+    """
+
+    def __init__(self, worker: Worker, run: Run) -> None:
+        self._run, self._number = run, fingerprint(run)
+        self.damaged: set[int] = set()
+        self._at_start = {name: _sum(t) for name, t in _untrained(worker).items()}
+        self._changed: set[str] = set()
+
+    def newest(self, worker: Worker, after: int) -> StoreCoroutine[Stored | None]:
+        """Returns the newest whole state that is later than a round, or None."""
+        for number in numbers((yield Names("state")))[::-1]:
+            if number > after and number not in self.damaged:
+                like = StateTransfer.of(worker, {})
+                if (found := (yield from read_state(number, like, self._number))) is not None:
+                    return found
+                self.damaged.add(number)
+        return None
+
+    def store(self, worker: Worker) -> StoreCoroutine[bool]:
+        """Stores the model as it is after the last round; returns whether nobody else has."""
+        # Stored first, so that there is no state without them.
+        yield write_settings(self._run, f"settings/{worker.round}")
+        self._look(_untrained(worker))
+        yield self._rest(worker)
+        # Every release reads a history here, though a bucket has its lists for that.
+        history = {"round": worker.round, "reigns": [], "stamp": 0}
+        state = StateTransfer.of(worker, history).seal(self._number, 0)
+        if not (yield Create(f"state/{worker.round}", state)):
+            return False
+        del state
+        frozen = {name: t for name, t in _untrained(worker).items() if _is_frozen(t)}
+        if frozen and FROZEN.rpartition("/")[2] not in (yield Names("frozen")):
+            yield Create(FROZEN, _saved({"rest": _on_host(frozen)}))
+        return True
+
+    def store_buffers(self, worker: Worker, leaves: bool = False) -> StoreCoroutine[None]:
+        """Stores what training has changed beside the parameters, such as BatchNorm's statistics.
+
+        Much of it is stored only after 1, 2, 4, ... rounds, and when the worker leaves.
+        """
+        untrained = _untrained(worker)
+        small = {name: t for name, t in untrained.items() if not _is_frozen(t)}
+        at_times = leaves or not worker.round & (worker.round - 1)
+        self._look(untrained if at_times else small)
+        size = sum(t.nbytes for n, t in untrained.items() if n in small or n in self._changed)
+        if self._changed and (at_times or size <= CHEAP):
+            yield self._rest(worker)
+
+    def _look(self, tensors: dict[str, Tensor]) -> None:
+        """Notes which of these tensors have changed since the worker joined."""
+        unchanged = tensors.keys() - self._changed
+        self._changed |= {n for n in unchanged if _sum(tensors[n]) != self._at_start.get(n)}
+
+    def _rest(self, worker: Worker) -> Create:
+        """Returns the call that stores what an export needs beside `state` and `frozen`."""
+        module, untrained = _module_of(worker), _untrained(worker)
+        own = {n: t for n, t in untrained.items() if n in self._changed or not _is_frozen(t)}
+        named = list(module.named_parameters(remove_duplicate=False)) if module is not None else []
+        first = {id(p): name for name, p in named if name in worker.spans.names}
+        rest = {
+            "rest": _on_host(own),
+            "frozen": sorted(untrained.keys() - own.keys()),
+            "tied": {name: first[id(p)] for name, p in named if id(p) in first},
+            "files": {} if module is None else files_beside(module),
+        }
+        return Create(f"rest/{worker.round}", _saved(rest))
+
+
+def clean_up() -> StoreCoroutine[None]:
+    """Removes the run's own objects from before its last states; it stops at the first failure."""
+    states = numbers((yield Names("state")))
+    if len(states) < KEPT:
+        return
+    oldest = states[-KEPT]
+    for folder in ("state", "rest", "settings"):
+        old = tuple(f"{folder}/{r}" for r in numbers((yield Names(folder))) if r < oldest)
+        if old and not (yield Remove(old)):
+            return
+    for folder in ("rounds", "ends"):
+        for name in sorted((yield Names(folder))):
+            if any(r < oldest for r in numbers([name.partition(".")[0]])):
+                inside = f"{folder}/{name}"
+                own = [f"{inside}/{n}" for n in (yield Names(inside)) if OF_A_ROUND.fullmatch(n)]
+                if not (yield Remove((*own, f"{inside}/"))):
+                    return
+
+
+def _module_of(worker: Worker) -> nn.Module | None:
+    """Returns the model, or None if only its parameters were given."""
+    return worker.given if isinstance(worker.given, nn.Module) else None
+
+
+def _untrained(worker: Worker) -> dict[str, Tensor]:
+    """Returns the tensors of the model's state that no round moves, by name.
+
+    Quantized weights are left out: only their own library can read them again.
+    """
+    if (module := _module_of(worker)) is None:
+        return {}
+    trained = {id(p) for _, p in worker.named}
+    named = module.named_parameters(remove_duplicate=False)
+    found: dict[str, Tensor] = {
+        name: p for name, p in named if id(p) not in trained and not is_quantized(p)
+    }
+    for prefix, inner in module.named_modules(remove_duplicate=False):
+        for name, buffer in inner._buffers.items():
+            if buffer is not None and name not in inner._non_persistent_buffers_set:
+                found[f"{prefix}.{name}".lstrip(".")] = buffer
+    return found
+
+
+def _is_frozen(tensor: Tensor) -> bool:
+    return isinstance(tensor, nn.Parameter) or tensor.numel() >= LARGE
+
+
+def _sum(tensor: Tensor) -> int:
+    """Returns a checksum; 0 for a tensor whose bytes cannot be read."""
+    plain = tensor.layout == torch.strided and not tensor.is_meta and not is_quantized(tensor)
+    return piecewise.checksum(tensor) if plain else 0
+
+
+def _on_host(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the tensors on the host; tied ones stay tied, and so are stored once."""
+    moved = {id(t): t for t in tensors.values()}
+    moved = {key: host.to_cpu(t.detach()) for key, t in moved.items()}
+    return {name: moved[id(t)] for name, t in tensors.items()}
+
+
+def _saved(content: dict[str, Any]) -> bytes:
+    file = io.BytesIO()
+    torch.save(content, file)
+    return file.getvalue()
