@@ -61,7 +61,7 @@ from thinwire.exchange import (
 from thinwire.hub.group import HubGroup
 from thinwire.hub.join import join
 from thinwire.optimizer import LocalSGD
-from thinwire.outer import Adopt, Average, DelayedNesterov, Nesterov, Outer
+from thinwire.outer import Adopt, Average, DelayedNesterov, Isotropic, Nesterov, Outer
 from thinwire.presets import (
     PRESETS,
     Preset,
@@ -70,6 +70,7 @@ from thinwire.presets import (
     deep_squeeze,
     diloco,
     ef_sign_sgd,
+    isoloco,
     local_sgd,
     marsit,
     qprsgd_gossip,
@@ -143,6 +144,7 @@ __all__ = [
     "HubGroup",
     "Hypercube",
     "Identity",
+    "Isotropic",
     "Key",
     "Ledger",
     "Levels",
@@ -203,6 +205,7 @@ __all__ = [
     "diloco",
     "ef_sign_sgd",
     "init_process_group",
+    "isoloco",
     "join",
     "local_sgd",
     "marsit",

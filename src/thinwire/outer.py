@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
+from glob import escape
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.base import host
-from thinwire.base.arguments import in_range, whole
+from thinwire.base.arguments import in_range, of_kind, whole
+from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.value import Value
+from thinwire.errors import ConfigError
+from thinwire.kernels.polar import flatten_spectrum
 
 OuterState = dict[str, Tensor]
 
@@ -36,6 +41,18 @@ class Outer(Value, ABC):
             anchor: (d,) float32.
             direction: (d,) float32, the mean pseudo-gradient, in parameter units.
             state: what `init` or the last step returned.
+        """
+
+    def for_model(self, model: nn.Module) -> Outer:
+        """Returns this step with what it must know of a model's layers, as settings."""
+        return self
+
+    def shape_direction(self, direction: Tensor, spans: Spans) -> None:
+        """Changes the mean update of whole tensors in place, before the step; by default not.
+
+        Args:
+            direction: (spans.d,) float32.
+            spans: its tensors, or a rank's shards of them.
         """
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
@@ -77,6 +94,117 @@ class Average(Outer):
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
         anchor.sub_(direction if self.lr == 1 else direction.mul_(host.float_(self.lr)))
+
+
+def shapes_directions(outer: Outer) -> bool:
+    """Returns whether an outer step needs whole tensors and their shapes."""
+    return (
+        getattr(type(outer), "shape_direction", Outer.shape_direction) is not Outer.shape_direction
+    )
+
+
+NARROWEST, LONGEST = 32, 16
+"""`Isotropic` evens out matrices whose sides are at least so long, and at most so unequal."""
+
+
+@dataclass(frozen=True, repr=False)
+class Isotropic(Outer):
+    """Gives all singular values of each hidden matrix's mean update their mean, then steps by `lr`.
+
+    Averaging after local steps shrinks the directions in which workers disagree; this restores
+    them. It sends no byte more, keeps no state, and replicas stay bit-identical on all devices.
+
+    A convolution counts as a matrix with one row for each output channel. These take the plain
+    step `plain_lr` instead: vectors; embeddings and an output layer of their shape; matrices with a
+    side under 32, or with one side over 16 times the other, as most adapters have. Each rank of a
+    site evens out its own rows, so the result depends on the number of ranks.
+
+    Args:
+        lr: the outer learning rate of hidden matrices.
+        plain_lr: that of all other tensors.
+        tile: matrices are evened out in tiles of at most `tile` by 4 `tile` entries. The work for
+            an entry grows with it.
+        plain: patterns of further names that take the plain step, such as ("*head*",). `LocalSGD`
+            adds the embeddings of a module; of bare parameters it cannot know them.
+
+    Example:
+        >>> from thinwire.base.flat import Spans
+        >>> direction = torch.ones(3)
+        >>> Isotropic(plain_lr=2.0).shape_direction(direction, Spans.of(3))
+        >>> direction
+        tensor([2., 2., 2.])
+
+    Source: IsoLoCo (arXiv 2607.03011).
+    Differs: five Newton-Schulz steps on rounded factors take the place of an exact decomposition.
+    """
+
+    lr: float = 2.5
+    plain_lr: float = 1.0
+    tile: int = 1024
+    plain: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        in_range(self, "lr", self.lr, 0.0, 1e6)
+        in_range(self, "plain_lr", self.plain_lr, 0.0, 1e6)
+        whole(self, "tile", self.tile, NARROWEST, 1 << 14)
+        of_kind(self, "plain", self.plain, tuple)
+        for pattern in self.plain:
+            of_kind(self, "each of plain", pattern, str)
+
+    def for_model(self, model: nn.Module) -> Outer:
+        tables = [
+            m.weight for m in model.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag)
+        ]
+        last = [p for p in model.parameters() if p.dim() == 2][-1:]
+        tables += [p for p in last if any(p.shape == table.shape for table in tables)]
+        ids = {id(p) for p in tables if p.requires_grad}
+        names = [escape(unwrapped_name(n)) for n, p in model.named_parameters() if id(p) in ids]
+        return replace(self, plain=tuple(dict.fromkeys((*self.plain, *names))))
+
+    def init(self, anchor: Tensor) -> OuterState:
+        return {}
+
+    def shape_direction(self, direction: Tensor, spans: Spans) -> None:
+        for t, piece in enumerate(torch.split(direction, list(spans.sizes))):
+            hidden = self._is_hidden(spans, t)
+            if hidden:
+                for tile in self._tiles(piece.view(spans.shapes[t][0], -1)):
+                    flatten_spectrum(tile)
+            if (rate := self.lr if hidden else self.plain_lr) != 1:
+                piece.mul_(host.float_(rate))
+
+    def _is_hidden(self, spans: Spans, t: int) -> bool:
+        name, shape, size = unwrapped_name(spans.names[t]), spans.shapes[t], spans.sizes[t]
+        if len(shape) < 2 or not size or any(fnmatchcase(name, pattern) for pattern in self.plain):
+            return False
+        # A shard counts with the rows of the whole tensor.
+        columns = size // shape[0]
+        short, long = sorted(((spans.shares[t][2] if spans.shares else size) // columns, columns))
+        return short >= NARROWEST and long <= LONGEST * short
+
+    def _tiles(self, matrix: Tensor) -> list[Tensor]:
+        wide = matrix if len(matrix) <= matrix.shape[1] else matrix.T
+        down, across = -(-len(wide) // self.tile), -(-wide.shape[1] // (4 * self.tile))
+        return [tile for rows in wide.tensor_split(down) for tile in rows.tensor_split(across, 1)]
+
+    def step(
+        self, anchor: Tensor, direction: Tensor, state: OuterState
+    ) -> tuple[Tensor, OuterState]:
+        """Subtracts a direction that `shape_direction` has made."""
+        return torch.sub(anchor, direction, out=host.like(anchor)), state
+
+    def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
+        anchor.sub_(direction)
+
+
+def check_on_master(owner: object, outer: Outer) -> None:
+    """Raises a ConfigError unless a master or a hub can take this step at every update."""
+    of_kind(owner, "outer", outer, Outer)
+    if shapes_directions(outer):
+        raise ConfigError(
+            f"{type(owner).__name__} steps at each update of a single worker, and {outer!r} needs "
+            "the mean of all: use it in a process group, an elastic group or a bucket"
+        )
 
 
 @dataclass(frozen=True, repr=False)

@@ -37,7 +37,7 @@ from thinwire.exchange import (
 )
 from thinwire.exchange.gossip import Trigger
 from thinwire.exchange.ring import Form
-from thinwire.outer import Adopt, Average, Nesterov, Outer
+from thinwire.outer import Adopt, Average, Isotropic, Nesterov, Outer
 from thinwire.topology import RingGraph, Topology
 
 
@@ -89,6 +89,22 @@ def qsparse_local_sgd(
     C = _sparse(compressor, density)
     outer = Nesterov(lr=1.0, momentum=outer_momentum) if outer_momentum else Average()
     return Preset(H=H, compressor=C, exchange=exchange or Auto(), outer=outer)
+
+
+@known_names
+def isoloco(H: HSchedule = 8, lr: float = 2.5) -> Preset:
+    """IsoLoCo with the default's compression: its bytes, and an isotropic outer step.
+
+    For transformers that train from scratch with AdamW. Not for a hub.
+
+    Args:
+        H: local steps per round.
+        lr: the outer learning rate of hidden matrices; see `Isotropic`.
+
+    Source: arXiv 2607.03011.
+    Differs: its authors' code does not compress.
+    """
+    return Preset(H=H, compressor=SPARSE, exchange=Auto(), outer=Isotropic(lr))
 
 
 def _sparse(
@@ -370,6 +386,7 @@ PRESETS: dict[str, Callable[..., Preset]] = {
         local_sgd,
         diloco,
         sparseloco,
+        isoloco,
         vanilla,
         qprsgd_ring,
         qprsgd_gossip,

@@ -12,6 +12,7 @@ from exchange.law_cases import (
     EXCHANGES,
     NAMES,
     OTHER_SETTINGS,
+    ISOTROPIC,
     OUTERS,
     PEERS,
     SETTINGS,
@@ -31,7 +32,7 @@ settings = pytest.mark.parametrize("setting", SETTINGS, ids=repr)
     [
         (Compressor, COMPRESSORS),
         (tw.Exchange, (*EXCHANGES, *PEERS, WITHOUT)),
-        (tw.Outer, (*OUTERS, tw.Adopt())),
+        (tw.Outer, (*OUTERS, tw.Adopt(), ISOTROPIC)),
         (Value, SETTINGS),
     ],
     ids=["compressors", "exchanges", "outers", "settings"],

@@ -187,12 +187,14 @@ OTHER_SETTINGS: tuple[Value, ...] = (
 
 HUB_OUTERS: tuple[tw.Outer, ...] = (tw.Adopt(), tw.DelayedNesterov(every=3))
 """Outer steps that are no torch optimizer's."""
+ISOTROPIC = tw.Isotropic(2.0, plain=("*head*",))
+"""It needs the shapes of tensors, and has its own laws in test_algorithm_isotropic.py."""
 
 WITHOUT = ExcludingRanks(tw.Server(), (0, 2))
 """A round of another exchange, no exchange of its own."""
 
 SETTINGS: tuple[Value, ...] = (
-    *COMPRESSORS, *EXCHANGES, *PEERS, WITHOUT, *OUTERS, *HUB_OUTERS, *OTHER_SETTINGS,
+    *COMPRESSORS, *EXCHANGES, *PEERS, WITHOUT, *OUTERS, *HUB_OUTERS, ISOTROPIC, *OTHER_SETTINGS,
 )  # fmt: skip
 
 NAMES = {

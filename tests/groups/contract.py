@@ -40,6 +40,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "`fragments`": (YES, YES, REFUSED, REFUSED),
     '`buffers="average"`': (YES, YES, REFUSED, REFUSED),
     "a warning if workers train on the same batches": (YES, YES, YES, "in the hub's log"),
+    "`isoloco()`": (YES, YES, YES, REFUSED),
     "`attach`": ALL,
     "Trainer, Lightning, Accelerate: one model, from different batches": ALL,
     "their checkpoints hold the agreed model; stop and resume": ALL,

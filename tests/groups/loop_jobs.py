@@ -248,3 +248,14 @@ def has_two_optimizers(me: Me) -> dict[str, Any]:
             optimizer.step()
     saved = values(model.state_dict().values())
     return {"agreed": agreed, "saved": saved, "own": values(model.parameters())}
+
+
+def trains_a_hidden_matrix(me: Me, **settings: Any) -> dict[str, Any]:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(16, 64), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 2))
+    loop = Loop(me, model, **settings)
+    loop.train(2)
+    before = model[1].weight.detach().clone()
+    loop.train(3)
+    singular = torch.linalg.svdvals(model[1].weight.detach() - before)
+    return {"weight": model[1].weight.tolist(), "spread": float(singular[0] / singular.median())}

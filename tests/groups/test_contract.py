@@ -13,6 +13,8 @@ from contract import REFUSED, TABLE, YES, cell, markdown
 from ways import net, run_of
 
 import thinwire as tw
+from thinwire.base.store import open_store
+from thinwire.bucket.reader import newest_model
 
 START, LOADED = (jobs.values(net(seed).parameters()) for seed in (0, 7))
 
@@ -42,6 +44,20 @@ def test_the_default_preset_trains(way, promise, tmp_path) -> None:
         check_learned(way, [each["agreed"] for each in run.values(jobs.trains)])
     assert "workers train 610 parameters" in run.logs[0]
     assert "identical" not in "".join(run.logs)
+
+
+@cell("`isoloco()`")
+def test_the_isotropic_step_keeps_replicas_equal(way, promise, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        if promise == REFUSED:
+            check_refused_at_start(run, "leave it out", outer=tw.Isotropic())
+            return
+        first, second = run.values(jobs.trains_a_hidden_matrix, outer=tw.Isotropic())
+    assert first == second
+    assert first["spread"] < 3
+    if way == "bucket":
+        _, model = newest_model(open_store(tmp_path / "bucket"))
+        assert model["1.weight"].tolist() == first["weight"]
 
 
 @cell("`attach`")

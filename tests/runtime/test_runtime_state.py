@@ -30,6 +30,7 @@ PRESETS: dict[str, tw.Preset] = {
     "local_sgd": tw.local_sgd(H=3),
     "diloco": tw.diloco(H=2),
     "sparseloco": tw.sparseloco(H=3),
+    "isoloco": tw.isoloco(H=3),
     "vanilla": tw.vanilla(),
     "vanilla delegated": tw.vanilla(delegate=True),
     "qprsgd_ring": tw.qprsgd_ring(H=3),

@@ -17,6 +17,7 @@ PRESETS: dict[str, tw.Preset] = {
     "local_sgd": tw.local_sgd(H=2),
     "diloco": tw.diloco(H=2),
     "sparseloco": tw.sparseloco(H=2),
+    "isoloco": tw.isoloco(H=2),
     "vanilla": tw.vanilla(),
     "qprsgd_ring": tw.qprsgd_ring(H=2),
     "qprsgd_gossip": tw.qprsgd_gossip(H=2),

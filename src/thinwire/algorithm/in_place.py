@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import signal
 import threading
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -18,10 +19,11 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.algorithm.one_round import RoundState
-from thinwire.base.flat import Difference
+from thinwire.base import host
+from thinwire.base.flat import Difference, Spans
 from thinwire.exchange import Exchange, RoundContext
-from thinwire.exchange.outcome import Outcome, Streaming
-from thinwire.outer import Average, Outer, OuterState
+from thinwire.exchange.outcome import Outcome, Streaming, Tile
+from thinwire.outer import Average, Outer, OuterState, shapes_directions
 from thinwire.transport.base import CommCoroutine
 
 
@@ -69,8 +71,9 @@ def _apply(outcome: Outcome, delta: Difference, outer: Outer, held: OuterState, 
     )
     # The usual case has a kernel of its own, which reads and writes each vector once.
     at_once = not late and not u.is_halved and all(plain)
-    for tile in outcome.tiles(summed=not (at_once and isinstance(outer, Average))):
-        at = slice(tile.low, tile.high)
+    averages = at_once and isinstance(outer, Average)
+    means = _WholeTensors(outcome.ctx) if shapes_directions(outer) else None
+    for tile in outcome.tiles(summed=not averages):
         if at_once and isinstance(outer, Average) and tile.result.is_plain:
             own = u.piece(tile.low, tile.high).for_kernels()
             assert own is not None
@@ -78,14 +81,42 @@ def _apply(outcome: Outcome, delta: Difference, outer: Outer, held: OuterState, 
             kernels.active(device).apply_updates(own, tile.sent, tile.updates, count, outer.lr)
             continue
         tile.update_residual(u)
-        outer.step_in_place(
-            delta.anchor[at], tile.mean(), {name: v[at] for name, v in held.items()}
-        )
-        if not late:
-            delta.write_anchor(tile.low, tile.high)
+        ready = [(tile.low, tile.mean())] if means is None else means.shaped(tile, outer)
+        for low, mean in ready:
+            at = slice(low, low + len(mean))
+            outer.step_in_place(delta.anchor[at], mean, {name: v[at] for name, v in held.items()})
+            if not late:
+                delta.write_anchor(at.start, at.stop)
+        # Before the next tile's mean takes memory.
+        ready, mean = [], host.empty(0)
     for p in delta.tensors if at_once else ():
         # Kernels write behind torch's back, and a graph that holds the old values must notice.
         torch.autograd.graph.increment_version(p)
+
+
+class _WholeTensors:
+    """Collects the means of tiles until they cover a tensor; holds one tensor at a time."""
+
+    def __init__(self, ctx: RoundContext) -> None:
+        self._spans, self._device = ctx.spans, ctx.device
+        self._open = host.empty(0)
+
+    def shaped(self, tile: Tile, outer: Outer) -> Iterator[tuple[int, Tensor]]:
+        """Yields where each tensor begins that ends in this tile, and its shaped direction."""
+        spans, mean, starts = self._spans, tile.mean(), self._spans.offsets
+        for t in range(bisect_right(starts, tile.low) - 1, bisect_left(starts, tile.high)):
+            low, high = max(starts[t], tile.low), min(starts[t + 1], tile.high)
+            whole = mean[low - tile.low : high - tile.low]
+            if len(whole) < spans.sizes[t]:
+                if low == starts[t]:
+                    self._open = host.empty(spans.sizes[t], device=self._device)
+                self._open[low - starts[t] : high - starts[t]] = whole
+                if high < starts[t + 1]:
+                    return
+                whole, self._open = self._open, host.empty(0)
+            one = Spans(spans.names[t : t + 1], spans.shapes[t : t + 1], spans.shares[t : t + 1])
+            outer.shape_direction(whole, one)
+            yield starts[t], whole
 
 
 @contextmanager

@@ -27,9 +27,10 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from thinwire.base import flat
+from thinwire.base import flat, host
+from thinwire.base.flat import Spans
 from thinwire.exchange import Exchange, ExchangeState, RoundContext
-from thinwire.outer import Outer, OuterState
+from thinwire.outer import Outer, OuterState, shapes_directions
 from thinwire.transport.base import CommCoroutine
 
 
@@ -77,5 +78,16 @@ def one_round(
     direction, exchange_state = yield from exchange.round(
         state.anchor, delta, state.exchange_state, ctx
     )
-    anchor, outer_state = outer.step(state.anchor, direction, state.outer)
+    anchor, outer_state = outer_step(outer, state.anchor, direction, state.outer, ctx.spans)
     return RoundState(anchor, exchange_state, outer_state, state.round + 1)
+
+
+def outer_step(
+    outer: Outer, anchor: Tensor, direction: Tensor, state: OuterState, spans: Spans
+) -> tuple[Tensor, OuterState]:
+    """Returns the new anchor and the outer step's state."""
+    if shapes_directions(outer):
+        # The direction may be a received payload that others still read.
+        direction = host.like(direction).copy_(direction)
+        outer.shape_direction(direction, spans)
+    return outer.step(anchor, direction, state)

@@ -372,3 +372,16 @@ def _subtract_there(anchor: Tensor, vector: Tensor, each: Sequence[Triple]) -> N
             block = []
         if triple is not None:
             block.append(triple)
+
+
+WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
+"""Prefixes that wrappers put into tensor names, anywhere in a model."""
+
+
+def unwrapped_name(name: str) -> str:
+    """Returns a tensor's name without the prefixes of wrappers."""
+    for wrapper in WRAPPERS:
+        name = name.replace(wrapper, "")
+    while name.startswith("module."):
+        name = name.removeprefix("module.")
+    return name

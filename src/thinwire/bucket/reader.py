@@ -12,8 +12,9 @@ from zipfile import BadZipFile, ZipFile
 import torch
 from torch import Tensor
 
+from thinwire.algorithm.one_round import outer_step
 from thinwire.base import host
-from thinwire.base.flat import Spans
+from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.rng import Key
 from thinwire.base.store import Store
 from thinwire.base.value import Value
@@ -26,7 +27,6 @@ from thinwire.bucket.states import read_state
 from thinwire.errors import ConfigError, FrameError
 from thinwire.exchange import RoundContext
 from thinwire.exchange.partial_gather import mean_of_listed
-from thinwire.replica.parameters import unwrapped_name
 from thinwire.runtime.catch_up import StateTransfer
 from thinwire.snapshots.export import Exported
 
@@ -221,5 +221,5 @@ def _replayed(
             direction = mean_of_listed(frames, now, bound)
         except FrameError as error:
             return round, anchor, f"rounds/{round} cannot be read: {error}"
-        anchor, outer_state = outer.step(anchor, direction, outer_state)
+        anchor, outer_state = outer_step(outer, anchor, direction, outer_state, spans)
         round, last = round + 1, listed

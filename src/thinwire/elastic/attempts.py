@@ -42,6 +42,7 @@ from thinwire.algorithm.ledger import fold
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind, one_of, whole
+from thinwire.base.flat import Spans
 from thinwire.elastic.history import Attempt, AttemptLog, History, TermId
 from thinwire.elastic.meet import (
     DONE_PART,
@@ -588,6 +589,10 @@ class Scaled:
 
     def __init__(self, outer: Outer, share: float) -> None:
         self._outer, self._share = outer, host.float_(share)
+
+    def shape_direction(self, direction: Tensor, spans: Spans) -> None:
+        """Does what the agreed step does to the direction."""
+        self._outer.shape_direction(direction, spans)
 
     def step(
         self, anchor: Tensor, direction: Tensor, state: OuterState

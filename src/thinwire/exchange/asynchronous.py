@@ -41,7 +41,7 @@ from thinwire.exchange.hub import (
     encode_values,
     max_anchor_bytes,
 )
-from thinwire.outer import Average, Outer, OuterState
+from thinwire.outer import Average, Outer, OuterState, check_on_master
 from thinwire.transport.base import CommCoroutine, Recv, Send, sendrecv
 from thinwire.wire.body import unpack
 from thinwire.wire.frame import HEADER, Kind, seal, unseal
@@ -87,7 +87,7 @@ class Asynchronous(Exchange):
 
     def __post_init__(self) -> None:
         of_kind(self, "feedback", self.feedback, Feedback, NoFeedback)
-        of_kind(self, "outer", self.outer, Outer)
+        check_on_master(self, self.outer)
         whole(self, "root", self.root, 0, 65535)
 
     def check(self, compressor: Compressor, spans: Spans) -> None:

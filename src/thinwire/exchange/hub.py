@@ -41,7 +41,7 @@ from thinwire.exchange.base import (
 )
 from thinwire.exchange.failure import NONFINITE_BODY
 from thinwire.exchange.server import MASTER_PART
-from thinwire.outer import Average, Outer
+from thinwire.outer import Average, Outer, check_on_master
 from thinwire.transport.base import Recv, Send, sendrecv
 from thinwire.wire.body import Reader, as_bytes, pack_sparse, unpack, unpack_entries
 from thinwire.wire.frame import HEADER, Address, Kind, address_of, kind_of, unseal
@@ -264,7 +264,7 @@ class Hub(Exchange):
 
     def __post_init__(self) -> None:
         of_kind(self, "feedback", self.feedback, Feedback, NoFeedback)
-        of_kind(self, "outer", self.outer, Outer)
+        check_on_master(self, self.outer)
         of_kind(self, "counting", self.counting, Counting)
         of_kind(self, "staleness", self.staleness, Staleness)
         of_kind(self, "downlink", self.downlink, Exact, Stream, PerWorker)

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import torch
 
+from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError
 from thinwire.hub.alike import files_in
 from thinwire.hub.core import Core
 from thinwire.hub.journal import Journal
 from thinwire.hub.settings import HubSettings, spans_of
 from thinwire.hub.state import about_of, decode
-from thinwire.replica.parameters import unwrapped_name
 from thinwire.snapshots.export import Exported
 
 TRIES = 5

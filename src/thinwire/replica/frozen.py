@@ -14,7 +14,8 @@ from isal.isal_zlib import crc32
 from torch import Tensor, nn
 
 from thinwire.base import host, piecewise
-from thinwire.replica.parameters import Given, tensors_of, unwrapped_name
+from thinwire.base.flat import unwrapped_name
+from thinwire.replica.parameters import Given, tensors_of
 from thinwire.replica.site import Named, is_sharded, local
 
 SAMPLE = 256

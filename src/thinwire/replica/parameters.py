@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from thinwire.base import piecewise
+from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import objects_of
 from thinwire.errors import ConfigError
 from thinwire.replica.site import Named, Site, is_sharded, local
@@ -150,19 +151,6 @@ def unwrapped(described: list[list[str]]) -> list[list[str]]:
         [['weight', '(3,)'], ['bias', '(1,)']]
     """
     return [[unwrapped_name(name), *rest] for name, *rest in described]
-
-
-WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
-"""Prefixes that wrappers put into tensor names, anywhere in a model."""
-
-
-def unwrapped_name(name: str) -> str:
-    """Returns a tensor's name without the prefixes of wrappers."""
-    for wrapper in WRAPPERS:
-        name = name.replace(wrapper, "")
-    while name.startswith("module."):
-        name = name.removeprefix("module.")
-    return name
 
 
 def described(named: Named, part: str, site: Site | None = None) -> list[list[str]]:

@@ -93,6 +93,8 @@ class Worker:
         self.members = members
         of_kind(OWNER, "optimizer", self.inner, torch.optim.Optimizer)
         settings.check(site.size)
+        if isinstance(given, nn.Module):
+            self.settings = settings = replace(settings, outer=settings.outer.for_model(given))
         named, buffers = named_parameters(given), named_buffers(given, settings.buffers)
         check_same(named, self.inner)
         check_finite(named)

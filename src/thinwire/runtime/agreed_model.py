@@ -26,9 +26,10 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import flat, host, piecewise
+from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import objects_of
 from thinwire.errors import ConfigError
-from thinwire.replica.parameters import Given, unwrapped_name
+from thinwire.replica.parameters import Given
 from thinwire.replica.site import Named, held_as, local
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.runtime.modes import Modes

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import nn
 
+from thinwire.base.flat import unwrapped_name
 from thinwire.replica.frozen import is_quantized
-from thinwire.replica.parameters import unwrapped_name
 
 NOTES = "thinwire.json"
 """Not a file for others, but notes for the export: "adapters" and "quantized"."""

@@ -17,13 +17,14 @@ from torch import Tensor, nn
 
 from thinwire.base import host
 from thinwire.base.files import Content
+from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
 from thinwire.exchange.base import ExchangeState
 from thinwire.exchange.consensus import mismatch, mismatch_with_saved
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.frozen import quantized_sums
-from thinwire.replica.parameters import unwrapped, unwrapped_name
+from thinwire.replica.parameters import unwrapped
 from thinwire.replica.site import is_sharded
 from thinwire.snapshots.beside import files_beside
 from thinwire.snapshots.draws import Draws

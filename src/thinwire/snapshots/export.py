@@ -20,11 +20,11 @@ from torch import Tensor, nn
 
 from thinwire.base import host
 from thinwire.base.files import write_atomically
+from thinwire.base.flat import unwrapped_name
 from thinwire.base.value import Value
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
 from thinwire.optimizer import LocalSGD
-from thinwire.replica.parameters import unwrapped_name
 from thinwire.replica.site import is_sharded
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.snapshots.beside import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NOTES, files_beside

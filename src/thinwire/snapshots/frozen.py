@@ -17,9 +17,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from thinwire.base import piecewise
+from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError
 from thinwire.replica.frozen import is_quantized
-from thinwire.replica.parameters import unwrapped_name
 from thinwire.replica.site import is_sharded, local, span_of
 from thinwire.snapshots.folder import Folder
 

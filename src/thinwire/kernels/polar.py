@@ -1,0 +1,99 @@
+"""Evens out the singular values of a matrix, bit-identically on every CPU and device.
+
+An SVD, or a product of float matrices, depends on the order of its sums, and so on the processor
+and the number of threads. Here each factor is first rounded to whole numbers up to 128, times a
+power of two for each row. Sums of 1024 such products stay within 2^24, so they are exact in float32
+in any order, and also where a device multiplies in TF32 or bfloat16. All other steps are single
+IEEE operations, or `norms` with its fixed order.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.base import host
+
+TERMS = 1024
+"""The most products in one exact sum: 128 * 128 * 1024 = 2^24."""
+STEPS = ((3.4445, -4.775, 2.0315),) * 5
+"""The coefficients of each Newton-Schulz step, as Muon has them."""
+TINY = 2.0**-50
+"""Rows of a smaller magnitude round to zero, so that no product is subnormal."""
+EXPONENT, ONE = 0x7F800000, 0x3F800000
+"""The bits of a float32 that hold its exponent, and the bits of 1.0."""
+
+
+def flatten_spectrum(M: Tensor) -> None:
+    """Gives all singular values of a matrix about their mean, in place.
+
+    X = U V^T by Newton-Schulz steps; M = X <X, M> / <X, X>, the multiple of X nearest to M. Rows
+    and columns that are zero stay zero.
+
+    Cost: 5 (4 r + 2 r^2 / c) operations an entry, for r <= c rows and columns; five copies of M.
+
+    Args:
+        M: (r, c) float32; it may be a view.
+
+    Example:
+        >>> M = torch.diag(torch.tensor([3.0, 2.0, 1.0]))
+        >>> flatten_spectrum(M)
+        >>> bool(M.diagonal().max() < 1.7 * M.diagonal().min())
+        True
+    """
+    wide = M if len(M) <= M.shape[1] else M.T
+    X = wide.clone(memory_format=torch.contiguous_format)
+    size = _norm(X)
+    if not 1e-30 < size < 1e30:
+        return
+    first = X.mul_(host.float_(1 / size)).clone()
+    # A round may run inside the program's autocast, which would round the sums.
+    with torch.autocast(M.device.type, enabled=False):
+        for a, b, c in STEPS:
+            X = _step(X, a, b, c)
+    # <X, first> from three norms, whose sums have a fixed order; `first` has the norm 1.
+    length = _norm(X)
+    inner = (_norm(first.mul_(host.float_(length)).add_(X)) ** 2 - 2 * length**2) / (2 * length)
+    # The sign of a zero depends on the order of a sum; adding 0 makes it positive.
+    wide.copy_(X.mul_(host.float_(size * inner / length**2)).add_(0.0))
+
+
+def _step(X: Tensor, a: float, b: float, c: float) -> Tensor:
+    """Returns a X + (b A + c A^2) X, with A = X X^T; overwrites X."""
+    rows = _whole(X, 1)
+    A = _product(rows, rows)
+    del rows
+    # The diagonal is far larger than the rest, and would leave it only a few levels.
+    D = A.diagonal().clone()
+    A.fill_diagonal_(0)
+    rest = _whole(A, 1)
+    # A^2 = rest^2 + D rest + rest D + D^2.
+    B = _product(rest, rest).mul_(host.float_(c))
+    B.add_(A.mul_((D[:, None] + D).mul_(host.float_(c)).add_(host.float_(b))))
+    diagonal = (D * host.float_(c)).add_(host.float_(b)).mul_(D).add_(B.diagonal())
+    B.fill_diagonal_(0)
+    columns, scales = _whole(X, 0)
+    mixed = _product(_whole(B, 1), (columns.T, scales.T))
+    return X.mul_(diagonal.add_(host.float_(a))[:, None]).add_(mixed)
+
+
+def _whole(X: Tensor, along: int) -> tuple[Tensor, Tensor]:
+    """Returns whole numbers up to 128, and a power of two for each row (1) or column (0)."""
+    largest = torch.maximum(X.amax(along, keepdim=True), X.amin(along, keepdim=True).neg_())
+    bits = largest.clamp_(min=TINY).view(torch.int32) & EXPONENT
+    inverse = (2 * ONE - bits).view(torch.float32)
+    return torch.mul(X, inverse.mul_(64)).round_(), bits.view(torch.float32).mul_(1 / 64)
+
+
+def _product(left: tuple[Tensor, Tensor], right: tuple[Tensor, Tensor]) -> Tensor:
+    """Returns left @ right^T, of two matrices that are given as whole numbers and row scales."""
+    (P, p), (Q, q) = left, right
+    total = P[:, :TERMS] @ Q[:, :TERMS].T
+    for at in range(TERMS, P.shape[1], TERMS):
+        total.add_(P[:, at : at + TERMS] @ Q[:, at : at + TERMS].T)
+    return total.mul_(p).mul_(q.T)
+
+
+def _norm(X: Tensor) -> float:
+    return float(kernels.active(X.device).norms(X.view(-1), host.ints([0, X.numel()]), "l2"))
