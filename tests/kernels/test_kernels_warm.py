@@ -86,6 +86,12 @@ def test_the_process_that_compiles_beside_ends_with_the_first(tmp_path: Path, en
     while not children.read_text() and time.monotonic() < until:
         time.sleep(0.05)
     (beside,) = map(int, children.read_text().split())
+    # Not before it runs Python: until then the first is inside `Popen`, and has no handle to it.
+    while time.monotonic() < until and not (
+        b"compile_others" in Path(f"/proc/{beside}/cmdline").read_bytes()
+        and "libtorch" in Path(f"/proc/{beside}/maps").read_text()
+    ):
+        time.sleep(0.05)
     while warming.poll() is None and time.monotonic() < until:
         # Python passes over one that comes amid a callback of the compiler's. Another must not
         # come while it ends the second process, which takes a busy machine seconds.

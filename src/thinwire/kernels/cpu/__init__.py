@@ -171,6 +171,7 @@ def _beside() -> Iterator[None]:
             process.wait()
         finally:
             process.kill()
+            process.wait()  # After Ctrl-C, `with` waits only a quarter of a second.
 
 
 def compile_others() -> None:
