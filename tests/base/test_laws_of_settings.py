@@ -10,9 +10,9 @@ import pytest
 from exchange.law_cases import (
     COMPRESSORS,
     EXCHANGES,
+    ISOTROPIC,
     NAMES,
     OTHER_SETTINGS,
-    ISOTROPIC,
     OUTERS,
     PEERS,
     SETTINGS,
