@@ -33,6 +33,7 @@ import torch.distributed as dist
 from thinwire.base import host
 from thinwire.base.watch import WINDOW, Deadline
 from thinwire.errors import ALL
+from thinwire.transport.barriers import Barriers, current_collective, listed
 
 LOG = logging.getLogger("thinwire")
 Kind = Literal["made", "posted", "asked", "joined"]
@@ -128,7 +129,7 @@ class Progress:
         whom = [r for r in self.ranks if r != own] if wait[1] == ALL else [self.ranks[wait[1]]]
         LOG.log(
             level, "rank %d %s, and has waited %.0f s for %s", own, self.place, self._waited,
-            _listed(whom),
+            listed(whom),
         )  # fmt: skip
 
     def judge(self, problem: str) -> None:
@@ -161,10 +162,12 @@ class Waits:
     Args:
         store: the store that all processes share.
         rank: this process's global rank.
+        size: the number of processes.
     """
 
-    def __init__(self, store: Any, rank: int) -> None:
+    def __init__(self, store: Any, rank: int, size: int = 1) -> None:
         self._store, self._rank = store, rank
+        self._barriers = Barriers(store, rank, size)
         self._runs: WeakSet[Progress] = WeakSet()
         self._threads: set[int] = set()
         self._written: Wait | None = None
@@ -184,6 +187,8 @@ class Waits:
         runs = list(self._runs)
         self._threads |= {progress.thread for progress in runs}
         late = [progress for progress in runs if progress.is_late()]
+        # A run names its own waits.
+        self._barriers.look(None if late else current_collective(), TICK, LONG)
         if self._written is not None and all(p.wait is not self._written for p in late):
             self._store.set(_key(self._rank), "null")
             self._written = None
@@ -317,7 +322,7 @@ def waits_of_this_process() -> Waits:
     world = dist.group.WORLD
     if world not in _WAITS:
         store = dist.distributed_c10d._get_default_store()
-        _WAITS[world] = Waits(store, dist.get_rank())
+        _WAITS[world] = Waits(store, dist.get_rank(), dist.get_world_size())
     return _WAITS[world]
 
 
@@ -384,7 +389,7 @@ def waiting(where: str) -> Iterator[None]:
     began = time.monotonic()
 
     def name() -> None:
-        whom = _listed([other for other in range(N) if other != rank])
+        whom = listed([other for other in range(N) if other != rank])
         seconds = time.monotonic() - began
         LOG.warning("rank %d has waited %.0f s for %s %s", rank, seconds, whom, where)
 
@@ -394,12 +399,6 @@ def waiting(where: str) -> Iterator[None]:
         yield
     finally:
         over.set()
-
-
-def _listed(ranks: list[int]) -> str:
-    more = f" and {len(ranks) - 8} more" if len(ranks) > 8 else ""
-    named = ", ".join(map(str, ranks[:8]))
-    return f"rank {named}" if len(ranks) == 1 else f"one or more of ranks {named}{more}"
 
 
 def repeated(call: Callable[[], None], seconds: float) -> threading.Event:

@@ -1,0 +1,95 @@
+"""Names the ranks that a barrier of the program, or of its trainer, waits for.
+
+torch's collectives say nothing until their timeout. So a thread looks where the main thread stands.
+A rank that stays inside a collective writes that into the store, and after `LONG` seconds it logs
+the ranks that have not.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from typing import Any
+
+LOG = logging.getLogger("thinwire")
+NOTED = 3.0
+"""Seconds inside a collective after which other ranks can see that this one is there."""
+
+
+class Barriers:
+    """Watches the collectives that the main thread of this process calls.
+
+    Args:
+        store: the store that all processes share.
+        rank: this process's global rank.
+        size: the number of processes.
+    """
+
+    def __init__(self, store: Any, rank: int, size: int) -> None:
+        self._store, self._rank, self._size = store, rank, size
+        self._call: tuple[str, int] | None = None
+        self._waited = self._named = 0.0
+        self._written = False
+
+    def look(self, call: tuple[str, int] | None, seconds: float, long: float) -> None:
+        """Notes where the main thread stands, and logs a long wait.
+
+        Args:
+            call: what `current_collective` returns.
+            seconds: since the last look.
+            long: seconds after which a wait is logged, and again after twice as many.
+        """
+        before, self._call = self._call, call
+        if call is None or call != before:
+            if self._written:
+                self._store.set(_key(self._rank), "")
+            self._waited, self._named, self._written = 0.0, 0.0, False
+            return
+        self._waited += seconds
+        if self._waited >= NOTED and not self._written:
+            self._store.set(_key(self._rank), call[0])
+            self._written = True
+        if self._waited < max(long, 2 * self._named):
+            return
+        self._named = self._waited
+        absent = [r for r in range(self._size) if r != self._rank and self._place(r) != call[0]]
+        whom = f"for {listed(absent)}" if absent else "although all ranks have called it"
+        LOG.warning(
+            "rank %d is in torch.distributed.%s, and has waited %.0f s %s",
+            self._rank, call[0], self._waited, whom,
+        )  # fmt: skip
+
+    def _place(self, rank: int) -> str:
+        # `get` would wait for a key that does not exist.
+        return self._store.get(_key(rank)).decode() if self._store.check([_key(rank)]) else ""
+
+
+def current_collective() -> tuple[str, int] | None:
+    """Returns the function of `torch.distributed` in which the main thread stands, or None.
+
+    The number tells one call from the next. The frame itself would keep its tensors alive.
+    """
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    if frame is None or not frame.f_globals.get("__name__", "").startswith("torch.distributed."):
+        return None
+    name = frame.f_code.co_name
+    return (name, id(frame)) if name in _COLLECTIVES else None
+
+
+_COLLECTIVES = frozenset({
+    "barrier", "monitored_barrier", "broadcast", "reduce", "all_reduce", "gather", "all_gather",
+    "all_gather_into_tensor", "all_gather_single", "scatter", "reduce_scatter",
+    "reduce_scatter_tensor", "reduce_scatter_single", "all_to_all", "all_to_all_single",
+})  # fmt: skip
+
+
+def listed(ranks: list[int]) -> str:
+    """Returns ranks that are waited for, in words."""
+    more = f" and {len(ranks) - 8} more" if len(ranks) > 8 else ""
+    named = ", ".join(map(str, ranks[:8]))
+    return f"rank {named}" if len(ranks) == 1 else f"one or more of ranks {named}{more}"
+
+
+def _key(rank: int) -> str:
+    return f"thinwire/barriers/{rank}"

@@ -1,0 +1,68 @@
+"""A long wait in a collective of the program is logged, with the ranks that it waits for."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from thinwire.transport import waits
+from thinwire.transport.barriers import Barriers, current_collective
+
+
+def test_it_names_the_ranks_that_are_elsewhere_and_again_after_twice_the_time(caplog) -> None:
+    store = dist.HashStore()
+    ranks = [Barriers(store, rank, 3) for rank in range(3)]
+    for second in range(70):
+        calls = ("barrier", 1), ("barrier", 2), ("barrier", 3) if second < 10 else None
+        for rank, call in zip(ranks, calls, strict=True):
+            rank.look(call, 1.0, 30.0)
+    assert caplog.messages == [
+        f"rank {rank} is in torch.distributed.barrier, and has waited {seconds} s for rank 2"
+        for seconds in (30, 60)
+        for rank in (0, 1)
+    ]
+
+
+def test_many_short_waits_are_no_long_one(caplog) -> None:
+    rank = Barriers(dist.HashStore(), 0, 2)
+    for second in range(100):
+        rank.look(("barrier", second // 20), 1.0, 30.0)
+    assert not caplog.messages
+    assert current_collective() is None
+
+
+@pytest.mark.network
+def test_a_real_barrier_is_seen_by_the_thread_that_watches_runs(caplog, monkeypatch) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(waits, "TICK", 0.05)
+    monkeypatch.setattr(waits, "LONG", 0.2)
+    store, timeout = dist.HashStore(), timedelta(seconds=60)
+
+    def late() -> None:
+        group, until = dist.ProcessGroupGloo(store, 1, 2, timeout), time.monotonic() + 30
+        while not caplog.records and time.monotonic() < until:
+            time.sleep(0.05)
+        group.barrier().wait()
+
+    other = threading.Thread(target=late)
+    other.start()
+    group = dist.ProcessGroup(0, 2)
+    gloo, kind = dist.ProcessGroupGloo(store, 0, 2, timeout), dist.ProcessGroup.BackendType.GLOO
+    group._set_default_backend(kind)
+    group._register_backend(torch.device("cpu"), kind, gloo)
+    progress = waits.Progress("run", "trains", 0, [0, 1], group)
+    waits.Waits(store, 0, 2).add(progress)
+    dist.barrier(group)
+    other.join()
+    progress.group = None
+    assert caplog.records[0].levelno == logging.WARNING
+    assert (
+        caplog.messages[0]
+        == "rank 0 is in torch.distributed.barrier, and has waited 0 s for rank 1"
+    )
