@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from ways import WAYS
 
+WAYS = ("process group", "elastic", "bucket", "hub")
 YES, REFUSED = "yes", "refused"
 ALL = (YES,) * 4
 

@@ -29,7 +29,6 @@ from with_minio import bucket_for
 
 import thinwire as tw
 
-WAYS = ("process group", "elastic", "bucket", "hub")
 H = 2
 PRELOADED = ["preloaded"]
 
@@ -184,7 +183,7 @@ def run_of(
     """Starts what a way needs beside its workers.
 
     Args:
-        way: one of `WAYS`.
+        way: one of `contract.WAYS`.
         folder: for all files of the run.
         N: workers.
         there: how many of them a lighthouse waits for; by default all.
