@@ -114,17 +114,18 @@ class Isotropic(Outer):
     Averaging after local steps shrinks the directions in which workers disagree; this restores
     them. It sends no byte more, keeps no state, and replicas stay bit-identical on all devices.
 
-    A convolution counts as a matrix with one row for each output channel. These take the plain
-    step `plain_lr` instead: vectors; embeddings and an output layer of their shape; matrices with a
-    side under 32, or with one side over 16 times the other, as most adapters have. Each rank of a
-    site evens out its own rows, so the result depends on the number of ranks.
+    A convolution counts as a matrix with one row for each output channel. Vectors, embeddings and
+    an output layer of their shape are not evened out, and step by `plain_lr`. A matrix with a side
+    under 32, or with one side over 16 times the other, takes the mean update as it is: most
+    adapters do, and train as with `Average`. Each rank of a site evens out its own rows, so the
+    result depends on the number of ranks.
 
     Args:
         lr: the outer learning rate of hidden matrices.
-        plain_lr: that of all other tensors.
+        plain_lr: that of vectors and embeddings; by default `lr`.
         tile: matrices are evened out in tiles of at most `tile` by 4 `tile` entries. The work for
             an entry grows with it.
-        plain: patterns of further names that take the plain step, such as ("*head*",). `LocalSGD`
+        plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
             adds the embeddings of a module; of bare parameters it cannot know them.
 
     Example:
@@ -139,13 +140,14 @@ class Isotropic(Outer):
     """
 
     lr: float = 2.5
-    plain_lr: float = 1.0
+    plain_lr: float | None = None
     tile: int = 1024
     plain: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         in_range(self, "lr", self.lr, 0.0, 1e6)
-        in_range(self, "plain_lr", self.plain_lr, 0.0, 1e6)
+        if self.plain_lr is not None:
+            in_range(self, "plain_lr", self.plain_lr, 0.0, 1e6)
         whole(self, "tile", self.tile, NARROWEST, 1 << 14)
         of_kind(self, "plain", self.plain, tuple)
         for pattern in self.plain:
@@ -166,21 +168,13 @@ class Isotropic(Outer):
 
     def shape_direction(self, direction: Tensor, spans: Spans) -> None:
         for t, piece in enumerate(torch.split(direction, list(spans.sizes))):
-            hidden = self._is_hidden(spans, t)
-            if hidden:
-                for tile in self._tiles(piece.view(spans.shapes[t][0], -1)):
+            name, shape = unwrapped_name(spans.names[t]), spans.shapes[t]
+            if len(shape) < 2 or any(fnmatchcase(name, pattern) for pattern in self.plain):
+                piece.mul_(host.float_(self.lr if self.plain_lr is None else self.plain_lr))
+            elif len(piece) and not _is_narrow(spans, t):
+                for tile in self._tiles(piece.view(shape[0], -1)):
                     flatten_spectrum(tile)
-            if (rate := self.lr if hidden else self.plain_lr) != 1:
-                piece.mul_(host.float_(rate))
-
-    def _is_hidden(self, spans: Spans, t: int) -> bool:
-        name, shape, size = unwrapped_name(spans.names[t]), spans.shapes[t], spans.sizes[t]
-        if len(shape) < 2 or not size or any(fnmatchcase(name, pattern) for pattern in self.plain):
-            return False
-        # A shard counts with the rows of the whole tensor.
-        columns = size // shape[0]
-        short, long = sorted(((spans.shares[t][2] if spans.shares else size) // columns, columns))
-        return short >= NARROWEST and long <= LONGEST * short
+                piece.mul_(host.float_(self.lr))
 
     def _tiles(self, matrix: Tensor) -> list[Tensor]:
         wide = matrix if len(matrix) <= matrix.shape[1] else matrix.T
@@ -195,6 +189,13 @@ class Isotropic(Outer):
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
         anchor.sub_(direction)
+
+
+def _is_narrow(spans: Spans, t: int) -> bool:
+    # A shard counts with the rows of the whole tensor.
+    columns = spans.sizes[t] // spans.shapes[t][0]
+    rows = (spans.shares[t][2] if spans.shares else spans.sizes[t]) // columns
+    return min(rows, columns) < NARROWEST or max(rows, columns) > LONGEST * min(rows, columns)
 
 
 def check_on_master(owner: object, outer: Outer) -> None:

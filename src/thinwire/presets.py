@@ -99,7 +99,7 @@ def isoloco(H: HSchedule = 8, lr: float = 2.5) -> Preset:
 
     Args:
         H: local steps per round.
-        lr: the outer learning rate of hidden matrices; see `Isotropic`.
+        lr: the outer learning rate; see `Isotropic`.
 
     Source: arXiv 2607.03011.
     Differs: its authors' code does not compress.

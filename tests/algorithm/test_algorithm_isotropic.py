@@ -100,6 +100,7 @@ def test_only_hidden_matrices_are_evened_out() -> None:
     for name, shape, (given, got) in zip(spans.names, spans.shapes, pairs, strict=True):
         hidden = name in ("hidden.weight", "filters.weight")
         expected = 2 * flattened(given.view(shape[0], -1)) if hidden else given / 2
+        expected = given if name == "adapter.weight" else expected
         assert torch.equal(got, expected.flatten()), name
 
 

@@ -25,6 +25,7 @@ from thinwire.simulate.plan import (
     sent_entries,
     totals,
 )
+from thinwire.simulate.plan_isotropic import isotropic
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
 from thinwire.wire.frame import HEADER
@@ -336,3 +337,14 @@ def test_speeds_recommend_rounds_by_the_clock(tmp_path, capsys) -> None:
     assert timed["equal"] < 0.6 < 0.85 < timed["busy"]
     assert f"tw.Timed(seconds={timed['seconds']:g})" in timed["code"]
     assert timed["code"] in capsys.readouterr().out.replace("    optimizer", "optimizer")
+
+
+def test_the_isotropic_step_costs_a_share_of_the_local_steps_and_needs_a_slow_link() -> None:
+    found = [cost(BY_NAME[name], JOB) for name in ("vanilla, all-reduce", DEFAULT)]
+    few, many = isotropic(JOB, found, tokens=1024), isotropic(JOB, found, tokens=1 << 20)
+    assert few.seconds == 4 * JOB.step == 1024 * many.seconds
+    assert few.H - found[1].H_needed == pytest.approx(9 * 4, abs=1)
+    assert many.H - found[1].H_needed <= 1
+    assert 0.9 <= few.utilisation < 0.91
+    assert isotropic(JOB, found, tokens=1) is None
+    assert isotropic(JOB, [replace(found[0], H_needed=1), found[1]], tokens=4096) is None

@@ -25,6 +25,7 @@ from thinwire_cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan
 
 if TYPE_CHECKING:
     from thinwire.simulate.plan import Cost, Job, Overlapped
+    from thinwire.simulate.plan_isotropic import IsotropicPlan
 
 
 def plan(
@@ -45,6 +46,10 @@ def plan(
             "a run of 10,000."
         ),
     ] = None,
+    tokens: Annotated[
+        str,
+        typer.Option(help="Tokens in one step of a worker, for the cost of isoloco's outer step."),
+    ] = "4096",
     workers: Annotated[
         str | None,
         typer.Option(help="Number of workers. With --measure it is taken from torchrun."),
@@ -127,6 +132,7 @@ def plan(
     step = None if step_time is None else units.seconds(step_time)
     from thinwire.simulate.plan import USUAL_STEPS
 
+    batch = units.count(tokens, "4096 or 32k")
     length = USUAL_STEPS if steps is None else units.count(steps, "936 or 50k")
     if measure:
         shown = {"--workers": workers, "--bandwidth": bandwidth, "--latency": latency}
@@ -149,7 +155,28 @@ def plan(
                 drawn.add("coding", 0)
                 job = replace(job, coding=measured_coding())
                 drawn.finish("coding", "measured on this machine")
+    report(job, batch, each, json, how_coded(coding, measure))
+
+
+def how_coded(coding: bool, measure: bool) -> str:
+    """Returns how the time of coding was found, in words."""
+    if not coding:
+        return "left out"
+    return "measured in rounds of this job" if measure else "measured on this machine, alone"
+
+
+def report(job: Job, batch: int, each: tuple[float, ...], json: Path | None, how: str) -> None:
+    """Compares the methods for a job, and prints the plan.
+
+    Args:
+        job: what is planned for.
+        batch: tokens in one step of a worker.
+        each: the speeds of the machines, if they differ.
+        json: a file that also gets the plan.
+        how: the time of coding was found, in words.
+    """
     from thinwire.simulate.plan import advice, cost, options, overlapped
+    from thinwire.simulate.plan_isotropic import isotropic
 
     listed = options()
     costs = []
@@ -160,6 +187,7 @@ def plan(
             drawn.advance("simulating", "done" if option is listed[-1] else option.name)
     best, H, reason = advice(job, costs)
     beside = overlapped(job, costs)
+    even = isotropic(job, costs, batch)
     by_clock = timed_plan(best, H, job, each)
     if json is not None:
         results = [{**record(c, job), "code": code(c, c.H, job)} for c in costs]
@@ -171,15 +199,16 @@ def plan(
                 "fragments": beside.fragments, "utilisation": beside.utilisation,
                 "code": lines_of(beside.code, job),
             }  # fmt: skip
+        if even is not None:
+            plan["isotropic"] = {**vars(even), "code": lines_of(f"**tw.isoloco(H={even.H})", job)}
         write_json(json, plan | timed_record(best, by_clock, job))
-    how = "left out"
-    if coding:
-        how = "measured in rounds of this job" if measure else "measured on this machine, alone"
     show(job, costs, best, H, reason, how)
     if by_clock is not None:
         show_timed(by_clock, H, timed_code(best, by_clock, job))
     if beside is not None:
         show_overlapped(beside, job)
+    if even is not None:
+        show_isotropic(even, job, batch)
 
 
 def measured_job(
@@ -352,6 +381,21 @@ def lines_of(arguments: str, job: Job) -> str:
     inner = group_code(job.shards) + arguments
     mesh = [] if job.shards == 1 else mesh_code(job.workers, job.shards)
     return "\n".join([*mesh, f"optimizer = tw.LocalSGD(model, optimizer, {inner})"])
+
+
+def show_isotropic(found: IsotropicPlan, job: Job, tokens: int) -> None:
+    """Prints what `isoloco` costs, and what it is for."""
+    console = Console(highlight=False)
+    text = (
+        "For a transformer that trains from scratch with AdamW, take isoloco: it sends the "
+        "default's bytes and reaches a lower loss (recipes/gpt). With steps of "
+        f"{tokens:,} tokens its outer step adds about {units.format_seconds(found.seconds)} to a "
+        f"round, and {size(found.peak_bytes)} beside a copy of the largest tensor. With "
+        f"H = {found.H} the machines are {busy(found.utilisation)} busy."
+    )
+    console.print(textwrap.fill(text, 78))
+    lines = textwrap.indent(lines_of(f"**tw.isoloco(H={found.H})", job), "    ")
+    console.print(f"\n{lines}\n", markup=False, soft_wrap=True)
 
 
 def show_overlapped(found: Overlapped, job: Job) -> None:

@@ -1,0 +1,55 @@
+"""What the isotropic outer step adds to a plan: seconds and memory, and no byte.
+
+Its work is matrix products, like a local step's. So its time is estimated from the step's, which
+holds on a device that the plan does not run on.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from thinwire.outer import Isotropic
+from thinwire.simulate.plan import DEFAULT, Cost, Job
+
+AS_TOKENS = 4096
+"""The outer step takes about as long as a local step on so many tokens, with tiles of full size
+(bench/RESULTS-isotropic.md)."""
+COPIES = 6
+"""Temporaries of the size of a tile."""
+
+
+@dataclass(frozen=True)
+class IsotropicPlan:
+    """The default method with the isotropic outer step.
+
+    Args:
+        H: the fewest local steps a round that keep machines as busy as asked.
+        seconds: that the outer step adds to a round.
+        utilisation: the part of a round of H steps in which machines train.
+        peak_bytes: that it adds to a round's memory, beside one copy of the largest tensor.
+    """
+
+    H: int
+    seconds: float
+    utilisation: float
+    peak_bytes: int
+
+
+def isotropic(job: Job, found: Sequence[Cost], tokens: int) -> IsotropicPlan | None:
+    """Returns the plan for `isoloco`; None if the link is fast enough for DDP, or too slow for it.
+
+    Args:
+        job: what is to be trained.
+        found: the cost of each method.
+        tokens: in one local step of a worker.
+    """
+    plain = next(cost for cost in found if cost.option.name == DEFAULT)
+    seconds = job.step * AS_TOKENS / tokens
+    pause = plain.pause + seconds
+    H = math.ceil(job.utilisation / (1 - job.utilisation) * pause / job.step - 1e-9)
+    if found[0].H_needed == 1 or job.most_H < H:
+        return None
+    tile = min(job.part, 4 * Isotropic().tile ** 2)
+    return IsotropicPlan(H, seconds, H * job.step / (H * job.step + pause), 4 * COPIES * tile)
