@@ -6,6 +6,7 @@ Other bytes are the frames on the busiest link (`thinwire.base.busiest`).
 
     python bench/short_runs.py --data DIR                    # DIR holds MNIST's four files
     python bench/short_runs.py --data DIR --tasks digits --rounds 3 30 --out digits.md
+    python bench/short_runs.py --data DIR --isoloco          # the isotropic outer step, 20 minutes
 
 All of it takes about an hour on one core. Each run is a line of `--log`, so the same command goes
 on where it was stopped.
@@ -73,7 +74,8 @@ FLOORS: dict[str, Any] = {
     "decay 0.95": thinned(decay=0.95),
 }
 """Candidates that differ from the default in long runs."""
-METHODS = MAIN | CANDIDATES | FLOORS
+ISOLOCO = "isoloco"
+METHODS = MAIN | CANDIDATES | FLOORS | {ISOLOCO: tw.isoloco(H)}
 LR = {
     "digits": {"sgd": 0.4, "adamw": 4e-3}, "mnist": {"sgd": 0.2, "adamw": 4e-3},
     "gpt": {"sgd": 0.25, "adamw": 4e-3, "muon": 8e-3}, "distilbert": {"sgd": 0.05, "adamw": 2e-4},
@@ -236,9 +238,14 @@ def run(task: Task, name: str, inner: str, lr: float, rounds: int, seed: int) ->
     first = make()
     models = [first, *(copy.deepcopy(first) for _ in range(N - 1 if method else 0))]
     inners = [inner_optimizers(model, inner, lr) for model in models]
+
+    def trained(rank: int, own: torch.optim.Optimizer) -> Any:
+        # Of a module, `isoloco` knows the embeddings.
+        return models[rank] if len(inners[rank]) == 1 else own.param_groups[0]["params"]
+
     clusters = [
         tw.LockStep([
-            tw.LocalSGD(own.param_groups[0]["params"], own, group=tw.Seat(rank, N), **method)
+            tw.LocalSGD(trained(rank, own), own, group=tw.Seat(rank, N), **method)
             for rank, own in enumerate(of_all)
         ])
         for of_all in (zip(*inners, strict=True) if method else ())
@@ -294,14 +301,6 @@ class Runs:
     def shown(self, row: Row, method: str) -> str:
         return "{:#.4g}, {:.0f}x".format(*self.cell(row, method))
 
-    def verdict(self, row: Row) -> str:
-        """Returns whether the default is within 1 point or 1 % of the better of the other two."""
-        own, *others = (self.cell(row, method)[0] for method in (DEFAULT, EXACT, CONSTANT))
-        accuracy = UNITS[row.task] == "%"
-        behind = max(others) - own if accuracy else 100 * (own / min(others) - 1)
-        unit = "points" if accuracy else "%"
-        return "met" if round(behind, 3) <= 1 else f"**missed**: {behind:.1f} {unit} behind"
-
 
 def table(head: list[str], lines: list[list[Any]]) -> str:
     return "\n".join(f"| {' | '.join(map(str, c))} |" for c in (head, ["---"] * len(head), *lines))
@@ -318,7 +317,7 @@ def page(runs: Runs, rows: list[Row]) -> str:
     main = [
         [
             f"{row.task} ({UNITS[row.task]})", row.rounds, row.inner + ", tuned" * row.tuned,
-            row.seeds, *(runs.shown(row, method) for method in MAIN), runs.verdict(row),
+            row.seeds, *(runs.shown(row, method) for method in MAIN),
         ]
         for row in rows
     ]  # fmt: skip
@@ -332,16 +331,36 @@ def page(runs: Runs, rows: list[Row]) -> str:
         "has the best of three step sizes, chosen with seed 0 on the same held-out data; in the "
         "others all have the middle one. The GPT has 119,040 parameters. Of the pretrained "
         "distilbert the last block is fine-tuned, and one of its 400 test texts is 0.25 points.",
-        "The last three methods are `qsparse_local_sgd` with that argument. The goal: the default "
-        "is at most 1 point of accuracy, or 1 % of the loss, behind the better of the exact mean "
-        "and `density=0.01`.",
-        table(["task", "rounds", "optimizer", "seeds", *MAIN, "goal"], main),
+        "The last three methods are `qsparse_local_sgd` with that argument.",
+        table(["task", "rounds", "optimizer", "seeds", *MAIN], main),
         "## Other candidates",
         "The default keeps the share (r + 1)^-0.75 of the entries in round r, down to a floor of "
         "5 %, in two bits each, without decay. A row names what it does otherwise.",
         beside_default(runs, CANDIDATES, [row for row in rows if row.candidates]),
         "The floor is reached in round 55, so only longer runs show what it does.",
         beside_default(runs, FLOORS, [row for row in rows if row.rounds == 300]),
+    ]
+    return "\n\n".join(parts) + "\n"
+
+
+def isoloco_page(runs: Runs, rows: list[Row]) -> str:
+    """Returns the results of the isotropic outer step, in runs of up to 30 rounds with AdamW."""
+    methods = "DDP", DEFAULT, ISOLOCO
+    lines = [
+        [
+            f"{row.task} ({UNITS[row.task]})", row.rounds, row.inner + ", tuned" * row.tuned,
+            row.seeds, *(runs.shown(row, method) for method in methods),
+        ]
+        for row in rows
+        if row.rounds <= 30 and (row.inner == "adamw" or row.task == "digits")
+    ]  # fmt: skip
+    parts = [
+        "# Short runs with the isotropic outer step",
+        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/short_runs.py --data DIR "
+        f"--isoloco`. {ran_on()}.",
+        "Tasks and tuning are those of [RESULTS-short_runs.md](RESULTS-short_runs.md). Each cell "
+        "has the score, and how many times fewer bytes than under DDP crossed the busiest link.",
+        table(["task", "rounds", "optimizer", "seeds", *methods], lines),
     ]
     return "\n\n".join(parts) + "\n"
 
@@ -353,11 +372,14 @@ def main() -> None:
     p.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
     p.add_argument("--rounds", nargs="+", type=int, choices=lengths, default=lengths)
     p.add_argument("--log", type=Path, default=Path("runs/short_runs.jsonl"), help="a line a run")
-    p.add_argument("--out", type=Path, default=HERE / "RESULTS-short_runs.md", help="the table")
+    p.add_argument("--isoloco", action="store_true", help="compare it with DDP and the default")
+    p.add_argument("--out", type=Path, help="the table; by default beside this script")
     c = p.parse_args()
     torch.set_num_threads(1)
     rows = [row for row in ROWS if row.task in c.tasks and row.rounds in c.rounds]
-    c.out.write_text(page(Runs(c.data, c.log), rows), encoding="utf-8")
+    text = (isoloco_page if c.isoloco else page)(Runs(c.data, c.log), rows)
+    out = c.out or HERE / f"RESULTS-short_runs{'-isoloco' * c.isoloco}.md"
+    out.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

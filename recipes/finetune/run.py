@@ -103,17 +103,6 @@ def table(found: Found) -> list[str]:
     return lines
 
 
-def verdict(found: Found, beside: str) -> str:
-    """Returns the goal, and whether it was held beside that row."""
-    ddp, ours = ([r["perplexity"] for r in found[name]] for name in (beside, "thinwire"))
-    fewer = times_fewer(busiest_link(found["thinwire"]), busiest_link(found[beside]))
-    held = mean(ours) <= max(ddp) and fewer >= 200
-    return (
-        f"- {beside}, up to {max(ddp):.2f}: {mean(ours):.2f} with {fewer:.0f} times fewer, "
-        f"{'held' if held else '**MISSED**'}."
-    )
-
-
 def draw(found: Found, file: Path) -> None:
     """Draws perplexity against bytes, a point a seed."""
     import matplotlib as mpl
@@ -174,11 +163,6 @@ def main() -> None:
         "The second row gives DDP these settings, too.",
         "",
         *table(found),
-        "",
-        "Goal: thinwire's mean is within the spread of DDP's seeds, with 200 times fewer bytes.",
-        "",
-        verdict(found, "DDP"),
-        verdict(found, ALIKE),
         "",
         "![Perplexity against bytes](finetune.png)",
         "",

@@ -16,6 +16,7 @@ import torch
 from gpt_data import Text
 from gpt_methods import Method
 from gpt_model import GPT, Shape
+from gpt_muon import MuonAndAdamW
 from torch import nn
 
 import thinwire as tw
@@ -23,7 +24,7 @@ from thinwire.base import flat
 from thinwire.base.busiest import ddp_link, ring_bytes, times_fewer
 from thinwire_cli.train.snapshots import LockstepSnapshots
 
-BETAS, WEIGHT_DECAY, CLIP = (0.9, 0.95), 0.1, 1.0
+BETA_2, WEIGHT_DECAY, CLIP = 0.95, 0.1, 1.0
 RISE, FALL = 0.04, 0.1
 """The step size rises over this share of the run and falls to this share of its peak, a cosine."""
 Tell = Callable[[int, int, float, int, int], None]
@@ -71,16 +72,12 @@ class Cell:
 
 
 class Worker:
-    """One worker's model, AdamW, draws and shell."""
+    """One worker's model, optimizers and generators."""
 
     def __init__(self, cell: Cell, text: Text, rank: int, share: tuple[int, int]) -> None:
         self.cell, self.text, self.share, self.rank = cell, text, share, rank
         self.model = GPT(cell.shape, cell.seed)
-        matrices = [p for p in self.model.parameters() if p.dim() == 2]
-        others = [p for p in self.model.parameters() if p.dim() != 2]
-        groups = [{"params": matrices, "weight_decay": WEIGHT_DECAY},
-                  {"params": others, "weight_decay": 0.0}]  # fmt: skip
-        self.inner = torch.optim.AdamW(groups, lr=cell.method.lr, betas=BETAS, fused=True)
+        self.inner = inner_optimizer(self.model, cell.method)
         self.draws = [torch.Generator().manual_seed(1_000_003 * (cell.seed + 1) + r)
                       for r in range(*share)]  # fmt: skip
 
@@ -118,6 +115,19 @@ class Worker:
     def clip(self) -> None:
         """Shortens its gradient to norm CLIP where it is longer."""
         nn.utils.clip_grad_norm_(self.model.parameters(), CLIP)
+
+
+def inner_optimizer(model: GPT, method: Method) -> torch.optim.Optimizer:
+    """Returns the optimizer of a worker's local steps; only matrices decay."""
+    muon = method.inner == "Muon"
+    hidden = [p for p in model.blocks.parameters() if p.dim() == 2]
+    groups = [
+        {"params": [model.token.weight, model.place.weight], "weight_decay": WEIGHT_DECAY},
+        {"params": hidden, "weight_decay": WEIGHT_DECAY, "muon": muon},
+        {"params": [p for p in model.parameters() if p.dim() != 2], "weight_decay": 0.0},
+    ]
+    kind = MuonAndAdamW if muon else torch.optim.AdamW
+    return kind(groups, lr=method.lr, betas=(method.beta, BETA_2), fused=True)
 
 
 class Copies(torch.optim.Optimizer):

@@ -7,22 +7,29 @@ from dataclasses import dataclass, replace
 import thinwire as tw
 
 Grid = dict[str, tuple[float, ...]]
+PRESETS = {
+    "default": tw.qsparse_local_sgd,
+    "isoloco": tw.isoloco,
+    "sparseloco-preset": tw.sparseloco,
+}
 
 
 @dataclass(frozen=True)
 class Method:
-    """One method with its settings; every one steps AdamW locally.
+    """One method with its settings.
 
     Args:
-        kind: "ddp", "diloco", "sparseloco", "qsparse", "qprsgd", or "default" for
-            `qsparse_local_sgd` as it comes.
+        kind: "ddp", "diloco", "sparseloco", "qsparse" or "qprsgd"; or a preset as it comes:
+            "default" for `qsparse_local_sgd`, "isoloco", "sparseloco-preset".
         H: local steps per round.
-        lr: AdamW's peak.
+        lr: the inner optimizer's peak.
         density: kept fraction, where messages are sparse.
         decay: what a round leaves of the residual.
         outer_lr: of the outer step.
         momentum: of the outer step, Nesterov's.
         dense: first steps taken with the exact mean gradient, at 4 d bytes each.
+        inner: "AdamW", or "Muon" for the hidden matrices beside AdamW.
+        beta: the inner optimizer's momentum.
     """
 
     kind: str
@@ -33,12 +40,14 @@ class Method:
     outer_lr: float = 1.0
     momentum: float = 0.0
     dense: int = 0
+    inner: str = "AdamW"
+    beta: float = 0.9
 
     @property
     def name(self) -> str:
         """What a reader sees."""
-        if self.kind == "default":
-            return f"qsparse_local_sgd(H={self.H})"
+        if self.kind in PRESETS:
+            return f"{PRESETS[self.kind].__name__}(H={self.H})"
         names = {"ddp": "DDP", "diloco": "DiLoCo", "sparseloco": "SparseLoCo", "qsparse": "Qsparse"}
         name = names.get(self.kind, "QPRSGD")
         if self.kind == "ddp":
@@ -49,8 +58,10 @@ class Method:
     @property
     def preset(self) -> tw.Preset:
         """The arguments of `LocalSGD`."""
-        plain = (self.outer_lr, self.momentum) == (1.0, 0.0)
-        outer = tw.Average() if plain else tw.Nesterov(self.outer_lr, self.momentum)
+        if self.kind == "isoloco":
+            return tw.isoloco(self.H, self.outer_lr)
+        lr, momentum = self.outer_lr, self.momentum
+        outer = tw.Nesterov(lr, momentum) if momentum else tw.Average(lr)
         compressor, exchange = self.parts
         return tw.Preset(H=self.H, compressor=compressor, exchange=exchange, outer=outer)
 
@@ -65,7 +76,7 @@ class Method:
             return kept >> tw.TwoLevel(), tw.Gather(tw.Feedback(self.decay))
         if self.kind == "qsparse":
             return tw.TopK(density=self.density) >> tw.Sign(), tw.Gather(tw.Feedback(self.decay))
-        preset = tw.qsparse_local_sgd() if self.kind == "default" else tw.qprsgd_ring()
+        preset = PRESETS.get(self.kind, tw.qprsgd_ring)()
         return preset["compressor"], preset["exchange"]
 
 

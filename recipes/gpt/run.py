@@ -1,11 +1,12 @@
 """A byte-level GPT by DDP, DiLoCo, SparseLoCo, Qsparse and QPRSGD at equal tokens.
 
-    python recipes/gpt/run.py --all     # tunes each method, trains it with every seed: RESULTS.md
+    python recipes/gpt/run.py --all     # tunes each method, trains it with every seed
     python recipes/gpt/run.py --list    # what is done, and what is left to do
     python recipes/gpt/run.py --method qsparse-h4 --seed 1
 
-Every run is one log in --out, and stops and goes on at any time: the same command does what is
-left. Read the logs with `thinwire report runs/gpt/*.jsonl`.
+Every run is one log in --out. Stop at any time: the same command does what is left. Read the logs
+with `thinwire report runs/gpt/*.jsonl`. The table goes to RESULTS-sparse.md; compare.py makes the
+one with `isoloco` and Muon.
 """
 
 from __future__ import annotations
@@ -204,45 +205,12 @@ def table(ended: dict[str, list[Job]], found: Found) -> list[str]:
     return lines
 
 
-def verdict(found: Found) -> list[str]:
-    """Returns the goals, what was measured beside each, and whether it was held."""
-    keys = "bits_per_byte", "busiest_link", "fewer_than_ddp"
-    mean_of = {
-        name: {key: mean(r[key] for r in runs) for key in keys} for name, runs in found.items()
-    }
-    lines = ["| goal | measured | |", "|---|---|---|"]
-    for name, ours in mean_of.items():
-        kind, _, H = name.partition("-")
-        if kind not in ("sparseloco", "qsparse"):
-            continue
-        if (peer := mean_of.get(f"diloco-{H}")) is not None:
-            fewer = peer["busiest_link"] / ours["busiest_link"]
-            lines.append(
-                f"| {name}: better than DiLoCo at equal H, with >= 50x fewer bytes | "
-                f"{ours['bits_per_byte']:.4f} and {peer['bits_per_byte']:.4f} bits per byte, "
-                f"{fewer:.0f}x | "
-                f"{_held(ours['bits_per_byte'] < peer['bits_per_byte'] and fewer >= 50)} |"
-            )
-        if (ddp := mean_of.get("ddp")) is not None:
-            gap = 100 * (ours["bits_per_byte"] / ddp["bits_per_byte"] - 1)
-            fewer = ours["fewer_than_ddp"]
-            lines.append(
-                f"| {name}: at most 5 % behind DDP, with >= 100x fewer bytes | {gap:+.1f} %, "
-                f"{fewer:.0f}x | {_held(gap <= 5 and fewer >= 100)} |"
-            )
-    return lines
-
-
-def _held(held: bool) -> str:
-    return "held" if held else "**MISSED**"
-
-
 def publish(ended: dict[str, list[Job]], plan: Plan, command: str, out: Path) -> None:
     """Writes the table with what a reader must know of it."""
     c, found = plan.cell, results(ended)
     task = json.loads(next(iter(ended.values()))[0][1].read_text().splitlines()[0])["task"]
     text = [
-        "# A byte-level GPT: bits per byte against bytes sent",
+        "# A byte-level GPT by the papers' methods, with H = 4 and 5",
         "",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`, seeds 0 to {plan.seeds - 1}, mean +- "
         f"standard deviation. {ran_on()}.",
@@ -255,8 +223,6 @@ def publish(ended: dict[str, list[Job]], plan: Plan, command: str, out: Path) ->
         "DiLoCo and dense first steps count as ring all-reduces. Fewer bytes: against DDP's link.",
         "",
         *table(ended, found),
-        "",
-        *verdict(found),
         "",
     ]
     out.write_text("\n".join(text), encoding="utf-8")
@@ -275,7 +241,7 @@ def main(given: Sequence[str] | None = None) -> None:
     p.add_argument("--tokens", type=int, default=10_000_000, help="bytes that each run sees")
     p.add_argument("--data", type=Path, nargs="+", default=[], metavar="FILE", help="other text")
     p.add_argument("--out", type=Path, default=Path("runs/gpt"), help="folder of logs")
-    p.add_argument("--results", type=Path, default=Path(__file__).with_name("RESULTS.md"))
+    p.add_argument("--results", type=Path, default=Path(__file__).with_name("RESULTS-sparse.md"))
     p.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="runs at a time")
     p.add_argument("--float32", action="store_true", help="faster on a CPU without bfloat16")
     c = p.parse_args(given)

@@ -63,7 +63,8 @@ def main() -> None:
         "",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/gpt/shards.py`. {ran_on()}.",
         "",
-        f"The model, data and method of [RESULTS.md](RESULTS.md), {cell.method.name}, "
+        "The model, data and method of [RESULTS-sparse.md](RESULTS-sparse.md), "
+        f"{cell.method.name}, "
         f"{c.tokens / 1e6:g} M tokens, {cell.workers} workers, {cell.steps} local steps, float32. "
         "Each rank of a worker selects 3 % within its own rows of every tensor. Mean and standard "
         "deviation over the seeds.",

@@ -33,7 +33,7 @@ def test_a_pretrained_model_is_fine_tuned(tmp_path: Path) -> None:
     assert 20 < found["perplexity"] < 100
 
 
-def test_the_page_tells_what_was_found_and_whether_the_goal_was_held(tmp_path: Path) -> None:
+def test_the_page_tells_what_was_found(tmp_path: Path) -> None:
     rows = {("ddp", 4): (26, 9e10), ("thinwire", 4): (26, 2e8), ("ddp", 1): (32, 0)}
     rows["ddp-no-momentum", 4] = (25, 9e10)
     lines = [
@@ -48,6 +48,4 @@ def test_the_page_tells_what_was_found_and_whether_the_goal_was_held(tmp_path: P
     page = results.read_text()
     assert "| thinwire | 26.10 +- 0.10 | 0.2 GB | 0.1 GB | 225x |" in page
     assert "| no exchange | 32.10 +- 0.10 | - | - | - | 480 |" in page
-    assert "DDP, up to 26.20: 26.10 with 225 times fewer, held" in page
-    assert "momentum, up to 25.20: 26.10 with 225 times fewer, **MISSED**" in page
     assert (tmp_path / "finetune.png").stat().st_size > 10_000

@@ -8,10 +8,11 @@ import signal
 from dataclasses import replace
 from pathlib import Path
 
+import compare
 import gpt_data
 import pytest
 import torch
-from gpt_cell import Cell, finished, run, step_size
+from gpt_cell import Cell, finished, inner_optimizer, run, step_size
 from gpt_methods import METHODS, Method, grid, variants
 from gpt_model import GPT, Shape, parameters
 from programs import program
@@ -160,19 +161,43 @@ def test_a_plan_tunes_lever_by_lever_and_tabulates_what_it_trained(tmp_path: Pat
     assert "seeds 0 to 1" in said
 
 
-def test_a_goal_is_held_or_missed_as_the_means_say() -> None:
-    def runs(bits: float, link: float) -> list[dict[str, float]]:
-        each = {"busiest_link": link, "fewer_than_ddp": 4e4 / link}
-        return [{"bits_per_byte": bits + spread, **each} for spread in (-0.01, 0.01)]
+def test_the_comparison_chooses_on_other_text_than_it_reports(tmp_path, text, monkeypatch) -> None:
+    monkeypatch.setattr(compare, "load", lambda *_: text)
+    monkeypatch.setattr(compare, "texts", compare.texts.__wrapped__)
+    halves = compare.texts()
+    assert torch.equal(torch.cat([halves["tuning"].held, halves["test"].held]), text.held)
+    seen = []
 
-    found = {"ddp": runs(2.0, 4e4), "diloco-h4": runs(2.2, 1e4), "qsparse-h4": runs(2.08, 200.0),
-             "sparseloco-h4": runs(2.21, 100.0), "sparseloco-h15": runs(2.3, 1.0)}  # fmt: skip
-    said = [line.split("| ")[2:] for line in gpt_run.verdict(found)[2:]]
-    assert [line[-1] for line in said] == [
-        "held |", "held |", "**MISSED** |", "**MISSED** |", "**MISSED** |",
-    ]  # fmt: skip
-    assert said[0][0] == "2.0800 and 2.2000 bits per byte, 50x "
-    assert said[1][0] == "+4.0 %, 200x "
+    def fake(cell: Cell, text: gpt_data.Text, log: Path) -> dict[str, float]:
+        seen.append((cell, log))
+        loss = 2 + abs(math.log2(cell.method.lr / 8e-3)) + abs(cell.method.outer_lr - 3) / 10
+        return {"bits_per_byte": loss + cell.seed / 100, "fewer_than_ddp": 200.0}
+
+    monkeypatch.setattr(compare, "run", fake)
+    page = compare.page(compare.Comparison(tmp_path), small_only=False)
+    assert "| `isoloco`, AdamW | 2.010 +- 0.010 | -9.0 % | 200x | lr 0.008, outer rate 3 |" in page
+    tuning = {log: cell for cell, log in seen if log.parent.name == "tuning"}
+    assert len(tuning) == 5 * len(compare.METHODS)
+    assert {cell.seed for cell in tuning.values()}.isdisjoint(compare.SEEDS)
+    assert len({log for _, log in seen}) == len({cell for cell, _ in seen})
+
+
+def test_muon_steps_hidden_matrices_as_torchs_does_and_resumes() -> None:
+    if not hasattr(torch.optim, "Muon"):
+        pytest.skip("this torch has no Muon")
+    ours, theirs = GPT(TINY, 0), GPT(TINY, 0)
+    method, x = Method("ddp", lr=0.01, inner="Muon"), torch.arange(32).view(2, 16)
+    hidden = [p for p in theirs.blocks.parameters() if p.dim() == 2]
+    own = inner_optimizer(ours, method)
+    muon = torch.optim.Muon(hidden, 0.01, momentum=0.9, adjust_lr_fn="match_rms_adamw")
+    before = hidden[0].detach().clone()
+    for model, optimizer in ((ours, own), (theirs, muon)):
+        model.loss(x, x + 1).backward()
+        optimizer.step()
+    step, expected = ours.blocks[0].qkv.weight - before, hidden[0] - before
+    assert (step - expected).norm() < 0.2 * expected.norm()  # torch's computes in bfloat16
+    assert not torch.equal(ours.token.weight, theirs.token.weight)
+    inner_optimizer(ours, method).load_state_dict(own.state_dict())
 
 
 def test_asking_for_nothing_or_for_no_tokens_says_so(capsys) -> None:
