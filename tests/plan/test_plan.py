@@ -289,8 +289,7 @@ def test_workers_of_several_ranks_are_told_of_their_mesh(capsys, monkeypatch, tm
     assert set(mesh_code(8, 4)) <= {line.strip() for line in lines}
     told = json.loads(file.read_text())
     assert told["job"]["shards"] == 4
-    assert len(codes) == 2
-    for code, what in zip(codes, ("take", "overlapped"), strict=True):
+    for code, what in zip(codes, ("take", "overlapped", "isotropic"), strict=True):
         assert 'tw.LocalSGD(model, optimizer, group=mesh["sites"], **tw.' in code
         assert told[what]["code"].splitlines()[-1] == code
 
