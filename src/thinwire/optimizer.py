@@ -6,7 +6,6 @@ which keeps what rounds need; and a `RoundRunner`, which runs them.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial, wraps
@@ -26,6 +25,7 @@ from thinwire.base.watch import Watch
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
+from thinwire.internals.torch import may_compile
 from thinwire.outer import Outer
 from thinwire.process.group import as_group
 from thinwire.process.inner import InnerTraffic
@@ -68,9 +68,6 @@ def uncompiled(method: F) -> F:
 
 UNCOMPILED: dict[Any, Any] = {}
 """Each such method, and the version that `torch.compile` skips, made with the first optimizer."""
-COMPILER = "torch._dynamo"
-"""The module that torch imports with any optimizer. A program that prevents this starts 2 seconds
-sooner, and then can compile nothing."""
 
 
 class _Shown(Generic[T]):
@@ -230,7 +227,7 @@ class LocalSGD(torch.optim.Optimizer):
         outer_on: OuterOn = "model",
         residual: ResidualDtype = "float32",
     ) -> None:
-        if COMPILER in sys.modules:
+        if may_compile():
             for method, plain in UNCOMPILED.items():
                 UNCOMPILED[method] = plain or torch.compiler.disable(method)  # type: ignore[no-untyped-call]
         if isinstance(model_or_params, torch.optim.Optimizer):

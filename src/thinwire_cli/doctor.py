@@ -179,7 +179,7 @@ def examine_kernels(warm: bool) -> dict[str, Any]:
     from thinwire import kernels
     from thinwire.kernels import cpu
     from thinwire.kernels.cpu import cache
-    from thinwire.kernels.cpu.support import KERNELS, on_disk
+    from thinwire.kernels.cpu.support import KERNELS, disabled, on_disk
 
     folder = cache.writable(cache.HOME)
     began = time.perf_counter()
@@ -190,6 +190,7 @@ def examine_kernels(warm: bool) -> dict[str, Any]:
     seconds = time.perf_counter() - began
     return {
         "active": kernels.active().name,
+        "disabled": disabled() or None,
         "choices": list(kernels.NAMES),
         "kernels": len(KERNELS),
         "compiled": on_disk(),
@@ -320,7 +321,7 @@ def _reached(report: dict[str, Any]) -> str:
 
 def _compiled(kernels: dict[str, Any]) -> str:
     if kernels["active"] != "cpu":
-        return "none, because NUMBA_DISABLE_JIT is set: rounds take far longer"
+        return f"none, so rounds take far longer: {kernels['disabled']}"
     counted = f"{kernels['compiled']} of {kernels['kernels']} on disk"
     if kernels["warm_seconds"] is not None:
         return f"{counted}; compiling or loading them took {kernels['warm_seconds']:.1f} s"

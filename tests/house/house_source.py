@@ -12,6 +12,7 @@ COMMANDS = "thinwire_cli"
 
 ROOMS = (
     ("moved", "errors", "version"),
+    ("internals",),
     ("base",),
     ("kernels", "topology", "transport", "outer"),
     ("compress",),

@@ -14,6 +14,7 @@ import numba
 import numpy as np
 import pytest
 
+from thinwire.internals import warn_once
 from thinwire.kernels.cpu import cache, support
 from thinwire.kernels.cpu.cache import KernelCache, made_of
 
@@ -28,7 +29,7 @@ def times(x: int) -> int:
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder of some sources, the only one that is looked in."""
     monkeypatch.setattr(cache, "folders", lambda home: (tmp_path,))
-    cache._warn.cache_clear()
+    warn_once.cache_clear()
     return tmp_path
 
 
@@ -115,7 +116,7 @@ def test_where_no_folder_can_be_written_a_kernel_runs_and_the_log_says_so_once(
     file = tmp_path / "file"
     file.touch()
     monkeypatch.setattr(cache, "folders", lambda home: (file / "a", file / "b"))
-    cache._warn.cache_clear()
+    warn_once.cache_clear()
     with caplog.at_level(logging.WARNING, "thinwire"):
         compiled = kernel()
         assert (compiled(2), compiled(np.float32(2))) == (6, 6)

@@ -33,8 +33,8 @@ from ways import Me
 import thinwire as tw
 from thinwire.accelerate import skip_broadcast
 from thinwire.huggingface import ThinwireCallback
+from thinwire.internals.torch import collectives
 from thinwire.lightning import ThinwireStrategy
-from thinwire.process.inner import collectives
 
 METHOD = tw.qsparse_local_sgd(H=4)
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.internals.torch import WRAPPERS, copy_each, subtract_each
 
 
 @dataclass(frozen=True)
@@ -179,7 +180,7 @@ def _copy(to: Sequence[Tensor], given: Sequence[Tensor]) -> None:
     """Copies each tensor to its place; on a CUDA device in one launch where that is possible."""
     with torch.no_grad():
         if to and all(t.device.type == "cuda" for t in (*to, *given)):
-            torch._foreach_copy_(list(to), list(given))
+            copy_each(to, given)
             return
         for place, tensor in zip(to, given, strict=True):
             place.copy_(tensor)
@@ -355,27 +356,23 @@ def _subtract_there(anchor: Tensor, vector: Tensor, each: Sequence[Triple]) -> N
     """
     vector.copy_(anchor)
     if same := [(t, out) for _, t, out in each if t.dtype == torch.float32]:
-        torch._foreach_sub_([out for _, out in same], [t for t, _ in same])
+        subtract_each([out for _, out in same], [t for t, _ in same])
     block: list[Triple] = []
     for triple in (*(triple for triple in each if triple[1].dtype != torch.float32), None):
         if block and (triple is None or sum(len(a.view(-1)) for a, _, _ in block) >= TOGETHER):
             a, t, out = (list(column) for column in zip(*block, strict=True))
             rounded, wide = ([torch.empty_like(x) for x in like] for like in (t, a))
-            torch._foreach_copy_(rounded, a)
-            torch._foreach_copy_(out, rounded)
-            torch._foreach_copy_(wide, t)
-            torch._foreach_sub_(out, wide)
-            torch._foreach_copy_(wide, a)
-            torch._foreach_sub_(wide, out)
-            torch._foreach_copy_(out, a)
-            torch._foreach_sub_(out, wide)
+            copy_each(rounded, a)
+            copy_each(out, rounded)
+            copy_each(wide, t)
+            subtract_each(out, wide)
+            copy_each(wide, a)
+            subtract_each(wide, out)
+            copy_each(out, a)
+            subtract_each(out, wide)
             block = []
         if triple is not None:
             block.append(triple)
-
-
-WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
-"""Prefixes that wrappers put into tensor names, anywhere in a model."""
 
 
 def unwrapped_name(name: str) -> str:

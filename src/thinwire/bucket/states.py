@@ -15,6 +15,7 @@ from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
 from thinwire.bucket.layout import FROZEN, OF_A_ROUND, fingerprint, numbers
 from thinwire.bucket.opening import Run, write_settings
 from thinwire.errors import FrameError
+from thinwire.internals.torch import saved_buffers
 from thinwire.replica.frozen import is_quantized
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import StateTransfer
@@ -165,9 +166,8 @@ def _untrained(worker: Worker) -> dict[str, Tensor]:
         name: p for name, p in named if id(p) not in trained and not is_quantized(p)
     }
     for prefix, inner in module.named_modules(remove_duplicate=False):
-        for name, buffer in inner._buffers.items():
-            if buffer is not None and name not in inner._non_persistent_buffers_set:
-                found[f"{prefix}.{name}".lstrip(".")] = buffer
+        for name, buffer in saved_buffers(inner).items():
+            found[f"{prefix}.{name}".lstrip(".")] = buffer
     return found
 
 

@@ -31,6 +31,7 @@ from thinwire.elastic.meet import (
 )
 from thinwire.errors import ConfigError, FrameError, PeerLost, ThinwireError, TransportError
 from thinwire.exchange.consensus import Info
+from thinwire.internals.torchft import set_executor
 from thinwire.replica.site import Site, all_in_site
 from thinwire.replica.worker import Worker
 from thinwire.transport import DistributedTransport, PrivateTransport, Transport
@@ -333,7 +334,7 @@ class Quorum(Elastic):
         )
         # The manager's own executor has a thread that would keep a terminated process alive until
         # the call for a quorum returns: without a quorum, for ever.
-        self._manager._executor = _Daemons()
+        set_executor(self._manager, _Daemons())
         return self._manager
 
     def _drop(self) -> None:

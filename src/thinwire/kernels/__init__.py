@@ -102,10 +102,10 @@ def _table(name: str, device: torch.device) -> Kernels:
     # Imported on first use because Numba alone costs about a second.
     if name == "gpu":
         return Kernels(name, **_on_device(device))
-    if name == "cpu" and not _compiles():
+    if name == "cpu" and (reason := _not_compiled()):
         raise ConfigError(
-            "the cpu kernels run only compiled, and NUMBA_DISABLE_JIT is set: unset it, or "
-            "use('reference'), which is the default then"
+            f"the cpu kernels run only compiled: {reason}. Or use('reference'), which is the "
+            "default in this case"
         )
     module = importlib.import_module(f"{__name__}.{name}")
     operations = {operation: getattr(module, operation) for operation in OPERATIONS}
@@ -114,9 +114,9 @@ def _table(name: str, device: torch.device) -> Kernels:
     return Kernels(name, **operations)
 
 
-def _compiles() -> bool:
+def _not_compiled() -> str:
     support = importlib.import_module(f"{__name__}.cpu.support")
-    return not support.disabled()
+    return str(support.disabled())
 
 
 def _on_device(device: torch.device) -> dict[str, Callable[..., Any]]:
@@ -148,9 +148,11 @@ def _default(device: torch.device) -> str:
             "the kernels for %s do not work, so rounds run on the host: slower, with the same "
             "results. %s", device, failure,
         )  # fmt: skip
-    if _compiles():
+    if not (reason := _not_compiled()):
         return "cpu"
-    LOG.warning("NUMBA_DISABLE_JIT is set, so the reference kernels run, which are far slower")
+    LOG.warning(
+        "the reference kernels run, which give the same results but are far slower: %s", reason
+    )
     return "reference"
 
 

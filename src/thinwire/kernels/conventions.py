@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.internals.torch import version_of
 
 PARAM_DTYPES = torch.float32, torch.bfloat16, torch.float16
 """Dtypes of parameters that kernels read in place."""
@@ -350,7 +351,7 @@ def _once(check: Callable[[torch.Tensor, By], None]) -> Callable[[torch.Tensor, 
         if any(t.is_inference() for t in given):  # torch does not count their changes.
             check(cuts, by)
             return
-        now = cuts._version, None if isinstance(by, int) else by._version
+        now = version_of(cuts), None if isinstance(by, int) else version_of(by)
         before = getattr(cuts, name, None)
         if before is None or before[0] != now or not _same(before[1], by):
             check(cuts, by)

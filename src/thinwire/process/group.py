@@ -16,6 +16,7 @@ from thinwire.base.watch import Deadline, Watch
 from thinwire.errors import ConfigError, TransportError
 from thinwire.exchange import AllReduce
 from thinwire.exchange.consensus import digests
+from thinwire.internals.torch import default_store
 from thinwire.replica.changes import Change
 from thinwire.replica.connect import (
     Ranks,
@@ -140,7 +141,7 @@ class ProcessGroup(Group):
         keys = [f"thinwire/first/{members.run}/{rank}" for rank in self.global_ranks]
         # The rank that runs the store may belong to another group, and have ended.
         with suppress(RuntimeError):
-            store = dist.distributed_c10d._get_default_store()
+            store = default_store()
             store.set(keys[members.rank], str(checksum))
             # `set` waits for no answer. After this one, rank 0 finds the key.
             store.check([keys[members.rank]])
@@ -242,7 +243,7 @@ class ProcessGroup(Group):
 def _compare_first(keys: list[str]) -> None:
     """Warns if the checksums under these keys show identical updates, once all are there."""
     with suppress(RuntimeError):
-        store = dist.distributed_c10d._get_default_store()
+        store = default_store()
         if store.check(keys):
             warn_of_twins(dict(enumerate(store.multi_get(keys))))
 

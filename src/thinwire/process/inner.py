@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
 import torch
 import torch.distributed as dist
 
 from thinwire.base.log import warn
+from thinwire.internals.torch import collectives
 
 STEPS = 3
 """So many first steps are watched."""
@@ -52,11 +52,3 @@ class InnerTraffic:
             "local step waits for the link. Use an optimizer that sends nothing, or give it only "
             "the ranks of one site as its process group"
         )
-
-
-def collectives() -> int:
-    """Returns how often the default process group has been used; 0 if it does not count that."""
-    count = getattr(dist.group.WORLD, "_get_sequence_number_for_group", int)
-    with suppress(RuntimeError):
-        return int(count())
-    return 0

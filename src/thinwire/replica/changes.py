@@ -18,6 +18,7 @@ from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import DIGEST, Info, digests
+from thinwire.internals.torch import version_of
 from thinwire.replica.parameters import (
     Given,
     described,
@@ -198,7 +199,7 @@ class TrackedModel:
         # For a sharded tensor both versions count: a write to the whole tensor does not raise the
         # version of this rank's shard.
         both = ((p, local(p)) for _, p in self.named)
-        return [(p._version, held._version, held.data_ptr()) for p, held in both]
+        return [(version_of(p), version_of(held), held.data_ptr()) for p, held in both]
 
     def _trainable(self) -> list[int]:
         groups = self._inner.param_groups

@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import is_known
 from thinwire.replica.parameters import Given, tensors_of
 from thinwire.replica.settings import OWNER
 from thinwire.replica.site import Site, is_sharded
@@ -19,7 +20,7 @@ from thinwire.transport import (
     Private,
     Transport,
 )
-from thinwire.transport.groups import group_of, is_known
+from thinwire.transport.groups import group_of
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.private import ENCRYPTED, Framing
 from thinwire.wire.frame import HEADER, length

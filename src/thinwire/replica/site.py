@@ -16,11 +16,9 @@ to the others after each round. So the slow network carries each entry once a si
 from __future__ import annotations
 
 import math
-import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
@@ -39,6 +37,7 @@ from thinwire.errors import (
 )
 from thinwire.exchange.consensus import Info, decide, first_problem, mismatch
 from thinwire.exchange.failure import ModelChanged
+from thinwire.internals.torch import local_shape_and_offset, module_of_dtensor
 from thinwire.transport.base import CommCoroutine, Recv, Send, at_site, sendrecv
 from thinwire.wire.body import Reader
 from thinwire.wire.frame import BUFFER_PART, HEADER, WATCH_PART, Address, Kind, seal, unseal
@@ -407,13 +406,6 @@ def is_sharded(p: Tensor) -> bool:
     return module is not None and isinstance(p, module.DTensor)
 
 
-def module_of_dtensor() -> Any:
-    """Returns torch's module with DTensor, or None if the program has not imported it."""
-    # Importing it takes a second. Before torch 2.5 it has the second of these names.
-    modules = map(sys.modules.get, ("torch.distributed.tensor", "torch.distributed._tensor"))
-    return next((module for module in modules if hasattr(module, "DTensor")), None)
-
-
 def axis(shape: Sequence[int]) -> int:
     """Returns the axis along which a tensor's rows are counted: the first longer than one."""
     return next((number for number, n in enumerate(shape) if n > 1), 0)
@@ -463,8 +455,7 @@ def _place(
         raise ConfigError(
             f"a tensor of the model is placed {placements}: partial sums cannot be parameters"
         )
-    utils = import_module(f"{module_of_dtensor().__name__}._utils")
-    held, offset = utils.compute_local_shape_and_global_offset(shape, mesh, placements)
+    held, offset = local_shape_and_offset(shape, mesh, placements)
     return tuple(held), tuple(offset)
 
 

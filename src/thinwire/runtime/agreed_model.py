@@ -29,6 +29,7 @@ from thinwire.base import flat, host, piecewise
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import objects_of
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import hook_state_dict, own_buffers, own_parameters, version_of
 from thinwire.replica.parameters import Given
 from thinwire.replica.site import Named, held_as, local
 from thinwire.runtime.consistency import agreed_by_all
@@ -102,8 +103,7 @@ class AgreedModel:
         self._hooked = True
         hooks = StateHook(self), BeforeLoadHook(self), AfterLoadHook(self)
         for module in modules:
-            module._register_state_dict_hook(hooks[0])  # type: ignore[no-untyped-call]
-            module._register_load_state_dict_pre_hook(hooks[1], with_module=True)  # type: ignore[no-untyped-call]
+            hook_state_dict(module, hooks[0], hooks[1])
             module.register_load_state_dict_post_hook(hooks[2])  # type: ignore[no-untyped-call]
         self_ = ref(self)
         self._worker.unsent.reads_agreed = lambda: (me := self_()) is not None and me.in_states
@@ -112,8 +112,7 @@ class AgreedModel:
         """Finds the modules of parameters that were given alone, as to one of two optimizers."""
         if not self._hooked and self._worker.has_others:
             own = {id(p) for _, p in self._worker.named}
-            # A module that is being made may have no parameters yet.
-            held = ((m, vars(m).get("_parameters", {})) for m in objects_of(nn.Module))
+            held = ((m, own_parameters(m)) for m in objects_of(nn.Module))
             self._hook(m for m, params in held if any(id(p) in own for p in params.values()))
 
     # In the parameters themselves.
@@ -191,7 +190,7 @@ class AgreedModel:
         return [*(local(p) for _, p in self._worker.named), *self._worker.shared.tensors]
 
     def _versions(self) -> int:
-        return sum(p._version for _, p in self._worker.named)
+        return sum(version_of(p) for _, p in self._worker.named)
 
     # In the module's `state_dict`.
 
@@ -295,7 +294,7 @@ class AgreedModel:
         if self._own is None and self.in_states and self._aside is None:
             self._own = Own()
         if self._own is not None and self._own.inner is None:
-            for p in module._parameters.values():
+            for p in own_parameters(module).values():
                 if p is not None and id(p) in self._layout[0] and id(p) not in self._own.held:
                     self._own.held[id(p)] = local(p).detach().clone()
 
@@ -303,7 +302,7 @@ class AgreedModel:
         """Restores this worker's own tensors, if the agreed ones were loaded over them."""
         if self._own is None:
             return
-        own = [p for p in module._parameters.values() if p is not None]
+        own = [p for p in own_parameters(module).values() if p is not None]
         if self._own.inner is not None and not self._worker.members.fixed:
             self._put_back_agreed(own)
         if not self._own.held:
@@ -316,7 +315,7 @@ class AgreedModel:
                 if agreed is not None and not torch.equal(local(agreed), local(p).detach()):
                     # These are other weights, which the program wants to continue from.
                     return
-        self._put_back([*own, *(b for b in module._buffers.values() if b is not None)])
+        self._put_back([*own, *(b for b in own_buffers(module).values() if b is not None)])
 
     def inner_loaded(self, inner: torch.optim.Optimizer) -> None:
         """Restores this worker's own moments, if another rank's were loaded over them."""
@@ -419,7 +418,7 @@ class StateHook(_OfThisModel):
         if self._into is None or self._into() is not state:
             # Tied weights stay one tensor in the state, too.
             self._into, self._made = ref(state), WeakValueDictionary()
-        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+        for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
             held = state.get(prefix + name)
             if tensor is None or held is None or held is tensor:
                 # With keep_vars=True the program asks for the parameters themselves.

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import flat
+from thinwire.internals.torch import version_of
 from thinwire.replica.site import local
 from thinwire.replica.worker import Worker
 
@@ -93,7 +94,7 @@ class Modes:
         return result
 
     def _versions(self) -> int:
-        return sum(p._version for p in self._params())
+        return sum(version_of(p) for p in self._params())
 
     def _params(self) -> list[Tensor]:
         return [local(p) for _, p in self._worker.named]

@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 
 from thinwire.base.flat import unwrapped_name
+from thinwire.internals.torch import COMPILED, own_modules
 from thinwire.replica.frozen import is_quantized
 
 NOTES = "thinwire.json"
@@ -29,7 +30,9 @@ def files_beside(model: nn.Module) -> dict[str, str]:
         {}
     """
     inner: Any = model
-    while (inside := inner._modules.get("module", inner._modules.get("_orig_mod"))) is not None:
+    while (
+        inside := own_modules(inner).get("module", own_modules(inner).get(COMPILED))
+    ) is not None:
         inner = inside
     notes: dict[str, Any] = {}
     if quantized := next((n for n, p in inner.named_parameters() if is_quantized(p)), None):

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from thinwire.base import piecewise
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import own_buffers, own_modules
 from thinwire.replica.frozen import is_quantized
 from thinwire.replica.site import is_sharded, local, span_of
 from thinwire.snapshots.folder import Folder
@@ -42,7 +43,7 @@ def quantized_keys(model: nn.Module, keys: Iterable[str]) -> set[str]:
             continue
         start = unwrapped_name(f"{prefix}.") if prefix else ""
         plain = {name for name, p in own.items() if not is_quantized(p)}
-        plain |= {*module._buffers, *module._modules}
+        plain |= {*own_buffers(module), *own_modules(module)}
         for key in keys:
             name = unwrapped_name(key)
             if name.startswith(start) and name[len(start) :].partition(".")[0] not in plain:

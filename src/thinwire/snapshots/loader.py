@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire.base.arguments import of_kind
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import forget_workers
 from thinwire.snapshots.draws import Draws, one_draw
 
 NAMES = "epoch", "batches", "batch_size", "workers", "start"
@@ -56,9 +57,8 @@ class ResumableLoader:
         self._copy = copy.copy(loader)
         batched = loader.batch_sampler is not None
         self._order = Order(loader.batch_sampler if batched else loader.sampler)
-        vars(self._copy).update(
-            {"batch_sampler" if batched else "sampler": self._order, "_iterator": None}
-        )
+        vars(self._copy)["batch_sampler" if batched else "sampler"] = self._order
+        forget_workers(self._copy)
 
     def __len__(self) -> int:
         """Returns the number of batches in a whole epoch."""

@@ -14,7 +14,8 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.replica.site import is_sharded, module_of_dtensor, span_of
+from thinwire.internals.torch import module_of_dtensor
+from thinwire.replica.site import is_sharded, span_of
 
 State = dict[str, Any]
 ENTRIES = "entries "

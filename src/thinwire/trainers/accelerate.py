@@ -24,6 +24,13 @@ from torch.utils.data import RandomSampler
 from thinwire.base.heap import gradient_senders, objects_of
 from thinwire.base.log import warn
 from thinwire.errors import ConfigError
+from thinwire.internals.accelerate import (
+    check_lists,
+    loaders,
+    optimizers,
+    registered_objects,
+    schedulers,
+)
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.group import Share
 from thinwire.trainers.follow import Follower, advance
@@ -59,8 +66,9 @@ def hooks_of_accelerator(
     accelerator, number = _accelerator_of(rounds.inner)
     if accelerator is None:
         return []
+    check_lists(accelerator)
     ranks, in_group = global_place()[1], rounds.worker.members.fixed
-    if in_group and ranks > 1 and accelerator.num_processes == 1 and accelerator._dataloaders:
+    if in_group and ranks > 1 and accelerator.num_processes == 1 and loaders(accelerator):
         raise ConfigError(
             f"{ranks} ranks train together, but each is set up as a single process: all would "
             "train on the same data and write the same files. Without GPUs, pass use_cpu=True to "
@@ -88,7 +96,7 @@ def hooks_of_accelerator(
 def _warn_of_start(accelerator: Any, rounds: LocalSGD) -> None:
     """Warns if `prepare` has sent the model, or the ranks' loaders have unequal lengths."""
     try:
-        batches = len(accelerator._dataloaders[0])
+        batches = len(loaders(accelerator)[0])
     except (IndexError, TypeError):
         batches = None
     difference = unequal("batches in its first loader", batches)
@@ -115,7 +123,7 @@ def _reorder_training_data(accelerator: Any, rounds: LocalSGD, share: Share) -> 
         # Predictions must keep the order of their data.
         return torch.is_grad_enabled() and getattr(model, "training", True)
 
-    for number, loader in enumerate(accelerator._dataloaders):
+    for number, loader in enumerate(loaders(accelerator)):
         if isinstance(getattr(loader.batch_sampler, "sampler", None), RandomSampler):
             reorder(loader, share)
         elif number == 0:
@@ -152,7 +160,7 @@ class _Schedules:
         """Steps the schedulers up to the run's position."""
         skipped = self._follower.behind(self.step, inf)
         self.step += skipped
-        for prepared in self._accelerator._schedulers if skipped else ():
+        for prepared in schedulers(self._accelerator) if skipped else ():
             ours = any(each.optimizer is self._rounds.inner for each in prepared.optimizers)
             if ours and prepared.step_with_optimizer:
                 # Accelerate steps a scheduler once for each process that has a batch.
@@ -193,7 +201,7 @@ class _Kept:
 
     def load(self, _models: Any, folder: str) -> None:
         """Reads this rank's state; what Accelerate reads after it does not overwrite it."""
-        registered = self._accelerator._custom_objects
+        registered = registered_objects(self._accelerator)
         written = [f for f in Path(folder).iterdir() if re.match(r"custom_checkpoint_\d+", f.name)]
         if any(one is self._rounds for one in registered) and len(written) == len(registered):
             # An older version let Accelerate write this state, so Accelerate reads it, too.
@@ -209,7 +217,7 @@ class _Kept:
 
     def _leave_out(self) -> None:
         # Where the program has registered the rounds, Accelerate would give those of rank 0 to all.
-        registered = self._accelerator._custom_objects
+        registered = registered_objects(self._accelerator)
         registered[:] = [one for one in registered if one is not self._rounds]
 
     def _remove_old(self, run: Path) -> None:
@@ -234,7 +242,7 @@ def _accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
     if kind is None:
         return None, 0
     for held in objects_of(kind):
-        for number, prepared in enumerate(held._optimizers):
+        for number, prepared in enumerate(optimizers(held)):
             if getattr(prepared, "optimizer", None) is inner:
                 return held, number
     return None, 0

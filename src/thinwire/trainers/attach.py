@@ -14,6 +14,7 @@ from torch import Tensor
 
 from thinwire.base.heap import gradient_senders
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import set_handles_scaling
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.parameters import Given
 from thinwire.replica.summary import LOG
@@ -49,8 +50,7 @@ class Attached(LocalSGD):
         self._left_out: list[tuple[Tensor, Tensor]] = []
         # A scaler would leave out a step whose gradients overflow on one rank alone, and the
         # ranks' rounds would be out of step. So it must call each step, and pass on what it found.
-        self._scales_itself = getattr(optimizer, "_step_supports_amp_scaling", False)
-        optimizer._step_supports_amp_scaling = True  # type: ignore[attr-defined]
+        self._scales_itself = set_handles_scaling(optimizer, True)
         # The hooks keep this object alive: if the program drops it, rounds continue.
         self._hooks = [
             optimizer.register_step_pre_hook(self._before_step),
@@ -80,7 +80,7 @@ class Attached(LocalSGD):
         """Detaches from the inner optimizer: its steps no longer count as local steps."""
         for hook in self._hooks:
             hook.remove()
-        self.inner._step_supports_amp_scaling = self._scales_itself  # type: ignore[attr-defined]
+        set_handles_scaling(self.inner, self._scales_itself)
         self._modes.detach()
         self.worker.detach()
         self.runner.group.release()

@@ -15,9 +15,8 @@ import torch.distributed as dist
 
 from thinwire.base.log import warn
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import loading_checkpoint
 from thinwire.optimizer import LocalSGD
-
-LOADER = "torch.distributed.checkpoint.state_dict_loader"
 
 
 class Stateful(Protocol):
@@ -94,10 +93,10 @@ def _saved_ranks() -> int | None:
     Torch first asks for the state, to see what to read. On ranks that the checkpoint lacks it would
     then stop with "Missing key", while the others wait.
     """
-    frame = sys._getframe(2)
-    if frame.f_globals.get("__name__") != LOADER or "storage_reader" not in frame.f_locals:
+    if (loading := loading_checkpoint(sys._getframe(2))) is None:
         return None
-    names = frame.f_locals["storage_reader"].read_metadata().state_dict_metadata
-    own = re.compile(re.escape(str(frame.f_locals.get("key"))) + r"\.rank\d+")
+    reader, key = loading
+    names = reader.read_metadata().state_dict_metadata
+    own = re.compile(re.escape(key) + r"\.rank\d+")
     # If the checkpoint holds nothing of that name, torch's own error message is right.
     return sum(own.fullmatch(name) is not None for name in names) or None

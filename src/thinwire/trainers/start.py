@@ -16,6 +16,7 @@ from torch import nn
 
 from thinwire.base import piecewise
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import ignored_by_ddp
 from thinwire.trainers.rank_state import global_place
 from thinwire.transport.waits import waiting
 
@@ -89,7 +90,7 @@ def broadcast_differing(module: nn.Module) -> None:
     """Gives all ranks those of rank 0's parameters and buffers that differ on any of them."""
     if global_place()[1] == 1:
         return
-    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+    ignored = ignored_by_ddp(module)
     named = [*module.named_parameters(), *module.named_buffers()]
     tensors = [t.detach() for name, t in named if name not in ignored]
     sums: list[list[int]] = [[]] * dist.get_world_size()

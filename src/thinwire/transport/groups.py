@@ -25,6 +25,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.errors import ALL, ConfigError, PeerLost, RoundTimeout, TransportError
+from thinwire.internals.torch import gloo_options, store_of
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.waits import Progress, waits_of_this_process
 
@@ -112,11 +113,6 @@ def group_of(given: dist.ProcessGroup | DeviceMesh | None) -> dist.ProcessGroup 
     return cast(dist.ProcessGroup, given.get_group())
 
 
-def is_known(group: Any) -> bool:
-    """Returns whether torch knows the group, so that its ranks share a store."""
-    return group in dist.distributed_c10d._world.pg_map
-
-
 def group_beside(given: Any, backend: str) -> Any:
     """Returns a group of the same ranks with another engine or other connections, made only once.
 
@@ -155,7 +151,7 @@ class _Meeting(threading.Thread):
         super().__init__(name="thinwire-meeting", daemon=True)
         # Over Gloo: NCCL has one queue for each pair of ranks, and no tags.
         self._over = given if given.name() == "gloo" else group_beside(given, "gloo")
-        self._store = dist.distributed_c10d._world.pg_map[given][1]
+        self._store = store_of(given)
         self.over = threading.Event()
         self.number, self.run_name, self.awaited = number, "", 0
         self.group: Any = None
@@ -170,7 +166,7 @@ class _Meeting(threading.Thread):
             store = PrefixStore(f"thinwire/{self.run_name}", self._store)
             rank, size = self._over.rank(), self._over.size()
             # The options hold the timeout and the network device, which can serve many groups.
-            options = self._over._get_backend(host.CPU).options
+            options = gloo_options(self._over)
             self.group = or_peer_lost(ALL, dist.ProcessGroupGloo, store, rank, size, options)
         except Exception as error:
             self.error = error

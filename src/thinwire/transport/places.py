@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import default_store
 
 LOG = logging.getLogger("thinwire")
 GLANCE = 0.02
@@ -63,7 +64,7 @@ def check_places(across: Sequence[int], within: Sequence[int]) -> Callable[[], N
     Raises:
         ConfigError: the ranks were given different meshes.
     """
-    world, store = dist.group.WORLD, dist.distributed_c10d._get_default_store()
+    world, store = dist.group.WORLD, default_store()
     number = _MADE[world] = _MADE.get(world, 0) + 1
     # Workers that torchrun has restarted may find the store that they used before.
     life = f"{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}.{dist.get_world_size()}"

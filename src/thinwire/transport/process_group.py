@@ -28,8 +28,9 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.base.host import LINE, Bytes
 from thinwire.errors import ALL, ConfigError, FrameError, TransportError
+from thinwire.internals.torch import is_known
 from thinwire.transport.base import CommStep, Recv, Send
-from thinwire.transport.groups import group_beside, group_of, is_known, or_peer_lost, own_group
+from thinwire.transport.groups import group_beside, group_of, or_peer_lost, own_group
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.waits import Kind, Progress
 

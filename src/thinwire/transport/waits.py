@@ -33,6 +33,7 @@ import torch.distributed as dist
 from thinwire.base import host
 from thinwire.base.watch import WINDOW, Deadline
 from thinwire.errors import ALL
+from thinwire.internals.torch import default_store
 from thinwire.transport.barriers import Barriers, current_collective, listed
 
 LOG = logging.getLogger("thinwire")
@@ -321,8 +322,7 @@ def waits_of_this_process() -> Waits:
     """Returns the `Waits` of this process, in its default process group."""
     world = dist.group.WORLD
     if world not in _WAITS:
-        store = dist.distributed_c10d._get_default_store()
-        _WAITS[world] = Waits(store, dist.get_rank(), dist.get_world_size())
+        _WAITS[world] = Waits(default_store(), dist.get_rank(), dist.get_world_size())
     return _WAITS[world]
 
 

@@ -29,6 +29,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.files import NoLocks, lock, open_lock_of_machine
+from thinwire.internals.numba import explained
 from thinwire.kernels import meanwhile
 from thinwire.kernels.conventions import BodyShape, Entries, MarkedVector, PendingUpdate
 from thinwire.kernels.cpu.batch_updates import subtract_bodies, topk_marked
@@ -76,11 +77,14 @@ def warm() -> None:
 
     Processes that start together on a cold cache take turns, so one compiles and the others load.
     If no folder can be written, each compiles its own.
+
+    Raises:
+        ConfigError: this version of Numba fails to compile a kernel.
     """
     if disabled():
         return
     folder = writable(HOME)
-    with contextlib.nullcontext() if folder is None else _in_turn(folder):
+    with explained(), contextlib.nullcontext() if folder is None else _in_turn(folder):
         compile_all()
     # Also if none could be saved on disk.
     meanwhile.all_loaded()

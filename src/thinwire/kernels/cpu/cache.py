@@ -15,7 +15,6 @@ import contextlib
 import functools
 import hashlib
 import io
-import logging
 import os
 import pickle
 import sys
@@ -28,18 +27,21 @@ from typing import Any
 import llvmlite
 import numba
 import numpy as np
-from numba.core import compiler, environment, serialize
-from numba.core.caching import NullCache
-from numba.core.registry import cpu_target
-from numba.misc import appdirs
 
-LOG = logging.getLogger("thinwire")
-# These parts of Numba have no type annotations.
+from thinwire.internals import warn_once
+from thinwire.internals.numba import (
+    REBUILD_ENVIRONMENT,
+    NullCache,
+    environment,
+    function_behind,
+    machine,
+    rebuilt,
+    serialized,
+    user_cache_folder,
+)
+
+# This part of Numba has no type annotations.
 _CONFIG: Any = numba.config
-_COMPILER: Any = compiler
-_ENVIRONMENT: Any = environment
-_SERIALIZE: Any = serialize
-_FOLDERS: Any = appdirs
 _CHECK = 32
 """Bytes of the checksum that a file begins with."""
 HOME = Path(__file__).parents[1]
@@ -74,16 +76,13 @@ class KernelCache(NullCache):  # type: ignore[misc, unused-ignore]
                 data = (folder / name).read_bytes()
                 if data[:_CHECK] == _check(data[_CHECK:]):
                     parts = _Unpickler(io.BytesIO(data[_CHECK:])).load()
-                    parts[1].modname = self._function.__module__
-                    return _COMPILER.CompileResult._rebuild(target_context, *parts)
+                    return rebuilt(parts, self._function.__module__, target_context)
         return None
 
     def save_overload(self, sig: Any, data: Any) -> None:
         """Saves the code compiled for these types in the first folder that can be written."""
-        if data.library.has_dynamic_globals:  # Addresses, which are valid only in this process.
-            return
-        code = _SERIALIZE.dumps(data._reduce())
-        keep(HOME, self._file(sig), _check(code) + code)
+        if (code := serialized(data)) is not None:
+            keep(HOME, self._file(sig), _check(code) + code)
 
     def on_disk(self) -> bool:
         """Returns whether this kernel is compiled on disk, for any types."""
@@ -109,14 +108,9 @@ class _Unpickler(pickle.Unpickler):
     """Reads compiled code even if its kernel has moved to another file since."""
 
     def find_class(self, module: str, name: str) -> Any:
-        if name == "_rebuild_env":
-            return _environment
+        if name == REBUILD_ENVIRONMENT:
+            return environment
         return super().find_class(module, name)
-
-
-def _environment(module: str, constants: Any, name: str) -> Any:
-    """Returns a function's environment with this module's names; no kernel uses such names."""
-    return _ENVIRONMENT._rebuild_env(__name__, constants, name)
 
 
 def _check(code: bytes) -> bytes:
@@ -133,8 +127,7 @@ def _names(folder: Path) -> list[str]:
 def _compiler() -> str:
     """Returns the compiler's versions, whether it checks bounds, and the kind of machine."""
     versions = sys.implementation.cache_tag, numba.__version__, llvmlite.__version__
-    machine = cpu_target.target_context.codegen().magic_tuple()
-    return f"{versions} {_CONFIG.BOUNDSCHECK} {machine}"
+    return f"{versions} {_CONFIG.BOUNDSCHECK} {machine()}"
 
 
 @functools.cache
@@ -150,7 +143,7 @@ def folders(home: Path) -> tuple[Path, ...]:
     chosen = [Path(_CONFIG.CACHE_DIR, "thinwire")] if _CONFIG.CACHE_DIR else []
     if chosen and not _refusal(chosen[0]):
         return tuple(chosen)
-    own = Path(_FOLDERS.AppDirs("numba", False).user_cache_dir, "thinwire")
+    own = Path(user_cache_folder(), "thinwire")
     # For a user without a home the path begins with "~", which would be in the current folder.
     return *chosen, home / "__pycache__", *([own] if own.is_absolute() else []), *_TEMPORARY
 
@@ -204,7 +197,7 @@ def has(home: Path, name: str) -> bool:
 
 def processor_has(*features: str) -> bool:
     """Returns whether the processor for which kernels are compiled has these features of LLVM."""
-    _, _, listed = cpu_target.target_context.codegen().magic_tuple()
+    _, _, listed = machine()
     return {f"+{feature}" for feature in features} <= set(listed.split(","))
 
 
@@ -219,18 +212,12 @@ def keep(home: Path, name: str, data: bytes) -> None:
             problems.append(f"{folder}: {error.strerror}")
         else:
             if problems and _CONFIG.CACHE_DIR:
-                _warn(
+                warn_once(
                     f"compiled kernels are saved in {folder}, not in NUMBA_CACHE_DIR "
                     f"({problems[0]})"
                 )
             return
-    _warn(lacking(home, problems))
-
-
-@functools.cache
-def _warn(message: str) -> None:
-    """Logs a warning, but the same one only once in a process."""
-    LOG.warning(message)
+    warn_once(lacking(home, problems))
 
 
 def _write(file: Path, data: bytes) -> None:
@@ -277,8 +264,7 @@ def _described(function: FunctionType) -> tuple[str, tuple[FunctionType, ...]]:
         constants = [c for c in code.co_consts if not isinstance(c, CodeType)]
         words.append(f"{code.co_code.hex()} {code.co_names} {code.co_varnames} {constants}")
     for name, value in [*named, *enumerate(cells)]:
-        # For a compiled function or an intrinsic, take the Python function behind it.
-        inner = getattr(value, "py_func", getattr(value, "_defn", value))
+        inner = function_behind(value)
         ours = isinstance(inner, FunctionType) and inner.__module__.startswith("thinwire.")
         if ours:
             functions.append(inner)

@@ -17,8 +17,8 @@ from typing import Any
 
 from llvmlite import ir
 from numba import extending, types
-from numba.core import cgutils
 
+from thinwire.internals.numba import cgutils
 from thinwire.kernels.cpu.cache import processor_has
 
 AVX512 = processor_has("avx512f", "avx512vl")

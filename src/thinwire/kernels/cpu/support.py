@@ -23,10 +23,11 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from llvmlite import ir
-from numba.core import cgutils, types
-from numba.cpython.unsafe import numbers
+from numba import types
 from numba.extending import intrinsic
 
+from thinwire.internals import numba as internals
+from thinwire.internals.numba import cannot_compile, cgutils, set_cache
 from thinwire.kernels.conventions import CHUNK
 from thinwire.kernels.cpu.cache import HOME, KernelCache, has, keep
 
@@ -34,7 +35,7 @@ Array = npt.NDArray[Any]
 # A machine number inside a kernel: Numba infers its type, and mypy cannot follow the widening.
 Number = Any
 
-trailing_zeros: Any = numbers.trailing_zeros
+trailing_zeros: Any = internals.trailing_zeros
 """Counts the zero bits below the lowest one of an unsigned number, inside a kernel."""
 
 
@@ -145,6 +146,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 KERNELS: list[Any] = []
 """Every kernel of this package, compiled once and kept on disk; others compile their own."""
+_CACHES: list[KernelCache] = []
 
 
 def kernel(function: _F) -> _F:
@@ -153,21 +155,23 @@ def kernel(function: _F) -> _F:
         return function
     # The "numpy" error model drops the branch on division by zero, which stops vectorising.
     compiled: Any = numba.njit(nogil=True, error_model="numpy")(function)
-    compiled._cache = KernelCache(compiled.py_func, compiled.targetoptions)
+    cache = KernelCache(compiled.py_func, compiled.targetoptions)
+    set_cache(compiled, cache)
     if function.__module__.startswith(f"{__package__}."):
         KERNELS.append(compiled)
+        _CACHES.append(cache)
     return cast(_F, compiled)
 
 
 def on_disk() -> int:
     """Returns how many of `KERNELS` are compiled on disk, for this machine."""
-    return sum(kernel._cache.on_disk() for kernel in KERNELS)
+    return sum(cache.on_disk() for cache in _CACHES)
 
 
 @functools.cache
 def _note() -> str:
     """Returns the name of the file that exists once all these kernels are compiled."""
-    names = sorted(kernel._cache.name for kernel in KERNELS)
+    names = sorted(cache.name for cache in _CACHES)
     return f"complete.{hashlib.sha256(' '.join(names).encode()).hexdigest()[:16]}"
 
 
@@ -185,9 +189,11 @@ def note_complete() -> None:
         keep(HOME, _note(), b"")
 
 
-def disabled() -> bool:
-    """Returns whether Numba compiles nothing in this process, as NUMBA_DISABLE_JIT=1 asks."""
-    return bool(numba.config.DISABLE_JIT)  # type: ignore[attr-defined, unused-ignore]
+def disabled() -> str:
+    """Returns why Numba compiles no kernel in this process, or "" if it does."""
+    if numba.config.DISABLE_JIT:  # type: ignore[attr-defined, unused-ignore]
+        return "NUMBA_DISABLE_JIT is set; unset it to compile the fast kernels"
+    return cannot_compile()
 
 
 def inlined(function: _F) -> _F:

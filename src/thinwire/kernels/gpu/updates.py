@@ -15,6 +15,7 @@ import torch
 import triton.language as tl
 
 from thinwire.base import host
+from thinwire.internals.torch import zero_each
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import Entries, PendingUpdate
 from thinwire.kernels.gpu.pending import Places, whole_pieces, write_pending
@@ -159,7 +160,7 @@ def apply_updates(
     if pending.residual is not None:
         write_pending(pending, sums, pending.residual)
         _add(pending.residual, n, sent, -1.0)
-    torch._foreach_zero_(sums.held)
+    zero_each(sums.held)
     for update in updates:
         _add(sums, n, update, 1.0)
     cut, numbers = whole_pieces(sums), (float(count), float(host.float_(lr)))

@@ -21,13 +21,20 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial, wraps
-from pathlib import Path
 from typing import Any
 
 from torch import nn
 
 from thinwire.base.log import warn
 from thinwire.errors import ConfigError
+from thinwire.internals.transformers import (
+    COUNT_TOKENS,
+    SAVE_CHECKPOINT,
+    calling_trainer,
+    check_saving,
+    folder_of_checkpoints,
+    resumed_checkpoint,
+)
 from thinwire.trainers.attach import Attached, attach, check_trainer
 from thinwire.trainers.follow import follower_of
 from thinwire.trainers.huggingface.checkpoints import OwnFiles
@@ -87,7 +94,7 @@ class ThinwireCallback:
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Keeps rank 0 from sending its model, and every batch of a stream, to all ranks."""
-        trainer = self._trainer()[0]
+        trainer = calling_trainer(self)
         # A search of hyperparameters creates new accelerators from the arguments.
         for loading in (trainer.accelerator.dataloader_config, args.accelerator_config):
             if loading.dispatch_batches is None:
@@ -112,7 +119,10 @@ class ThinwireCallback:
         # Training that ended by an exception has not called on_train_end. This also happens when a
         # trainer looks for a batch size that fits, and starts again with the same optimizer.
         self._to_undo.close()
-        trainer, checkpoint = self._trainer()
+        trainer = calling_trainer(self)
+        # Both before the first message to other workers.
+        checkpoint = resumed_checkpoint(self) if state.global_step else None
+        check_saving(trainer)
         for name in ("require_backward_grad_sync", "require_forward_param_sync"):
             # If training continues without this callback, gradients must be averaged again.
             if (before := getattr(trainer.model_wrapped, name, None)) is not None:
@@ -193,23 +203,6 @@ class ThinwireCallback:
         self._files.remove_old(ended=True)
         self._to_undo.close()
 
-    def _trainer(self) -> tuple[Any, str | None]:
-        """Returns the trainer that called this, and the checkpoint that it resumes from.
-
-        Callbacks are given neither, so this looks through the stack of calls.
-        """
-        frame = sys._getframe(1)
-        while frame is not None:
-            caller = frame.f_locals.get("self")
-            handler = getattr(caller, "callback_handler", None)
-            if any(one is self for one in getattr(handler, "callbacks", ())):
-                return caller, frame.f_locals.get("resume_from_checkpoint")
-            frame = frame.f_back  # type: ignore[assignment]
-        raise ConfigError(
-            "ThinwireCallback was called by no transformers.Trainer that has it among its "
-            "callbacks; in a loop of your own use thinwire.attach(model, optimizer, ...)"
-        )
-
     def _wrap_methods(self, trainer: Any) -> None:
         """Makes the trainer evaluate and save the agreed model, and log rounds, until it ends."""
         assert self.rounds is not None
@@ -228,11 +221,11 @@ class ThinwireCallback:
             self._to_undo.enter_context(name_waits(trainer))
         self._wrap(trainer, "compute_loss", steps.compute_loss)
         self._wrap(trainer, "training_step", partial(self._train, steps))
-        if hasattr(trainer, "_track_num_input_tokens"):
-            self._wrap(trainer, "_track_num_input_tokens", steps.count_tokens)
+        if hasattr(trainer, COUNT_TOKENS):
+            self._wrap(trainer, COUNT_TOKENS, steps.count_tokens)
         for name in ("evaluate", "predict"):
             self._wrap(trainer, name, self._evaluate)
-        self._wrap(trainer, "_save_checkpoint", partial(self._save, trainer))
+        self._wrap(trainer, SAVE_CHECKPOINT, partial(self._save, trainer))
         self._wrap(trainer, "log", self._log)
         self._evaluation.watch()
 
@@ -262,8 +255,7 @@ class ThinwireCallback:
         with self.rounds.agreed_model():
             saved = save(*args, **kwargs)
         if not trainer.args.save_only_model:
-            trial = kwargs.get("trial", args[1] if len(args) > 1 else None)
-            self._files.write(Path(trainer._get_output_dir(trial)), self.rounds)
+            self._files.write(folder_of_checkpoints(trainer, args, kwargs), self.rounds)
         return saved
 
     def _log(self, log: Callable[..., Any], logs: Any, *args: Any, **kwargs: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from thinwire.internals.transformers import count_as_logged
 from thinwire.trainers.follow import Follower, advance
 
 
@@ -31,10 +32,7 @@ class Pace:
         step = state.global_step + taken
         skipped = self._follower.behind(step, state.max_steps)
         state.global_step, self._owed = state.global_step + skipped, self._owed + skipped
-        # The trainer divides sums of losses by the steps since these counts.
-        for count in ("_globalstep_last_logged", "_initial_global_step"):
-            if hasattr(trainer, count):
-                setattr(trainer, count, getattr(trainer, count) + skipped)
+        count_as_logged(trainer, skipped)
         for flag, what in (("log", "logging"), ("evaluate", "eval"), ("save", "save")):
             every = getattr(state, f"{what}_steps")
             by_steps = getattr(trainer.args, f"{what}_strategy") == "steps" and every

@@ -12,7 +12,9 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire.base.log import warn
-from thinwire.process.inner import collectives
+from thinwire.internals.torch import collectives
+from thinwire.internals.transformers import COUNT_TOKENS, around_wrap_model, waiting_calls
+from thinwire.internals.trl import ONLY_FOR_LOGS
 from thinwire.replica.summary import LOG
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.patch import replaced
@@ -22,17 +24,13 @@ from thinwire.transport.waits import waiting
 COLLECTS = ("gather", "gather_for_metrics", "pad_across_processes", "reduce")
 """The methods of an Accelerator that collect values from all ranks."""
 
-ONLY_FOR_LOGS = tuple(f"trl.trainer.{name}_trainer" for name in ("sft", "dpo", "reward", "rloo"))
-"""Modules in which `compute_loss` collects only figures for logs. Those of KTO and GRPO also
-collect terms of their loss."""
-
 
 def keep_model_home(trainer: Any, callback: object) -> None:
     """Makes a trainer wrap its model in DDP without sending it, while it has this callback."""
-    trainer._wrap_model = partial(_wrap_model, trainer, callback, trainer._wrap_model)
+    around_wrap_model(trainer, partial(_wrap_at_home, trainer, callback))
 
 
-def _wrap_model(trainer: Any, callback: object, wrap: Any, *args: Any, **named: Any) -> Any:
+def _wrap_at_home(trainer: Any, callback: object, wrap: Any, *args: Any, **named: Any) -> Any:
     # Older versions make the handler in this call, just before the Accelerator uses it.
     model, accelerator = wrap(*args, **named), trainer.accelerator
     if (handler := accelerator.ddp_handler) is not None:
@@ -45,8 +43,7 @@ def _wrap_model(trainer: Any, callback: object, wrap: Any, *args: Any, **named: 
 @contextmanager
 def name_waits(trainer: Any) -> Iterator[None]:
     """Makes the trainer's own long waits for other ranks show in the log."""
-    module = sys.modules["transformers.trainer"]
-    waits = {"_nested_gather": trainer, "nested_gather": module, "store_flos": trainer}
+    waits = waiting_calls(trainer)
     waits |= dict.fromkeys(("gather", "pad_across_processes"), trainer.accelerator)
     with ExitStack() as stack:
         for name, holder in waits.items():
@@ -144,7 +141,7 @@ def what_remains(trainer: Any, rounds: Attached) -> list[str]:
             "False}"
         )
     counts = getattr(args, "include_num_input_tokens_seen", "no") not in ("no", False, None)
-    if counts and not hasattr(trainer, "_track_num_input_tokens"):
+    if counts and not hasattr(trainer, COUNT_TOKENS):
         found.append(
             "the trainer counts the tokens of all ranks at every step, and each local step waits "
             "for that. Leave include_num_input_tokens_seen out of TrainingArguments to end it"

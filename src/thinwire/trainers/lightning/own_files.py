@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import posixpath
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
@@ -46,7 +47,7 @@ def write(
     for state in states:
         state[SAVED_AT] = global_step
     system, path = fsspec.url_to_fs(beside(checkpoint, rank), **(options or {}))
-    system.makedirs(system._parent(path), exist_ok=True)
+    system.makedirs(posixpath.dirname(path), exist_ok=True)
     if not isinstance(system, LocalFileSystem):
         # A store shows a file only when all of it is there.
         with system.open(path, "wb") as file:

@@ -6,6 +6,7 @@ from math import ceil, inf
 from typing import Any
 
 from thinwire.base.log import warn
+from thinwire.internals.lightning import batches_that_stepped, skips_backward
 from thinwire.trainers.follow import Follower, advance
 
 NEVER = 1 << 62
@@ -35,7 +36,7 @@ class Pace:
         self._seen = trainer.global_step
         # A checkpoint may be of a fit that had skipped steps.
         self._skips = False
-        if self._automatic and trainer.global_step != loop._batches_that_stepped:
+        if self._automatic and trainer.global_step != batches_that_stepped(trainer):
             self._take_over()
 
     def skip(self) -> None:
@@ -118,4 +119,4 @@ def only_looks(trainer: Any) -> bool:
 
     StochasticWeightAveraging ends with such an epoch if the model has BatchNorm.
     """
-    return bool(getattr(trainer.fit_loop, "_skip_backward", False))
+    return skips_backward(trainer)

@@ -11,7 +11,8 @@ import logging
 from types import FrameType
 from typing import Any
 
-import torch.distributed as dist
+from thinwire.internals.lightning import Sigterm, can_replace_sigterm
+from thinwire.internals.torch import default_store
 
 LOG = logging.getLogger("thinwire")
 FITS = itertools.count()
@@ -31,24 +32,19 @@ class Stop:
 
     def __init__(self, trainer: Any, late: bool) -> None:
         self._trainer, self._ahead = trainer, 2 if late else 1
-        self._signals, self._epochs = trainer._signal_connector, trainer.fit_loop.epoch_loop
-        self._store = dist.distributed_c10d._get_default_store()
+        self._store = default_store()
         self._note = f"thinwire/stop/{next(FITS)}"
         self._asked, self._seen = False, -1
-        self._signals._sigterm_notifier_fn = self._notify
-        self._epochs._broadcast_sigterm_tensor = self._send_nothing
+        self._sigterm = Sigterm(trainer, self._notify)
 
     @staticmethod
     def fits(trainer: Any) -> bool:
         """Returns whether the group has a store, and Lightning the methods that `Stop` replaces."""
-        signals = getattr(trainer, "_signal_connector", None)
-        there = hasattr(signals, "_sigterm_notifier_fn")
-        return there and dist.distributed_c10d._get_default_store() is not None
+        return can_replace_sigterm(trainer) and default_store() is not None
 
     def release(self) -> None:
         """Restores Lightning's own methods."""
-        vars(self._signals).pop("_sigterm_notifier_fn", None)
-        vars(self._epochs).pop("_broadcast_sigterm_tensor", None)
+        self._sigterm.restore()
 
     def look(self, rounds: int) -> None:
         """Makes the trainer stop after this step if a rank got the signal; call it before each.
@@ -59,7 +55,7 @@ class Stop:
         if rounds != self._seen:
             self._seen = rounds
             if self._found() and int(self._store.get(self._note)) <= rounds:
-                self._signals.received_sigterm = True
+                self._sigterm.stop_trainer()
         if self._asked and not self._found():
             self._store.set(self._note, str(rounds + self._ahead))
 
@@ -75,6 +71,3 @@ class Stop:
         if not self._asked and (launcher := self._trainer.strategy.launcher) is not None:
             launcher.kill(signum)
         self._asked = True
-
-    def _send_nothing(self) -> None:
-        """Replaces Lightning's broadcast at every step."""

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from thinwire.errors import ConfigError
+from thinwire.internals.lightning import SYNC_MODULE, backend_and_timeout, check_sync_module
 from thinwire.runtime.group import Group
 from thinwire.trainers.attach import Attached, attach, check_trainer
 from thinwire.trainers.follow import follower_of
@@ -105,8 +106,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             # Lightning would open a port for this one rank, perhaps the one of another worker.
             return
         if dist.is_torchelastic_launched() and not dist.is_initialized():
-            backend = self._get_process_group_backend()
-            init_process_group(backend, self._timeout or dist.default_pg_timeout)
+            backend, timeout = backend_and_timeout(self)
+            init_process_group(backend, timeout or dist.default_pg_timeout)
             if backend == "nccl":
                 # Torch warns if the group is not destroyed at the end.
                 atexit.register(dist.destroy_process_group)
@@ -118,7 +119,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         """Attaches to the optimizers that the module has made for this fit; a test has none."""
         # Before a test Lightning sends rank 0's whole model to all ranks.
         ddp = importlib.import_module(f"{self.package}.strategies.ddp")
-        with replaced(ddp, "_sync_module_states", broadcast_differing):
+        check_sync_module(ddp)
+        with replaced(ddp, SYNC_MODULE, broadcast_differing):
             super().setup(trainer)
         if trainer.state.fn != "fit":
             return

@@ -1,0 +1,90 @@
+"""The private names of Lightning that thinwire uses."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from types import FrameType
+from typing import Any
+
+from thinwire.internals import Library
+
+SYNC_MODULE = "_sync_module_states"
+"""The function of `strategies.ddp` that sends rank 0's whole model to all ranks."""
+
+
+def _library() -> Library:
+    # Two packages have the same content.
+    old = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
+    return Library("pytorch_lightning" if old else "lightning", "2.6.6")
+
+
+def backend_and_timeout(strategy: Any) -> tuple[str, timedelta | None]:
+    """Returns the settings with which a `DDPStrategy` would make its process group."""
+    need, purpose = _library().need, "make the process group under torchrun"
+    backend = need(strategy, "_get_process_group_backend", purpose)()
+    return backend, need(strategy, "_timeout", purpose)
+
+
+def check_sync_module(ddp: Any) -> None:
+    """Warns if the module `strategies.ddp` has no `SYNC_MODULE` that could be replaced."""
+    if not hasattr(ddp, SYNC_MODULE):
+        _library().warn(f"ddp.{SYNC_MODULE}", "rank 0 may send its whole model before each test")
+
+
+def batches_that_stepped(trainer: Any) -> int:
+    """Returns the number of batches after which this trainer itself has taken a step."""
+    loop = trainer.fit_loop.epoch_loop
+    return int(_library().need(loop, "_batches_that_stepped", "follow the run's position"))
+
+
+def skips_backward(trainer: Any) -> bool:
+    """Returns whether StochasticWeightAveraging has switched off the backward pass."""
+    if not hasattr(trainer.fit_loop, "_skip_backward"):
+        kinds = {kind.__name__ for one in trainer.callbacks for kind in type(one).__mro__}
+        if "StochasticWeightAveraging" in kinds:
+            raise _library().error("fit_loop._skip_backward", "run StochasticWeightAveraging")
+    return bool(getattr(trainer.fit_loop, "_skip_backward", False))
+
+
+def can_replace_sigterm(trainer: Any) -> bool:
+    """Returns whether the trainer's handler of SIGTERM can be replaced; warns if it cannot."""
+    library, effect = _library(), "all ranks may wait for each other at every step"
+    signals = getattr(trainer, "_signal_connector", None)
+    if not all(hasattr(signals, name) for name in ("_sigterm_notifier_fn", "received_sigterm")):
+        library.warn("Trainer._signal_connector._sigterm_notifier_fn", effect)
+        return False
+    # Older versions do not broadcast.
+    broadcasts = [int(number) for number in re.findall(r"\d+", library.version)[:2]] >= [2, 6]
+    if broadcasts and not hasattr(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor"):
+        library.warn("epoch_loop._broadcast_sigterm_tensor", effect)
+        return False
+    return True
+
+
+class Sigterm:
+    """Replaces a trainer's handler of SIGTERM, and its broadcast of the signal at every step.
+
+    Args:
+        trainer: one for which `can_replace_sigterm` holds.
+        handler: the new handler.
+    """
+
+    def __init__(self, trainer: Any, handler: Callable[[int, FrameType | None], None]) -> None:
+        self._signals, self._epochs = trainer._signal_connector, trainer.fit_loop.epoch_loop
+        self._signals._sigterm_notifier_fn = handler
+        self._epochs._broadcast_sigterm_tensor = self._send_nothing
+
+    def stop_trainer(self) -> None:
+        """Makes the trainer stop after this step, as it does after a SIGTERM."""
+        self._signals.received_sigterm = True
+
+    def restore(self) -> None:
+        """Restores Lightning's own methods."""
+        vars(self._signals).pop("_sigterm_notifier_fn", None)
+        vars(self._epochs).pop("_broadcast_sigterm_tensor", None)
+
+    def _send_nothing(self) -> None:
+        """Replaces Lightning's broadcast at every step."""
