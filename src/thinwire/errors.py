@@ -110,7 +110,7 @@ class DivergedError(ThinwireError):
         whose = f"rank {ranks[0]} differs" if len(ranks) == 1 else f"ranks {ranks} differ"
         super().__init__(
             f"after {round} rounds {whose} from the rest or from each other, first in {tensor}. "
-            "These replicas must hold the same bits: resume all ranks from the last snapshot, then "
+            "These replicas must be bit-identical: resume all ranks from the last snapshot, then "
             "check what writes to the parameters between rounds, and that machine's memory"
         )
 

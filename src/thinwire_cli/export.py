@@ -43,7 +43,7 @@ def export(
     if kind not in KINDS:
         raise ConfigError(f"--as {kind}: choose {' or '.join(KINDS)}")
     if isinstance(place := locate(snapshots), Path) and not place.is_dir():
-        raise ConfigError(f"{snapshots} is no folder; give the folder of the run's Snapshots")
+        raise ConfigError(f"{snapshots} is not a folder; give the folder of the run's Snapshots")
     from thinwire.base.store import open_store
     from thinwire.bucket.reader import newest_model, settings_in
     from thinwire.hub.reader import hub_model, is_hub_state

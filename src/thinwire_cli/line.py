@@ -185,7 +185,7 @@ def address_towards(host: str) -> str:
         family, _, _, _, there = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
     except OSError as error:
         raise ConfigError(
-            f"{socket.gethostname()} knows no address of the name {host!r}; give --master-addr an "
+            f"{socket.gethostname()} cannot resolve the name {host!r}; give --master-addr an "
             "address, as `ip address` shows it on the first machine"
         ) from error
     with socket.socket(family, socket.SOCK_DGRAM) as asked:
@@ -193,7 +193,7 @@ def address_towards(host: str) -> str:
             asked.connect(there)
         except OSError as error:
             raise ConfigError(
-                f"{socket.gethostname()} has no way to {host}: {error.strerror}. Look at its "
+                f"{socket.gethostname()} has no route to {host}: {error.strerror}. Look at its "
                 "cable, wireless network or VPN, and at the address"
             ) from error
         return str(asked.getsockname()[0])

@@ -154,7 +154,7 @@ def check_options(address: str | None, number: int | None, launched: bool) -> No
     if launched and (address is not None or number is not None):
         raise ConfigError(
             "torchrun already says which machines there are; leave out --master-addr and "
-            "--node-rank behind `doctor`, or run `thinwire doctor` without torchrun"
+            "--node-rank after `doctor`, or run `thinwire doctor` without torchrun"
         )
     if (address is None) != (number is None):
         given = f"--node-rank {number}" if address is None else f"--master-addr {address}"

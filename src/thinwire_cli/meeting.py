@@ -38,7 +38,7 @@ class Meeting:
         if not 0 <= number < size:
             others = "1 on the other" if size == 2 else f"1 to {size - 1} on the others"
             raise ConfigError(
-                f"--node-rank {number} is none of {size} machines; write 0 on the machine at "
+                f"--node-rank {number} is not one of {size} machines; write 0 on the machine at "
                 f"{address}, and {others}"
             )
         self.number, self.size, self.address, self.port = number, size, address, port
@@ -105,8 +105,9 @@ class Meeting:
                 if time.monotonic() > until:
                     missing = sorted({*range(1, self.size)} - self._connections.keys())
                     raise TransportError(
-                        f"machine {missing[0]} did not come to {self.address}, port {self.port}, "
-                        f"within {PATIENCE:.0f} s. If the doctor runs there, its last line says why"
+                        f"machine {missing[0]} did not connect to {self.address}, port "
+                        f"{self.port}, within {PATIENCE:.0f} s. If the doctor runs there, its last "
+                        "line says why"
                     )
                 with contextlib.suppress(TimeoutError):
                     self._welcome(server.accept()[0])
@@ -177,8 +178,8 @@ class Meeting:
             line = self._files[other].readline(LONGEST)
         except OSError as error:
             raise TransportError(
-                f"{whom} does not answer ({reason(error)}). If that is no `thinwire doctor`, end "
-                "it, or write another --master-port on all machines"
+                f"{whom} does not answer ({reason(error)}). If that is not a `thinwire doctor`, "
+                "end it, or write another --master-port on all machines"
             ) from error
         if not line:
             raise TransportError(f"{whom} has ended; its own last line says why")
@@ -188,7 +189,7 @@ class Meeting:
             found, value = None, None
         if found != name:
             raise TransportError(
-                f"{whom} is no `thinwire doctor` of this version; install the same thinwire on all "
-                "machines, and end other programs that use this port"
+                f"{whom} is not a `thinwire doctor` of this version; install the same thinwire on "
+                "all machines, and end other programs that use this port"
             )
         return value

@@ -38,7 +38,7 @@ def topology(
     ] = None,
     params: Annotated[float, typer.Option(min=1, help="Number of parameters of the model.")] = 1e6,
     bits: Annotated[float, typer.Option(min=0, max=32, help="Bits sent for each parameter.")] = 8,
-    seed: Annotated[int, typer.Option(help="Seed of the pairs that random-matching draws.")] = 0,
+    seed: Annotated[int, typer.Option(help="Seed of the random pairs of random-matching.")] = 0,
     picture: Annotated[
         Path | None, typer.Option(help="Also draw the graph, as a PNG picture.")
     ] = None,
@@ -51,7 +51,8 @@ def topology(
     check_picture(picture)
     if not math.isfinite(params * bits):
         raise ConfigError(
-            f"{params:g} parameters of {bits:g} bits each are no message; give finite numbers"
+            f"{params:g} parameters of {bits:g} bits each are not a valid message size; give "
+            "finite numbers"
         )
     graph = named(name, weights)
     graph.check_workers(workers)

@@ -199,14 +199,14 @@ def test_whoever_comes_first_says_what_to_run_on_the_other(machines) -> None:
     ("name", "options", "words"),
     [
         ("cellar", "1 --master-addr 192.168.1.99", ["no route to host", "Compare the address"]),
-        ("cellar", "1 --master-addr 10.1.2.3", ["cellar has no way to 10.1.2.3"]),
-        ("cellar", "1 --master-addr attic", ["knows no address of the name 'attic'"]),
+        ("cellar", "1 --master-addr 10.1.2.3", ["cellar has no route to 10.1.2.3"]),
+        ("cellar", "1 --master-addr attic", ["cannot resolve the name 'attic'"]),
         (
             "cellar",
             "0 --master-addr 192.168.1.10",
             ["not an address of cellar", "--node-rank 1 here"],
         ),
-        ("attic", "2 --master-addr 192.168.1.10", ["--node-rank 2 is none of 2 machines"]),
+        ("attic", "2 --master-addr 192.168.1.10", ["--node-rank 2 is not one of 2 machines"]),
     ],
 )
 def test_a_wrong_command_ends_in_one_line(machines, name, options, words) -> None:

@@ -141,7 +141,7 @@ def test_what_is_not_finite_is_named() -> None:
         ({"*": Sign(), "*.bias": Identity()}, "an earlier pattern has taken '0.bias'"),
         ({"*.bias": Identity()}, "no pattern matches tensor '0.weight'; add a last pattern '\\*'"),
         ({"*": 4}, "'\\*' has 4; give a compressor"),
-        ({3: Sign()}, "3 is no pattern of names"),
+        ({3: Sign()}, "3 is not a pattern of names"),
     ],
 )
 def test_a_mistake_is_answered(rules: dict, says: str) -> None:

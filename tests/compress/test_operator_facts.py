@@ -285,7 +285,7 @@ def test_feedback_needs_a_contraction_or_a_permit(exchange) -> None:
         RandK(density=0.1, rescale=True),
         RandK(density=0.1, rescale=True) >> QSGD(levels=1, scale="none"),
     ):
-        with pytest.raises(tw.ConfigError, match=r"no contraction.*Feedback\(permit='any'\)"):
+        with pytest.raises(tw.ConfigError, match=r"not a contraction.*Feedback\(permit='any'\)"):
             exchange(tw.Feedback()).check(C, SPANS)
         exchange(tw.Feedback(permit="any")).check(C, SPANS)
     for C in (TopK(k=1), Sign(), QSGD(bits=2), Identity(), TopK(k=1) >> Rotated()):

@@ -135,5 +135,5 @@ def test_a_directed_graph_is_refused_and_the_choices_named() -> None:
     at = contexts(Identity(), 4, N)[0]
     with pytest.raises(tw.ConfigError, match=r"directed. Use RandomMatching, or DPSGD"):
         tw.EdgeGossip(tw.OnePeerExponential()).init(at)
-    with pytest.raises(tw.ConfigError, match="no contraction"):
+    with pytest.raises(tw.ConfigError, match="not a contraction"):
         tw.EdgeGossip().check(QSGD(bits=2, scale="none"), at.spans.__class__.of(1000))

@@ -504,7 +504,7 @@ def test_a_biased_operator_is_refused_and_the_choices_named(exchange, C) -> None
 
 @pytest.mark.parametrize("exchange", [tw.Choco(), tw.DeepSqueeze()], ids=repr)
 def test_no_contraction_is_refused_and_the_choices_named(exchange) -> None:
-    with pytest.raises(tw.ConfigError, match=r"no contraction.*scale='fit'"):
+    with pytest.raises(tw.ConfigError, match=r"not a contraction.*scale='fit'"):
         exchange.check(QSGD(bits=2, scale="none"), Spans.of(1000))
 
 

@@ -292,7 +292,7 @@ def test_a_biased_operator_without_feedback_is_refused_with_the_choices() -> Non
 
 def test_no_contraction_with_feedback_is_refused_with_the_choices() -> None:
     C = QSGD(bits=2, scale="none")
-    with pytest.raises(tw.ConfigError, match=r"Ring.*no contraction.*scale='fit'.*NoFeedback"):
+    with pytest.raises(tw.ConfigError, match=r"Ring.*not a contraction.*scale='fit'.*NoFeedback"):
         tw.Ring(feedback=tw.Feedback()).check(C, Spans.of(1000))
     tw.Ring().check(C, Spans.of(1000))
 

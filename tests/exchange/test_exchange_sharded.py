@@ -103,7 +103,7 @@ def test_the_default_gathers_where_a_denser_way_back_could_diverge() -> None:
     C, spans = TopK(density=0.02) >> QSGD(levels=5, scale="none"), Spans.of(1000)
     tw.Auto().check(C, spans)
     assert tw.Auto().choose(C, 8)[0] == tw.Gather()
-    with pytest.raises(tw.ConfigError, match=r"the way back.*no contraction"):
+    with pytest.raises(tw.ConfigError, match=r"the way back.*not a contraction"):
         tw.Sharded().check(C, spans)
 
 

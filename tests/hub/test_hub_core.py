@@ -102,7 +102,7 @@ def test_a_record_that_is_missing_is_an_error() -> None:
     for lost, word in (
         (0, "number 2 joined, but number 1 never did"),
         (2, "number 3 sent an update or left"),
-        (4, "update 1 of worker 'w1' is there, but update 0 is not"),
+        (4, "update 1 of worker 'w1' was recorded, but update 0 is not"),
     ):
         with pytest.raises(ConfigError, match=f"updates are missing.*{word}"):
             replayed(HUBS[0], [*records[:lost], *records[lost + 1 :]])

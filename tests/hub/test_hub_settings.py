@@ -173,11 +173,11 @@ def test_a_model_comes_from_a_checkpoint_or_a_function(tmp_path: Path, monkeypat
     (tmp_path / "junk.pt").write_bytes(b"junk")
     for source, word in (
         ("list.pt", "does not hold a dict"),
-        ("junk.pt", "no checkpoint"),
+        ("junk.pt", "not a checkpoint"),
         ("nowhere", "is no file"),
         ("buffers.pt", "'num_batches_tracked' in .* is torch.int64"),
         ("tied.pt", "'a' and 'b' in .* are the same parameter"),
-        ("sparse.pt", "sparse_coo, which is no parameter"),
+        ("sparse.pt", "sparse_coo, which is not a parameter"),
         ("numbered.pt", r"\{name: tensor\} under 1"),
         ("nowhere:small", "gives no model: ModuleNotFoundError"),
         ("json:small", "gives no model: AttributeError"),

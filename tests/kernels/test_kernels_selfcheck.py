@@ -102,7 +102,7 @@ def test_a_division_that_loses_subnormals_is_noticed(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(triton, "__version__", "3.5.1")
     with impostor.impostor(), np.errstate(all="ignore"):
         found = selfcheck.failure(CUDA)
-    assert "quantize_levels gives other bits than on the CPU" in found
+    assert "quantize_levels is not bit-identical to the CPU" in found
     assert "Triton 3.5.1" in found
     assert "torch 2.11" in found
 
@@ -117,4 +117,4 @@ def test_a_product_and_a_sum_that_are_rounded_once_are_noticed(
 
     monkeypatch.setattr(gpu, "accumulate", accumulate)
     with impostor.impostor():
-        assert "accumulate gives other bits than on the CPU" in selfcheck.failure(CUDA)
+        assert "accumulate is not bit-identical to the CPU" in selfcheck.failure(CUDA)

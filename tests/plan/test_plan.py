@@ -227,13 +227,13 @@ def test_every_options_code_makes_its_preset() -> None:
         (["--params", "1e6", "--step-time", "1", "--workers", "8", "--bandwidth", "1e8",
           "--latency", "1ms", "--shards", "0"], "write --shards 8"),
         (["--params", "1e6", "--measure", "--step-time", "1"], "write torchrun"),
-        (["--params", "1e6", "--measure", "--workers", "4"], "--workers 4 goes without --measure"),
+        (["--params", "1e6", "--measure", "--workers", "4"], "--workers 4 cannot be used with"),
         (["--params", "1e6", "--measure", "--bandwidth", "1mbit"], "--bandwidth 1mbit goes"),
         (["--params", "1e6", "--measure", "--latency", "1ms"], "leave one of the two out"),
         (["--params", "1e6", "--measure", "--step-time", "1", "--step-from", "a:b"],
          "--step-time 1 and --step-from a:b both say how long"),
         (["--params", "1e6", "--step-from", "a:b"], "timed with --measure"),
-        (["--params", "1e6", "--cores", "2", "--no-coding"], "--cores 2 has workers wait"),
+        (["--params", "1e6", "--cores", "2", "--no-coding"], "--cores 2 makes workers wait"),
     ],
 )  # fmt: skip
 def test_a_wrong_argument_is_refused_with_a_right_one(arguments, said, capsys) -> None:

@@ -132,7 +132,7 @@ def test_a_frame_that_is_on_its_way_is_not_waited_for_in_vain(on_its_way: bool) 
         for own in waits:
             own.look()
     assert (b.ended, a_of_1.ended) == (not on_its_way, not on_its_way)
-    assert ("for ever" in b.problem) is not on_its_way
+    assert ("forever" in b.problem) is not on_its_way
 
 
 def test_nobody_judges_a_process_whose_rounds_run_in_two_threads() -> None:

@@ -152,7 +152,7 @@ def test_a_run_that_starts_over_leaves_no_old_line(tmp_path: Path) -> None:
     [
         ("", "the log is empty"),
         ('{"event": "round", "step": 1}\n', "does not begin with the start line"),
-        ("not json\n", "cut short or no JSON"),
+        ("not json\n", "cut short or not JSON"),
         ('{"event": "start", "task": "x"}\n', "holds no round and no evaluation"),
     ],
 )

@@ -82,7 +82,7 @@ def test_a_log_behind_one_that_was_cut_short_is_a_run_of_its_own(tmp_path: Path)
     runs, (said,) = read(tmp_path / "a.jsonl", cut + "\n".join(own_lines(seed=1)))
     assert [run.seed for run in runs] == [0, 1]
     assert losses(runs) == [LOSSES, LOSSES]
-    assert said == "a.jsonl: line 5 is cut short or no JSON and left out; the others are read."
+    assert said == "a.jsonl: line 5 is cut short or not JSON and left out; the others are read."
 
 
 def test_a_log_that_is_named_twice_is_read_once(tmp_path: Path) -> None:
@@ -110,10 +110,10 @@ def test_a_log_as_one_list_is_told_how_a_log_is_written(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("head", "said"),
     [
-        ({"settings": "H=8"}, "settings is 'H=8', which is no object"),
-        ({"machine": ["a", "laptop"]}, "machine is ['a', 'laptop'], which is no object"),
-        ({"parameters": "7,850"}, "parameters is '7,850', which is no whole number"),
-        ({"seed": [1]}, "seed is [1], which is no whole number"),
+        ({"settings": "H=8"}, "settings is 'H=8', which is not an object"),
+        ({"machine": ["a", "laptop"]}, "machine is ['a', 'laptop'], which is not an object"),
+        ({"parameters": "7,850"}, "parameters is '7,850', which is not a whole number"),
+        ({"seed": [1]}, "seed is [1], which is not a whole number"),
         ({"parameters": list(range(10**5))}, "parameters is a list of 100,000: [0, 1, 2,"),
     ],
 )
@@ -133,7 +133,7 @@ def test_no_line_is_deep_or_large_enough_to_end_the_reading(tmp_path: Path) -> N
     digits = '{"event": "round", "x": ' + "9" * 10**4 + "}"
     runs, (said,) = read(tmp_path / "a.jsonl", "\n".join([*own_lines(), deep, barely, digits]))
     assert losses(runs) == [LOSSES]
-    assert "lines 6, 7, 8 are cut short or no JSON and left out" in said
+    assert "lines 6, 7, 8 are cut short or not JSON and left out" in said
     runs, _ = read(tmp_path / "a.jsonl", "\n".join(own_lines(losses=(0.5, 10**400))))
     assert losses(runs) == [[0.5, float("inf")]]
 
@@ -209,6 +209,6 @@ def test_a_file_that_is_no_log_is_not_written_over_by_a_run_that_goes_on(
 ) -> None:
     file = tmp_path / "notes.txt"
     file.write_text(content)
-    with pytest.raises(tw.ConfigError, match="holds no log that this run could continue"):
+    with pytest.raises(tw.ConfigError, match="holds no log that this run could resume"):
         RunLog("mine", 0, {}, file, from_step=8)
     assert file.read_text() == content

@@ -109,7 +109,7 @@ def test_a_sum_ends_when_a_ring_would_end_it_and_is_the_sum() -> None:
 
 
 def test_ranks_that_wait_for_ever_are_named() -> None:
-    with pytest.raises(TransportError, match="2 of 2 ranks wait for ever"):
+    with pytest.raises(TransportError, match="2 of 2 ranks wait forever"):
         ended(hears(1, n=5), hears(0, n=5))
     with pytest.raises(TransportError, match="never received"):
         ended(says(1, 5), says(0, 5))
@@ -241,7 +241,7 @@ STOPPED = [
 
 def stopped(go) -> tuple[str, str]:
     """The rank and round that the error of a lost frame names last."""
-    with pytest.raises(FrameError, match="0 bytes are no frame") as refused:
+    with pytest.raises(FrameError, match="it is empty") as refused:
         go()
     return re.findall(r"frame from rank (\d+), round (\d+)", str(refused.value))[-1]
 

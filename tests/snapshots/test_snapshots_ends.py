@@ -108,7 +108,7 @@ def test_a_rank_that_is_gone_holds_up_nobody_and_its_set_does_not_count(tmp_path
     with pytest.raises(RuntimeError), run.keepers[1]:
         raise RuntimeError
     assert "steps 5 to 6 are lost, because RuntimeError ended the run" in caplog.text
-    assert "start the program again to continue from the snapshot of step 4" in caplog.text
+    assert "start the program again to resume from the snapshot of step 4" in caplog.text
     again = Kept(tmp_path, **METHOD)
     assert again.done == 4
     assert "steps [6] are not on every rank" in caplog.text

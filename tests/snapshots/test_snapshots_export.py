@@ -175,5 +175,5 @@ def test_the_command_takes_an_older_step_and_says_what_there_is(tmp_path: Path, 
     assert code(runs, out) == 0
     assert "after step 4" in capsys.readouterr().out
     assert code(str(tmp_path / "none"), out) == 2
-    assert "is no folder" in capsys.readouterr().err
+    assert "is not a folder" in capsys.readouterr().err
     assert code(runs, out, "--as", "gguf") == 2

@@ -109,7 +109,9 @@ def test_wrong_arguments_are_refused_before_the_work(tmp_path):
         run("ring", "--workers", 3, "--picture", tmp_path / "none" / "t.png")
     with pytest.raises(ConfigError, match="500 workers are too many for a readable picture"):
         run("ring", "--workers", 500, "--picture", tmp_path / "t.png")
-    with pytest.raises(ConfigError, match="inf parameters of 8 bits each are no message"):
+    with pytest.raises(
+        ConfigError, match="inf parameters of 8 bits each are not a valid message size"
+    ):
         run("ring", "--workers", 3, "--params", "inf")
     assert run("ring", "--workers", 0).exit_code == 2
     assert not list(tmp_path.iterdir())

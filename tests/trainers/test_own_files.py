@@ -64,7 +64,7 @@ def test_a_file_cut_short_counts_as_missing_and_is_named(tmp_path: Path, caplog)
     file.write_bytes(file.read_bytes()[:-100])
     assert own_state(str(file)) is None
     assert f"{file} cannot be read" in caplog.text
-    assert "rounds begin anew" in caplog.text
+    assert "the rounds restart" in caplog.text
 
 
 def test_a_checkpoint_of_other_ranks_has_rounds_begin_anew(tmp_path: Path, caplog) -> None:

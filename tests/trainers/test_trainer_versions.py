@@ -29,5 +29,5 @@ def test_a_lightning_without_a_hook_is_named(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_transformers_that_shows_no_optimizer_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "transformers", SimpleNamespace(__version__="3.1.0"))
-    with pytest.raises(tw.ConfigError, match=r"transformers 3\.1\.0 tells .* no optimizer"):
+    with pytest.raises(tw.ConfigError, match=r"transformers 3\.1\.0 passes .* no optimizer"):
         ThinwireCallback(**tw.qsparse_local_sgd()).on_train_begin(None, None, None, model=1)

@@ -108,7 +108,7 @@ def test_a_checkpoint_without_a_ranks_own_state_is_said(tmp_path, caplog) -> Non
     file = tmp_path / "thinwire-0.pt"
     assert own_state(str(file), ", or look elsewhere") is None
     (told,) = caplog.messages
-    assert f"{file} is not there, or its like on ranks [0]" in told
+    assert f"{file}, or the matching file, is missing on ranks [0]" in told
     assert told.endswith("in one place, or look elsewhere")
     torch.save({"round": 3}, file)
     assert own_state(str(file)) == {"round": 3}

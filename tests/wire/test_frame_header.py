@@ -53,7 +53,7 @@ def test_a_frame_comes_back_as_it_was_sealed() -> None:
 
 @pytest.mark.parametrize("n", [0, 1, 13, 25])
 def test_fewer_than_26_bytes_are_refused(n: int) -> None:
-    with pytest.raises(FrameError, match=f"{n} bytes are no frame"):
+    with pytest.raises(FrameError, match=f"{n} bytes are too few for a frame"):
         length(seal(Kind.UPDATE, HERE, BODY)[:n])
     with pytest.raises(FrameError):
         unseal(seal(Kind.UPDATE, HERE, BODY)[:n], HERE, Kind.UPDATE)

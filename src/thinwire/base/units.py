@@ -48,7 +48,7 @@ def rate(text: str) -> float:
         )
         value = _number(found[1]) * (bits or small or 8 * (capital or 0.125))
     if not found or math.isnan(value):
-        raise ConfigError(f"{brief(text)} is no rate; write {_right_rate(text)}")
+        raise ConfigError(f"{brief(text)} is not a rate; write {_right_rate(text)}")
     bare = text.strip()[-1].isdigit()
     # 1e5 is surely in bits; 100000 may be a link of 100 Gbit/s.
     usual = value in LINES and (value <= 10 * BARE or "e" not in text.lower())
@@ -85,7 +85,7 @@ def seconds(text: str) -> float:
     found = _TIME.fullmatch(text.lower().replace("\u00b5", "u").replace("\u03bc", "u"))
     value = math.nan if not found else _number(found[1]) * SECONDS[found[2]]
     if not math.isfinite(value):
-        raise ConfigError(f"{brief(text)} is no time; write 20ms, 0.8s or 2min")
+        raise ConfigError(f"{brief(text)} is not a duration; write 20ms, 0.8s or 2min")
     return value
 
 
@@ -125,7 +125,7 @@ def count(text: str, such_as: str = "1.1e9, 350M or 70B") -> int:
     value = math.nan
     if found:
         value = _number(found[1]) * PREFIX[found[2].lower().replace("b", "g")]
-    return _whole(value, 1, f"{brief(text)} is no whole number of at least 1; write {such_as}")
+    return _whole(value, 1, f"{brief(text)} is not a whole number of at least 1; write {such_as}")
 
 
 def size(text: str) -> int:
@@ -143,7 +143,7 @@ def size(text: str) -> int:
     if found:
         prefixes = BINARY if found[3] else PREFIX
         value = _number(found[1]) * prefixes[(found[2] or "").lower()]
-    return _whole(value, 0, f"{brief(text)} is no number of bytes; write 256MB, 64MiB or 4096")
+    return _whole(value, 0, f"{brief(text)} is not a number of bytes; write 256MB, 64MiB or 4096")
 
 
 def share(text: str) -> float:
@@ -159,7 +159,7 @@ def share(text: str) -> float:
     found = _SHARE.fullmatch(text)
     value = math.nan if not found else _number(found[1]) / (100 if found[2] else 1)
     if not 0 <= value <= 1:
-        raise ConfigError(f"{brief(text)} is no share of a whole; write 1% or 0.01")
+        raise ConfigError(f"{brief(text)} is not a fraction; write 1% or 0.01")
     return value
 
 

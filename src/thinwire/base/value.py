@@ -65,7 +65,7 @@ class Value:
         chosen: Any = next(iter(data.values()), None) if isinstance(data, dict) else None
         if not (isinstance(chosen, dict) and len(data) == 1):
             raise ConfigError(
-                f"{brief(data)} is no setting; a setting is written like {{'TopK': {{'k': 40}}}}"
+                f"{brief(data)} is not a setting; a setting is written like {{'TopK': {{'k': 40}}}}"
             )
         (name,) = data
         if name not in Value._classes:

@@ -114,8 +114,8 @@ class Driver:
         except Exception as error:
             if not self._keeps_all:
                 LOG.warning(
-                    "%s: old objects such as %s cannot be removed (%s). Training goes on, and the "
-                    "bucket grows: allow workers to delete, or let old objects expire",
+                    "%s: old objects such as %s cannot be removed (%s). Training continues, and "
+                    "the bucket grows: allow workers to delete, or let old objects expire",
                     self.store, names[0], self.store.explain(error),
                 )  # fmt: skip
             self._keeps_all = True

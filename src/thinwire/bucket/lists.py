@@ -274,7 +274,7 @@ class Lists:
                 unseal(frame, Address(self._terms.run, round, rank), Kind.UPDATE)
             except FrameError as error:
                 if (round, rank) not in self._warned:
-                    LOG.warning("%s counts as not there: %s", frame_name(round, rank), error)
+                    LOG.warning("%s is treated as missing: %s", frame_name(round, rank), error)
                 self._warned.add((round, rank))
                 continue
             if counts(rank, frame):

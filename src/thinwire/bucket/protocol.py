@@ -209,7 +209,7 @@ class ListedRounds(Group):
             lost = yield from self._life.check(self._terms.patience)
             if missed := (yield from self._catch_up(round, careful=lost)):
                 LOG.warning(
-                    "rank %d: %d round%s went on without this worker; its update counts in the "
+                    "rank %d: %d round%s ran without this worker; its update counts in the "
                     "next one", self.rank, missed, "s" * (missed > 1),
                 )  # fmt: skip
             if lost and not numbers((yield Names("state"))):
@@ -461,7 +461,7 @@ def check(worker: Worker) -> None:
     elif settings.watch.nonfinite != "raise":
         why = (
             f"nonfinite={settings.watch.nonfinite!r}: over a bucket a worker with a NaN raises the "
-            "error, and the others go on without it; use 'raise'"
+            "error, and the others continue without it; use 'raise'"
         )
     if why is not None:
         raise ConfigError(why)

@@ -76,7 +76,8 @@ class ByTensor(Compressor):
         for pattern, C in rules:
             if not isinstance(pattern, str):
                 raise ConfigError(
-                    f"compressors by tensor: {pattern!r} is no pattern of names, such as '*embed*'"
+                    f"compressors by tensor: {pattern!r} is not a pattern of names, such as "
+                    "'*embed*'"
                 )
             if not isinstance(C, Compressor) or isinstance(C, ByTensor):
                 raise ConfigError(

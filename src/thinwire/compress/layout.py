@@ -194,8 +194,8 @@ def check_kept(
         )
     if isinstance(k, float) and 0 < k < 1:
         raise ConfigError(
-            f"{type(owner).__name__}: k={k!r} is no number of entries; for that share of them "
-            f"write {type(owner).__name__}(density={k!r})"
+            f"{type(owner).__name__}: k={k!r} is not a number of entries; for that fraction of "
+            f"them write {type(owner).__name__}(density={k!r})"
         )
     if k is not None:
         whole(owner, "k", k, 1, 1 << 40)

@@ -198,7 +198,9 @@ class Elastic(Group):
         exchange = worker.settings.exchange
         why = None
         if not exchange.replicates:
-            why = "each worker has its own model, which nobody could send to it when it returns"
+            why = (
+                "each worker has its own model, which no other worker could restore when it rejoins"
+            )
         elif exchange.sync_mode != "synchronous":
             why = "its workers send at their own times, so no quorum could meet"
         elif isinstance(exchange, AllReduce):
@@ -294,7 +296,7 @@ class Elastic(Group):
         was, now = History.from_json(saved[GROUP]), self.standing.history
         if was.round > now.round:
             self.standing = AttemptLog(was)
-            self.broken = TransportError("it continues from a snapshot")
+            self.broken = TransportError("it resumes from a snapshot")
             return booked(worker, state)
         sent_nothing = saved[GROUP]["name"] == self.name and now.last_of(self.name) < was.round
         same = now.decided(was.round - 1) == was.last
@@ -394,7 +396,7 @@ class Elastic(Group):
         for rank, info in enumerate(infos):
             if info != infos[0]:
                 raise ConfigError(
-                    f"rank {rank} of this site continues from {info}, and rank 0 from {infos[0]}: "
+                    f"rank {rank} of this site resumes from {info}, and rank 0 from {infos[0]}: "
                     "start all ranks of a site from the same snapshot, or all without one"
                 )
         failed = yield from on_subgroup(first_error(ask.failed, site, at), ())

@@ -473,15 +473,15 @@ def check_feedback(
         if compressor.biased and feedback.permit == "unbiased":
             raise ConfigError(
                 f"{whose}: {compressor!r} is biased and feedback is off, so what it leaves out is "
-                "lost for good. Turn feedback on (exchange=Server(Feedback())), choose an "
+                "lost permanently. Turn feedback on (exchange=Server(Feedback())), choose an "
                 "unbiased compressor (scale='none', RandK(rescale=True)), or allow the loss: "
                 "NoFeedback(permit='biased')"
             )
     elif compressor.contraction(spans) <= 0 and feedback.permit == "contraction":
         raise ConfigError(
-            f"{whose}: {compressor!r} is no contraction on these tensors, so its residual may "
-            "grow without bound. Use scale='fit' or 'beta', more levels or a smaller bucket, "
-            "turn feedback off (NoFeedback()), or allow it: Feedback(permit='any')"
+            f"{whose}: {compressor!r} is not a contraction on these tensors, so its residual may "
+            "grow without bound. Use scale='fit' or 'beta', more levels or a smaller bucket, turn "
+            "feedback off (NoFeedback()), or allow it: Feedback(permit='any')"
         )
 
 

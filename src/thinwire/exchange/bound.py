@@ -80,7 +80,7 @@ def check_workers(owner: object, bound: Bound | None, N: int) -> None:
     """Raises a ConfigError if there are too few workers to tell which update is too long."""
     if bound is not None and 1 < N < FEWEST:
         raise ConfigError(
-            f"{owner!r}: of two workers nobody can say whose update is too long; a bound needs "
+            f"{owner!r}: two workers are too few to tell whose update is too long; a bound needs "
             "three or more. Leave out bound="
         )
 

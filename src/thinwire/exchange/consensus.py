@@ -309,7 +309,7 @@ def _read(frame: Bytes, at: Address) -> Info:
         return {"problem": str(error)}
     except (ValueError, RecursionError):
         return {"problem": "its hello is not valid JSON"}
-    return info if isinstance(info, dict) else {"problem": "its hello is no JSON object"}
+    return info if isinstance(info, dict) else {"problem": "its hello is not a JSON object"}
 
 
 def _judged(hellos: list[Info]) -> Info:

@@ -231,7 +231,7 @@ def host_and_port(address: str) -> tuple[str, int]:
     """
     host, colon, port = address.rpartition(":") if isinstance(address, str) else ("", "", "")
     if not colon or "/" in host or not port.isdecimal() or int(port) > 65535:
-        raise ConfigError(f"{address!r} is no address; give host:port")
+        raise ConfigError(f"{address!r} is not an address; give host:port")
     return host.strip("[]"), int(port)
 
 

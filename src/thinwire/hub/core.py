@@ -501,7 +501,9 @@ class Core:
             member.stamp = self.state.stamp
         elif event.sequence > member.sequence:
             missing, there = member.sequence, event.sequence
-            raise gap(f"update {there} of worker {name!r} is there, but update {missing} is not")
+            raise gap(
+                f"update {there} of worker {name!r} was recorded, but update {missing} is not"
+            )
 
     def _ready(self, batch: Sequence[UpdateRequest]) -> list[tuple[UpdateRequest, Member, Updated]]:
         """Returns the batch's first updates that can be applied in one pass, bodies unchecked.

@@ -446,7 +446,7 @@ class HubEndpoint:
     def __post_init__(self) -> None:
         host, port = host_and_port(self.address)
         if not host or not port:
-            raise ConfigError(f"{self.address!r} is no address; give host:port of the hub")
+            raise ConfigError(f"{self.address!r} is not an address; give host:port of the hub")
         check_token(self.token)
         in_range(self, "patience", self.patience, 0.0, 1e9)
         if (self.certificate is None) != (self.key is None):

@@ -263,7 +263,7 @@ class BodyShape:
         if self.units.dtype != torch.float64 or c < 1 or self.units.shape != (c, 2):
             raise ValueError("units must be float64, a low and a step for each scale of a block")
         if self.d > 2**31:
-            raise ValueError(f"indices into {self.d} entries are no int32")
+            raise ValueError(f"indices into {self.d} entries do not fit into int32")
 
     @cached_property
     def arrays(self) -> tuple[np.ndarray[Any, Any], ...]:

@@ -202,7 +202,7 @@ def fault(
     try:
         for operation, trial in trials(v, starts, defined).items():
             if _bits(trial(table, to)) != _bits(trial(defined, Tensor.clone)):
-                return f"{operation} gives other bits than on the CPU, {_triton()}"
+                return f"{operation} is not bit-identical to the CPU, {_triton()}"
     except Exception as error:  # Whatever a compiler, a driver or a full disk may raise.
         return f"{operation} fails: {_summary(error)}"
     return ""

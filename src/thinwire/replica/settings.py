@@ -198,7 +198,8 @@ def _check_timed_overlap(H: Timed, late: int | str, fragments: int) -> None:
     if isinstance(late, int) and late:
         raise ConfigError(
             f"late={late} with H={H!r}: each worker takes another number of steps while a round is "
-            "on its way. Give late='auto': each then takes up the result as soon as it is there"
+            "on its way. Give late='auto': each worker then applies the result as soon as it "
+            "arrives"
         )
     if fragments > H.at_most:
         raise ConfigError(

@@ -360,7 +360,7 @@ class Worker:
             ConfigError: this worker has no ledger.
         """
         if self.settings.ledger is None:
-            raise ConfigError("this worker keeps no books; give LocalSGD a ledger=Ledger()")
+            raise ConfigError("this worker has no ledger; give LocalSGD a ledger=Ledger()")
         exchange, held = self.settings.exchange, self.state.exchange_state
         return self.settings.ledger.closed(exchange, held, self.members.N)
 

@@ -428,7 +428,7 @@ def _lines_up_to(file: Path, step: float) -> tuple[list[Line], bytes]:
     starts = [n for n, (_, _, line) in enumerate(entries) if line and line["event"] == "start"]
     if entries and not starts:
         raise ConfigError(
-            f"{file} holds no log that this run could continue, and it would be overwritten; name "
+            f"{file} holds no log that this run could resume, and it would be overwritten; name "
             "another file, or move it away"
         )
     rows, kept, repeated = [], [], False

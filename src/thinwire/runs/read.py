@@ -136,11 +136,11 @@ def _read(file: Path) -> tuple[list[Piece], list[str]]:
 
 def _about_broken(broken: Sequence[int], last: int) -> str:
     if broken == [last]:
-        return f"line {last} is cut short or no JSON; the {last - 1} before it are read."
+        return f"line {last} is cut short or not JSON; the {last - 1} before it are read."
     more = f" and {len(broken) - NAMED:,} more" if len(broken) > NAMED else ""
     which = ", ".join(map(str, broken[:NAMED])) + more
     verb = "s {} are" if len(broken) > 1 else " {} is"
-    return f"line{verb.format(which)} cut short or no JSON and left out; the others are read."
+    return f"line{verb.format(which)} cut short or not JSON and left out; the others are read."
 
 
 def _pieces(
@@ -209,14 +209,14 @@ def _head(line: Line, fields: dict[str, str]) -> Line:
     head = dict(line)
     for key in ("settings", "machine"):
         if not isinstance(head.get(key) or {}, dict):
-            fields[key] = f"{key} is {brief(head[key])}, which is no object: it is left out."
+            fields[key] = f"{key} is {brief(head[key])}, which is not an object: it is left out."
             head[key] = {}
     for key in ("parameters", "seed"):
         value = head.get(key)
         if isinstance(value, str) and value.strip().isdecimal():
             value = head[key] = int(value)
         if value is not None and not (finite(value) and value == int(value)):
-            fields[key] = f"{key} is {brief(value)}, which is no whole number: it is left out."
+            fields[key] = f"{key} is {brief(value)}, which is not a whole number: it is left out."
             head[key] = None
     return head
 

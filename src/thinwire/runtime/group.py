@@ -225,8 +225,8 @@ class Group(ABC):
         if bounded and 1 < n < FEWEST and not self._warned_of_bound and worker.members.is_first:
             self._warned_of_bound = True
             LOG.warning(
-                "round %d has %d workers, of which nobody can say whose update is too long: the "
-                "bound does nothing in rounds of fewer than %d", worker.round, n, FEWEST,
+                "round %d has %d workers, too few to tell whose update is too long: the bound does "
+                "nothing in rounds of fewer than %d", worker.round, n, FEWEST,
             )  # fmt: skip
 
 

@@ -78,8 +78,8 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> int | None:
     if isinstance(saved, dict) and saved.keys() == {"state", "param_groups"}:
         load_inner(worker.inner, copy.deepcopy(saved))
         LOG.warning(
-            "rank %d: this state holds the inner optimizer alone: the rounds start anew, and "
-            "updates that were not sent yet are lost. To keep them, save each rank's "
+            "rank %d: this state holds the inner optimizer alone: the rounds restart, and updates "
+            "that were not sent yet are lost. To keep them, save each rank's "
             "LocalSGD.state_dict(), or use thinwire.Snapshots", worker.members.rank,
         )  # fmt: skip
         return None

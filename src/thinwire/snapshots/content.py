@@ -472,9 +472,9 @@ def reshard(states: Iterable[State], old: int, optimizer: LocalSGD) -> State:
         number = len(counts)
         if state["local"]:
             raise ConfigError(
-                f"this snapshot of {old} workers was taken in the middle of a round, so only "
-                f"{old} workers can continue it. Resume with {old} until a round has ended, or "
-                "start a new run in another folder"
+                f"this snapshot of {old} workers was taken in the middle of a round, so only {old} "
+                f"workers can resume it. Resume with {old} until a round has ended, or start a new "
+                "run in another folder"
             )
         if not exchange.replicates:
             total += state["anchor"]

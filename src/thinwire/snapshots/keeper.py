@@ -283,8 +283,12 @@ class Snapshots:
             problem = "Ctrl-C was pressed twice"
         if problem is not None:
             lost = f"steps {held + 1} to {self.step} are lost" if self.step > held else "stopped"
-            way_out = f"start the program again to continue from the snapshot of step {held}"
-            way_out = way_out if held else "there is no snapshot yet, so the run starts anew"
+            way_out = f"start the program again to resume from the snapshot of step {held}"
+            way_out = (
+                way_out
+                if held
+                else "there is no snapshot yet, so the run starts from the beginning"
+            )
             LOG.warning("%s: %s, because %s; %s", files, lost, problem, way_out)
             return None
 
@@ -405,7 +409,7 @@ class Snapshots:
             if self._known().worker.members.is_first:
                 LOG.info(
                     "%s: stopped after writing the snapshot of step %d; start the program again to "
-                    "continue from there", self._files_of_rank, self.step,
+                    "resume from there", self._files_of_rank, self.step,
                 )  # fmt: skip
         elif due:
             yield from self._write()

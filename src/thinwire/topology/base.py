@@ -102,7 +102,7 @@ class Topology(Value, ABC):
         This is the definition, O(N^3); regular graphs override it with a formula.
         """
         p = self.period(N)
-        assert p is not None, "a topology that draws its rounds states its gap"
+        assert p is not None, "a random topology must define its spectral gap"
         P = np.eye(N)
         for round in range(p):
             P = self.mixing(N, round) @ P

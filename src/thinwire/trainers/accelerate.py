@@ -103,7 +103,7 @@ def _warn_of_start(accelerator: Any, rounds: LocalSGD) -> None:
     if not rounds.worker.members.is_first:
         return
     if difference:
-        warn(f"{difference}: all ranks must take the same number of steps, or one waits for ever")
+        warn(f"{difference}: all ranks must take the same number of steps, or one waits forever")
     trained = [p for _, p in rounds.worker.named]
     wrapped = gradient_senders(trained, rounds.runner.group.global_ranks)
     if wrapped and broadcasts(accelerator.ddp_handler):

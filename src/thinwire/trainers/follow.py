@@ -59,8 +59,8 @@ class Follower:
         if skipped and position >= total and begins:
             LOG.warning(
                 "%s: the run is at step %d already, and this training ends at step %d: it takes no "
-                "step, and ends with the run's model. To train on, ask for more steps, or give "
-                "follow=False", name, position, total,
+                "step, and ends with the run's model. To train further, ask for more steps, or "
+                "give follow=False", name, position, total,
             )  # fmt: skip
         elif skipped:
             LOG.info("%s: skips from step %d to %d, where the run is", name, step, step + skipped)

@@ -82,7 +82,7 @@ def reorder(loader: Any, share: Share, when: Callable[[], bool] = lambda: True) 
     if "batch_sampler" not in held:
         warn(
             f"{share.name} cannot reorder the training data of a {type(loader).__name__}, which is "
-            "no DataLoader: give each worker its own part of the data, and pass reorder=False"
+            "not a DataLoader: give each worker its own part of the data, and pass reorder=False"
         )
         return
     name = "sampler" if held["batch_sampler"] is None else "batch_sampler"

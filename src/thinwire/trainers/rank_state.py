@@ -54,16 +54,17 @@ def own_state(file: str, way_out: str = "") -> Any:
             try:
                 state = torch.load(opened, map_location="cpu", weights_only=True)
             except UNREADABLE as error:
-                LOG.warning("%s cannot be read, as if it were not there: %s", file, error)
+                LOG.warning("%s cannot be read, and is treated as missing: %s", file, error)
     found = [state is not None] * N
     if N > 1:
         dist.all_gather_object(found, found[0])
     if missing := [other for other, there in enumerate(found) if not there]:
         if rank == 0:
             LOG.warning(
-                "%s is not there, or its like on ranks %s: all ranks go on from the checkpoint's "
-                "model, rounds begin anew, and what was not sent yet is lost. Where the files lie "
-                "on several machines, bring those of all ranks together in one place%s",
+                "%s, or the matching file, is missing on ranks %s: all ranks resume from the "
+                "checkpoint's model, the rounds restart, and updates that were not sent yet are "
+                "lost. If the files are on several machines, bring those of all ranks together in "
+                "one place%s",
                 file, missing, way_out,
             )  # fmt: skip
         return None
@@ -99,8 +100,8 @@ def resume_rounds(rounds: LocalSGD, file: str, way_out: str = "") -> bool:
         rounds.load_state_dict(state)
     except ConfigError as error:
         raise ConfigError(
-            f"{file}: {error}. To go on with other settings, remove the thinwire-*.pt files from "
-            "the checkpoint: rounds then begin anew from its model"
+            f"{file}: {error}. To resume with other settings, remove the thinwire-*.pt files from "
+            "the checkpoint: the rounds then restart from its model"
         ) from error
     if rounds.worker.summary is not None:
         rounds.worker.summary.forget_start()
@@ -125,10 +126,10 @@ def of_others(state: dict[str, Any], rounds: LocalSGD) -> str:
 def without_own_state(rounds: LocalSGD) -> str:
     """Returns what becomes of a resumed training whose saved rounds cannot be used."""
     if rounds.worker.members.fixed:
-        start = "all go on from the checkpoint's model, rounds begin anew"
+        start = "all ranks resume from the checkpoint's model, the rounds restart"
     else:
-        start = "this worker goes on from its group's model"
-    return f"{start}, and what was not sent yet is lost"
+        start = "this worker resumes from its group's model"
+    return f"{start}, and updates that were not sent yet are lost"
 
 
 def state_of(rounds: LocalSGD) -> dict[str, Any]:

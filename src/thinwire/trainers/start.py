@@ -69,9 +69,9 @@ def check_same_steps(what: str, own: object) -> None:
     """Raises a ConfigError on all ranks if a trainer's would not take the same number of steps."""
     if difference := unequal(what, own):
         raise ConfigError(
-            f"{difference}: one would wait for the other for ever. Give all ranks the same "
-            "dataset, which the trainer divides; or set max_steps, and evaluate, log and save by "
-            "steps instead of epochs"
+            f"{difference}: one would wait for the other forever. Give all ranks the same dataset, "
+            "which the trainer divides; or set max_steps, and evaluate, log and save by steps "
+            "instead of epochs"
         )
 
 

@@ -94,7 +94,7 @@ class Network(Generic[R]):
             self.close()
         if self.asks:
             raise TransportError(
-                f"{len(self.asks)} of {len(self.coroutines)} ranks wait for ever, for example "
+                f"{len(self.asks)} of {len(self.coroutines)} ranks wait forever, for example "
                 f"{dict(list(self.asks.items())[:5])}"
             )
         # An empty frame stands for a lost one.

@@ -305,8 +305,8 @@ def _in_words(chain: list[tuple[int, Record]]) -> str:
         for (rank, record), (other, _) in zip(chain, [*chain[1:], chain[0]], strict=True)
     )
     return (
-        f"these ranks would wait for each other for ever: {'; '.join(waits)}. Make and step your "
-        "LocalSGDs in the same order on all ranks. To continue from here, make them anew, since "
+        f"these ranks would wait for each other forever: {'; '.join(waits)}. Make and step your "
+        "LocalSGDs in the same order on all ranks. To continue from here, create them again, since "
         "their connections are closed"
     )
 

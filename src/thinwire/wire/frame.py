@@ -146,7 +146,7 @@ def length(header: Bytes) -> int:
         FrameError: these bytes are not the start of a frame.
     """
     if len(header) < HEADER:
-        raise FrameError(f"{len(header)} bytes are no frame; a header alone is {HEADER}")
+        raise FrameError(f"{len(header)} bytes are too few for a frame; a header alone is {HEADER}")
     if header[:2] == ENCRYPTED_MAGIC:
         raise FrameError("it is encrypted; give this worker the key= that its sender has")
     if header[:2] != MAGIC:

@@ -48,9 +48,9 @@ class Part:
 
 PARTS = (
     Part("start", "Every kernel on every card: time until the first round can begin", 180),
-    Part("operations", "Every operation: the same bits as on the host", 120),
+    Part("operations", "Every operation: bit-identical to the host", 120),
     Part("parameters", "Parameters of each type", 30),
-    Part("presets", "Every preset: the same bits as on the host", 90),
+    Part("presets", "Every preset: bit-identical to the host", 90),
     Part("mixed", "A rank on the device and one on the host", 60, 2),
     Part("nccl", "Two cards by NCCL", 60, 2),
     Part("rounds", "Rounds of 100 million parameters, two workers on one card", 150, 2),

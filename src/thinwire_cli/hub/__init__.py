@@ -56,7 +56,7 @@ def hub(
     state: Annotated[
         Path,
         typer.Option(
-            help="Folder where the hub keeps its state. To continue a run, give the same folder."
+            help="Folder where the hub keeps its state. To resume a run, give the same folder."
         ),
     ],
     listen: Annotated[
@@ -64,7 +64,8 @@ def hub(
     ] = "127.0.0.1:7077",
     H: Annotated[int, typer.Option("--H", min=1, help="Local steps in a round, at most.")] = 8,
     random_gaps: Annotated[
-        bool, typer.Option(help="Draw the number of local steps anew for each round, from 1 to H.")
+        bool,
+        typer.Option(help="Choose a random number of local steps for each round, from 1 to H."),
     ] = False,
     seconds: Annotated[
         float | None,
@@ -495,7 +496,7 @@ def _of_checkpoint(file: Path) -> list[tuple[str, Tensor]]:
     try:
         saved = torch.load(file, map_location="cpu", weights_only=True)
     except Exception as error:
-        raise ConfigError(f"{file} is no checkpoint of tensors: {error}") from error
+        raise ConfigError(f"{file} is not a checkpoint of tensors: {error}") from error
     how = "write one with torch.save(dict(model.named_parameters()), file)"
     if not isinstance(saved, dict) or not saved:
         raise ConfigError(f"{file} does not hold a dict of {{name: tensor}}; {how}")
@@ -507,7 +508,7 @@ def _of_checkpoint(file: Path) -> list[tuple[str, Tensor]]:
             )
         if not t.is_floating_point() or t.layout != torch.strided:
             raise ConfigError(
-                f"{name!r} in {file} is {t.dtype}, {t.layout}, which is no parameter; {how}"
+                f"{name!r} in {file} is {t.dtype}, {t.layout}, which is not a parameter; {how}"
             )
         twin = seen.setdefault(t.data_ptr(), name) if t.numel() else name
         if twin != name:

@@ -71,7 +71,7 @@ def plan(
         ),
     ] = None,
     utilisation: Annotated[
-        str, typer.Option(help="What part of the time the machines should compute.")
+        str, typer.Option(help="Fraction of the time that the machines should spend computing.")
     ] = "0.9",
     measure: Annotated[
         bool,
@@ -97,8 +97,10 @@ def plan(
         typer.Option(
             min=1,
             max=65536,
-            help="Give it where all workers run on one machine: how many cores that has. "
-            "--step-time is then the time of a step while all workers train.",
+            help=(
+                "Number of cores, if all workers run on one machine. --step-time is then the time "
+                "of a step while all workers train."
+            ),
         ),
     ] = None,
     speeds: Annotated[
@@ -123,7 +125,7 @@ def plan(
     check_writable(json)
     if cores is not None and not coding:
         raise ConfigError(
-            f"--cores {cores} has workers wait for each other's coding, which --no-coding leaves "
+            f"--cores {cores} makes workers wait for each other's coding, which --no-coding leaves "
             "out; leave out one of the two"
         )
     d = units.count(params)
@@ -243,8 +245,8 @@ def check_measured(
     for option, value in shown.items():
         if value is not None:
             raise ConfigError(
-                f"{option} {value} goes without --measure, which has the workers from torchrun and "
-                "measures the lines between them; leave one of the two out"
+                f"{option} {value} cannot be used with --measure, which takes the workers from "
+                "torchrun and measures the lines between them; leave one of the two out"
             )
     if step_time is not None and step_from is not None:
         raise ConfigError(
@@ -404,7 +406,7 @@ def show_overlapped(found: Overlapped, job: Job) -> None:
     turns = "" if found.fragments == 1 else f", in {found.fragments} fragments that take turns"
     late = f"{found.late} local step{'s' * (found.late > 1)}"
     text = (
-        "Start with that. If it works, you can let the machines go on training while a round is "
+        "Start with that. If it works, you can let the machines continue training while a round is "
         f"on its way, which needs fewer local steps: {found.option.name}, H = {found.H}. Each "
         f"round travels during the next {late}{turns}, and the machines are "
         f"{busy(found.utilisation)} busy."

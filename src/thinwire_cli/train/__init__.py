@@ -67,7 +67,7 @@ def train_mnist(
     ] = False,
     snapshots: Annotated[
         str | None,
-        typer.Option(help="Keep snapshots in this folder, and continue from the newest one."),
+        typer.Option(help="Keep snapshots in this folder, and resume from the newest one."),
     ] = None,
     every: Annotated[int, typer.Option(help="Rounds between two snapshots.")] = 50,
 ) -> None:
@@ -143,7 +143,7 @@ def train_mnist(
         f"replies); {result['seconds']:.1f} s"
     )
     if result["stopped"]:
-        typer.echo(f"Stopped on request: the same command continues from {snapshots}.")
+        typer.echo(f"Stopped on request: the same command resumes from {snapshots}.")
     for note in notes:
         typer.echo(f"{note}.")
     echo(f"log: {lines.file}")

@@ -112,7 +112,7 @@ class ThinwireCallback:
         if missing := [name for name in ("model", "optimizer") if given.get(name) is None]:
             version = getattr(sys.modules.get("transformers"), "__version__", "of this version")
             raise ConfigError(
-                f"transformers {version} tells its callbacks of no {missing[0]} when training "
+                f"transformers {version} passes its callbacks no {missing[0]} when training "
                 "begins, and ThinwireCallback needs it; 4.46 and newer do: pip install -U "
                 "'thinwire[hf]'"
             )

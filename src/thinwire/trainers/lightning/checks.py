@@ -19,8 +19,8 @@ def check_same_start(trainer: Any) -> None:
     if any(found) and not all(found):
         there, lacking = next(filter(None, found)), found.index("")
         raise ConfigError(
-            f"rank {lacking} has found no checkpoint, and others go on from {there}: bring the "
-            "checkpoints of all machines together in one place, and start again"
+            f"rank {lacking} has found no checkpoint, but other ranks resume from {there}: bring "
+            "the checkpoints of all machines together in one place, and start again"
         )
 
 

@@ -35,7 +35,7 @@ from thinwire.trainers.start import broadcast_differing, check_same_steps, with_
 from thinwire.transport.groups import init_process_group
 from thinwire.transport.waits import waiting
 
-WAY_OUT = "To begin the rounds anew from this checkpoint, delete its files .thinwire-*"
+WAY_OUT = "To restart the rounds from this checkpoint, delete its files .thinwire-*"
 _DDPStrategy: Any = object
 """A placeholder: `ThinwireStrategy` adds Lightning's class, whose import takes seconds."""
 
