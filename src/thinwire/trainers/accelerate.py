@@ -66,7 +66,6 @@ def hooks_of_accelerator(
     accelerator, number = _accelerator_of(rounds.inner)
     if accelerator is None:
         return []
-    check_lists(accelerator)
     ranks, in_group = global_place()[1], rounds.worker.members.fixed
     if in_group and ranks > 1 and accelerator.num_processes == 1 and loaders(accelerator):
         raise ConfigError(
@@ -244,5 +243,6 @@ def _accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
     for held in objects_of(kind):
         for number, prepared in enumerate(optimizers(held)):
             if getattr(prepared, "optimizer", None) is inner:
+                check_lists(held)
                 return held, number
     return None, 0

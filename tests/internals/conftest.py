@@ -1,0 +1,16 @@
+"""A warning about a missing name is logged once in a process; here, once in a test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from thinwire.internals import reads, warn_once
+
+
+@pytest.fixture(autouse=True)
+def _forget() -> Iterator[None]:
+    yield
+    warn_once.cache_clear()
+    reads.cache_clear()
