@@ -1,0 +1,123 @@
+"""Today's code opens what earlier versions stored, and continues from it: see samples/README.md."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from released.programs import SIGNTOPK, Run, checksum, figures, gradients, in_bucket, key_for, net
+
+import thinwire as tw
+from thinwire.base.store import open_store
+from thinwire.bucket import layout
+from thinwire.bucket.reader import newest_model
+from thinwire.runtime import state_dict
+from thinwire.snapshots import content
+
+SAMPLES = Path(__file__).with_name("samples")
+
+
+def samples(kind: str) -> Any:
+    found = sorted(path.relative_to(SAMPLES).as_posix() for path in SAMPLES.glob(f"*/{kind}"))
+    assert found, f"{SAMPLES} has no {kind}"
+    return pytest.mark.parametrize("sample", found, indirect=True)
+
+
+@pytest.fixture
+def sample(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """A copy of the sample, since a run that resumes writes into its folder."""
+    return Path(shutil.copytree(SAMPLES / request.param, tmp_path / request.param))
+
+
+def read(folder: Path, name: str = "expected.json") -> Any:
+    return json.loads((folder / name).read_text(encoding="utf-8"))
+
+
+def near(expected: list[float]) -> Any:
+    return pytest.approx(expected, abs=1e-4)
+
+
+def test_a_new_format_needs_a_new_sample() -> None:
+    assert (state_dict.FORMAT, content.FORMAT, content.WITHOUT_FROZEN) == (1, 1, 2)
+    buckets = [
+        read(file.parent, file.name) for file in SAMPLES.glob("*/bucket-*plain/run/run.json")
+    ]
+    assert {run.get("format", 1) for run in buckets} == set(range(1, layout.FORMAT + 1))
+
+
+@samples("snapshot-*")
+def test_a_snapshot_is_restored_exactly_and_training_continues_as_it_did(sample: Path) -> None:
+    expected, run = read(sample), Run(sample, start=9)
+    try:
+        assert {**run.state(), "after": expected["after"]} == expected
+        assert run.train(4) == [near(model) for model in expected["after"]]
+    finally:
+        run.close()
+
+
+@samples("bucket-*")
+def test_a_worker_rejoins_a_bucket_and_the_model_can_be_exported(sample: Path) -> None:
+    rounds, model = read(sample)
+    done, exported = newest_model(open_store(sample / "run", key=key_for(sample, sample.parent)))
+    loaded = net(9)
+    loaded.load_state_dict(exported)
+    assert [done, figures(loaded)] == [rounds, near(model)]
+    found, after = in_bucket(sample, 2)
+    assert found == [rounds, near(model)]
+    assert after[0] == rounds + 2
+
+
+@samples("hub-*")
+def test_a_hub_restarts_from_its_state_and_its_worker_resumes(sample: Path) -> None:
+    pytest.importorskip("grpc")
+    from live_hub import join, live
+
+    from thinwire.hub.settings import HubSettings
+
+    expected, model = read(sample), net(9)
+    settings = HubSettings.from_dict(read(sample, "settings.json"))
+    saved = torch.load(sample / "worker.pt", weights_only=True)
+    with live(sample / "state", settings=settings, model=net()) as hub:
+        optimizer, _ = join(hub, model=model, worker="one", resume=saved)
+        assert optimizer.round == expected["round"]
+        assert checksum([optimizer.anchor]) == expected["model"]
+        while optimizer.round < expected["round"] + 3:
+            gradients(model, optimizer.round)
+            optimizer.step()
+        optimizer.leave()
+    assert figures(model) == near(expected["after"])
+
+
+@samples("state_dict")
+def test_a_state_dict_is_loaded_and_training_continues_as_it_did(sample: Path) -> None:
+    expected, model = read(sample), net(5)
+    inner = torch.optim.AdamW(model.parameters(), lr=0.01)
+    optimizer = tw.LocalSGD(model, inner, **tw.qsparse_local_sgd(H=2, compressor=SIGNTOPK))
+    model.load_state_dict(torch.load(sample / "model.pt", weights_only=True))
+    optimizer.load_state_dict(torch.load(sample / "optimizer.pt", weights_only=True))
+    assert (optimizer.round, checksum(model.parameters())) == (expected["round"], expected["model"])
+    for step in range(5, 8):
+        gradients(model, step)
+        optimizer.step()
+    assert figures(model) == near(expected["after"])
+
+
+@samples("settings")
+def test_settings_are_read_from_their_json_and_written_the_same_way(sample: Path) -> None:
+    rows = read(sample, "values.json")
+    assert len(rows) == 34
+    for row in rows:
+        value = tw.TopK.from_json(row["json"])
+        assert repr(value) == row["repr"]
+        assert json.loads(json.dumps(value.to_json())) == row["json"]
+
+
+@samples("logs")
+def test_a_log_is_read_without_a_note(sample: Path) -> None:
+    (run,), notes = tw.runs.read_runs([sample])
+    assert (len(run.rounds), len(run.evaluations), run.status, notes) == (4, 4, "done", [])
+    assert run.result["error"] == 0.125
