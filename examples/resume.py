@@ -1,4 +1,4 @@
-"""Stop anywhere, start again: the run ends in the same bits. Also under `torchrun --max-restarts`.
+"""Stop anywhere and resume: the result is bit-identical. Also under `torchrun --max-restarts`.
 
 python examples/resume.py
 torchrun --nproc-per-node 2 --max-restarts 3 examples/resume.py runs/a
@@ -23,7 +23,7 @@ def train(folder: str, steps: int, stop_after: int | None = None) -> torch.Tenso
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
 
     with tw.Snapshots(folder, every=5) as snapshots:
-        # Everything the run draws from or counts with goes on, if it is handed over by name.
+        # Pass schedulers and RNGs by name, and they are saved and restored, too.
         snapshots.resume(model, optimizer, schedule=schedule, draws=tw.Draws())
         print(f"from step {snapshots.step}")
         while snapshots.step < steps:
@@ -46,4 +46,4 @@ else:
     with tempfile.TemporaryDirectory() as a, tempfile.TemporaryDirectory() as b:
         calm = train(a, 100)
         train(b, 100, stop_after=50)
-        print("the same bits:", torch.equal(train(b, 100), calm))
+        print("bit-identical:", torch.equal(train(b, 100), calm))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import inspect
 import itertools
-import os
 import re
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from house_source import SRC, files, module_of, tree_of
+from unpatched import users_environment
 
 import thinwire as tw
 
@@ -109,17 +109,16 @@ def python_blocks(text: str) -> list[str]:
 
 
 def run(program: str | Path, folder: Path, *, code: bool = False, ranks: int = 0) -> str:
-    """Runs a program in an empty folder, warnings as errors, and returns what it prints."""
+    """Runs a program in an empty folder on an unpatched torch, and returns what it prints."""
     command = [sys.executable, "-W", "error", *(["-c"] if code else []), str(program)]
     if ranks:
         # Torch itself warns where a model is sharded.
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
         command += ["--nproc-per-node", str(ranks), str(program)]
-    environment = {k: v for k, v in os.environ.items() if k not in ("RANK", "WORLD_SIZE")}
     done = subprocess.run(
         command,
         cwd=folder,
-        env={**environment, "OMP_NUM_THREADS": "1"},
+        env=users_environment(),
         capture_output=True,
         text=True,
         timeout=300,
@@ -149,23 +148,83 @@ def test_python_blocks_finds_python_and_nothing_else() -> None:
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 
 
+SMALL = r"loss 0\.[0-4]\d\d"
+"""A model that has learned nothing has a loss of 1.39."""
+ALONE = {
+    "compressors.py": r"^    1\.0x smaller, 100\.0% sent   Identity\(\)\n"
+    r"(.*x smaller.*\n){5}  3\d\d\.\dx smaller,  [45]\d\.\d% sent   TopK\(density=0\.01\) >> Sign",
+    "one_process.py": r"^greatest error 0\.00\d\d; all replicas equal to the last bit: True\n",
+    "resume.py": r"^from step 0\nfrom step 0\nfrom step 52\nbit-identical: True\n",
+    "train_torchrun.py": rf"^{SMALL} after 26 rounds: sent ",
+    "accelerate_loop.py": rf"^{SMALL} after 32 rounds\nsent \d+ bytes\n",
+}
+"""What each example prints that is one process."""
+TOGETHER = {
+    "bucket.py": (0, r"(rank [01]: loss \d\.\d+ after \d+ steps; \d+ rounds: sent .*\s*){2}"),
+    "complete.py": (2, r"^epoch 1: (.*\n){19}epoch 20: 9\d\.\d%\n"),
+    "fsdp2.py": (4, rf"^{SMALL}; for this rank's half of the model, 26 rounds: sent "),
+    "fsdp2_checkpoints.py": (4, r"^loss (0\.\d{6}), and \1 from the checkpoint on; 26 rounds\n"),
+}
+"""For each example of several processes: the ranks that torchrun starts, and what it prints."""
+OF_TRAINERS = {"huggingface_trainer.py", "lightning_trainer.py", "lora.py"}
+"""tests/trainers runs these."""
+
+
+def test_every_example_is_run() -> None:
+    assert {path.name for path in EXAMPLES} == {*ALONE, *TOGETHER, *OF_TRAINERS}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("path", EXAMPLES, ids=[p.name for p in EXAMPLES])
-def test_an_example_runs_and_says_something(path: Path, tmp_path: Path) -> None:
-    if path.name in ("huggingface_trainer.py", "lightning_trainer.py", "lora.py"):
-        pytest.skip("tests/trainers runs it")
-    # A sharded model needs several ranks, as its first lines say.
-    ranks = {"fsdp2.py": 4, "fsdp2_checkpoints.py": 4, "complete.py": 2}
-    said = run(path, tmp_path, ranks=ranks.get(path.name, 0))
-    assert said.strip()
-    if path.name == "fsdp2_checkpoints.py":
-        assert len(set(re.findall(r"0\.\d{6}", said))) == 1, said
-    left = ["runs"] if path.name == "complete.py" else []
-    assert [p.name for p in tmp_path.iterdir()] == left
+def test_the_examples_of_one_process_print_their_results(tmp_path: Path) -> None:
+    # In one process, since torch takes longer to start than they take to run.
+    paths = [str(ROOT / "examples" / name) for name in ALONE]
+    program = f"import runpy\nfor p in {paths}: runpy.run_path(p, run_name='__main__'); print('@')"
+    printed = run(program, tmp_path, code=True).split("@\n")[:-1]
+    for (name, expected), text in zip(ALONE.items(), printed, strict=True):
+        assert re.search(expected, text), f"{name}: {text}"
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TOGETHER)
+def test_an_example_of_several_processes_prints_its_result(name: str, tmp_path: Path) -> None:
+    ranks, expected = TOGETHER[name]
+    printed = run(ROOT / "examples" / name, tmp_path, ranks=ranks)
+    assert re.search(expected, printed), printed
+    assert [p.name for p in tmp_path.iterdir()] == (["runs"] if name == "complete.py" else [])
+
+
+BEFORE = """
+import os, torch
+torch.manual_seed(0)
+task = torch.randn(32, 4)
+data = torch.randn(100, 64, 32, generator=torch.Generator().manual_seed(int(os.environ["RANK"])))
+loader = [(x, (x @ task).argmax(1)) for x in data]
+def Model(): return torch.nn.Linear(32, 4)
+"""
+AFTER = """
+dist.all_gather(weights := [torch.empty(4, 32), torch.empty(4, 32)], model.weight.detach())
+learned = (model(x).argmax(1) == y).float().mean().item() > 0.8
+if dist.get_rank() == 0:
+    print(f"{optimizer.round} rounds, equal: {torch.equal(*weights)}, learned: {learned}")
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+def test_the_readmes_three_lines_train_one_model_on_two_ranks(tmp_path: Path) -> None:
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    diff = re.findall(r"^```diff\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)[0].splitlines()
+    assert sum(line.startswith("+") for line in diff) == 3
+    program = tmp_path / "train.py"
+    program.write_text(BEFORE + "\n".join(x[1:] for x in diff if not x.startswith("-")) + AFTER)
+    # 100 steps: 12 rounds of 8, and sync() for the last 4.
+    assert run(program, tmp_path, ranks=2) == "13 rounds, equal: True, learned: True\n"
 
 
 def test_run_fails_on_a_program_that_fails_or_warns(tmp_path: Path) -> None:
-    assert run("print(1)", tmp_path, code=True) == "1\n"
+    patched = "import sys; print(any(type(f).__name__ == 'Waiting' for f in sys.meta_path))"
+    assert run(patched, tmp_path, code=True) == "False\n"
     with pytest.raises(AssertionError):
         run("import warnings; warnings.warn('no')", tmp_path, code=True)
 

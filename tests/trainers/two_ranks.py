@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from unpatched import users_environment
 
 N = 2
 
@@ -51,7 +52,7 @@ def example(folder: Path, name: str, ranks: int = 1) -> str:
     done = subprocess.run(
         [sys.executable, *(torchrun if ranks > 1 else []), str(file)],
         cwd=folder, capture_output=True, text=True, timeout=300, check=False,
-        env={**os.environ, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"},
+        env=users_environment(HF_HUB_OFFLINE="1"),
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-4000:]
     return done.stdout
