@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest gpu dist lint warm table clean
+.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest gpu dist lint warm table clean
 
 demo: .venv/demo ## train the digits with five methods and see what the wire carried
 	$(BIN)/thinwire demo --picture demo.png
@@ -42,6 +42,11 @@ oldest: .venv-oldest/ready ## the quick tests with the oldest versions allowed, 
 	.venv-oldest/bin/thinwire doctor --warm
 	.venv-oldest/bin/python -m pytest -n 2 -m "$(QUICK)" -W default
 
+# About 6 GB. No constraints: this is what a user's pip takes today. Warnings are shown, and fail nothing.
+newest: .venv-newest/ready ## each extra alone from the wheel, then the quick tests, with the newest versions
+	.venv-newest/bin/thinwire doctor --warm
+	.venv-newest/bin/python -m pytest -n 2 -m "$(QUICK)" -W default
+
 # Where torch and the other requirements are there already: PYTHONPATH=src python -m thinwire_cli doctor --gpu
 gpu: .venv/ready ## all that only a GPU can tell, in ten minutes: thinwire-gpu.json and thinwire-gpu.md
 	$(BIN)/thinwire doctor --gpu
@@ -67,7 +72,7 @@ table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the I
 	$(BIN)/python recipes/mnist/run.py --data $(MNIST)
 
 clean:
-	rm -rf .venv .venv-oldest dist
+	rm -rf .venv .venv-oldest .venv-newest dist
 
 # What the demos need, which is a quarter of what developers do.
 .venv/demo: pyproject.toml constraints.txt
@@ -90,3 +95,13 @@ OLDEST ?= $(firstword $(foreach p,python3.10 $(wildcard $(HOME)/.pyenv/versions/
 	.venv-oldest/bin/uv pip install --python .venv-oldest --resolution lowest-direct --compile-bytecode \
 		-e ".[demo,gpu,hub,recipes,tensorboard,test]"
 	touch $@
+
+# Made anew each time, since the newest versions change while pyproject.toml does not.
+.PHONY: .venv-newest/ready
+.venv-newest/ready:
+	$(PYTHON) -m venv --clear .venv-newest
+	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check uv
+	.venv-newest/bin/uv build --quiet --wheel --out-dir .venv-newest/wheel
+	.venv-newest/bin/python tests/each_extra.py .venv-newest/wheel/*.whl
+	.venv-newest/bin/uv pip install --python .venv-newest --compile-bytecode peft trl "moto[s3]" flask flask-cors \
+		-e ".[demo,elastic,export,fuzz,gpu,hf,hub,lightning,recipes,s3,tensorboard,test,wandb]"
