@@ -23,7 +23,15 @@ from thinwire.base.flat import starts_of
 from thinwire.kernels import conventions, cpu
 from thinwire.kernels.cpu.codes import padded_words
 from thinwire.kernels.cpu.index_decode import ROW, note_rows
-from thinwire.kernels.gpu.support import Number, Pointer, group_of, kernel, launch, programs
+from thinwire.kernels.gpu.support import (
+    Number,
+    Pointer,
+    group_of,
+    kernel,
+    launch,
+    only_if,
+    programs,
+)
 from thinwire.kernels.reference.index import index_bytes_bound
 
 _ROW: tl.constexpr = tl.constexpr(ROW)
@@ -101,7 +109,7 @@ def _write_rows(
     tag = tl.load(domains + s)
     code = tag & 7
     p, gap, g, valid = _gaps(index, rows, count, starts)
-    valid = valid & (code != _ALL_OR_NONE)
+    valid = only_if(code != _ALL_OR_NONE, valid)
     if code >= _RICE:
         b = tag >> 3
         ones = gap >> b

@@ -23,7 +23,7 @@ from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import PendingUpdate
 from thinwire.kernels.gpu.pending import Places, formed, owners_of, pending_source, tensor_pieces
-from thinwire.kernels.gpu.support import TILE, Number, Pointer, kernel, launch
+from thinwire.kernels.gpu.support import TILE, Number, Pointer, kernel, launch, only_if
 from thinwire.kernels.gpu.vectors import halves, word
 from thinwire.kernels.reference.vectors import Key
 
@@ -478,7 +478,7 @@ def _guess(
         place = j.to(tl.int64)
     # A group that is not sifted is not read: it may lie in several tensors.
     none = tl.load(plan + ROOM * count + g) < 0
-    inside = (place < length) & (none == 0)
+    inside = only_if(none == 0, place < length)
     i = tl.load(plan + START * count + g) + place
     t = tl.load(plan + TENSOR * count + g)
     key, _ = entries(v, k0, k1, tensors, T, residual, decay, t, i, inside, SOURCE, RESIDUAL)
@@ -499,7 +499,7 @@ def _sift(
     g = tl.load(cut + 2 * pieces + piece)
     room = tl.load(plan + ROOM * count + g)
     i = low + tl.arange(0, SIFTED)
-    inside = (i < tl.load(cut + pieces + piece)) & (room >= 0)
+    inside = only_if(room >= 0, i < tl.load(cut + pieces + piece))
     t = tl.load(cut + 3 * pieces + piece)
     key, x = entries(v, k0, k1, tensors, T, residual, decay, t, i, inside, SOURCE, RESIDUAL)
     found = inside & (key >= tl.load(limits + g).to(tl.uint32))
@@ -507,7 +507,7 @@ def _sift(
     taken = tl.atomic_add(fill + g, n)
     begin = tl.load(plan + BEGIN * count + g) + taken
     to = begin + tl.cumsum(found.to(tl.int64), 0) - 1
-    found = found & (taken + n <= room)
+    found = only_if(taken + n <= room, found)
     tl.store(
         index + to,
         (i - tl.load(plan + START * count + g)).to(tl.uint32).to(tl.int32, bitcast=True),

@@ -132,3 +132,10 @@ def group_of(starts: Pointer, low: Number, high: Number, position: Number) -> Nu
         above = tl.where(inside, above, middle - 1)
         left = left // 2
     return below
+
+
+@kernel
+def only_if(condition: Number, mask: Number) -> Number:
+    """Returns `mask & condition`, for a condition that is one value for all entries."""
+    # With `&`, the interpreter of Triton 3.9 makes integers, and then refuses them as a mask.
+    return tl.where(condition, mask, False)
