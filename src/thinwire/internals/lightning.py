@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
-from datetime import timedelta
 from types import FrameType
 from typing import Any
 
@@ -21,7 +20,7 @@ def _library() -> Library:
     return Library("pytorch_lightning" if old else "lightning", "2.6.6")
 
 
-def backend_and_timeout(strategy: Any) -> tuple[str, timedelta | None]:
+def backend_and_timeout(strategy: Any) -> tuple[str, Any]:
     """Returns the settings with which a `DDPStrategy` would make its process group."""
     need, purpose = _library().need, "make the process group under torchrun"
     backend = need(strategy, "_get_process_group_backend", purpose)()
