@@ -8,7 +8,8 @@ import re
 from house_source import files, imports, module_of, room_of, tree_of
 
 PRIVATE = re.compile(r"_[a-z]\w*|f_locals")
-OF_PYTHON = {"_exit", "_getframe", "_replace", "_asdict", "_fields", "_value2member_map_"}
+OF_PYTHON = {"_exit", "_getframe", "_current_frames", "_replace", "_asdict", "_fields"}
+OF_PYTHON |= {"_value2member_map_"}
 PRIVATE_MODULE = re.compile(r"torch\..*\b_|numba\.(core|cpython|misc)\b")
 
 
