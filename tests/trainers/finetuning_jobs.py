@@ -198,6 +198,22 @@ def unequal_data(me: Me, trainer: str) -> None:
         tw.attach(*accelerator.prepare(model, optimizer, loader)[:2], **METHOD)
 
 
+def own_disk(me: Me) -> list[float]:
+    """Trains all weights, stops, and resumes from a folder that the other rank does not see."""
+    launched(me)
+    os.environ |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": str(me.rank)}
+    own = me.folder / f"machine{me.rank}"
+    for steps, checkpoint in ((4, None), (8, str(own / "checkpoint-4"))):
+        args = arguments(
+            me, max_steps=steps, save_strategy="steps", save_steps=4, save_on_each_node=True
+        )
+        model, args.output_dir = base(), str(own)
+        trainer = Trainer(model, args, train_dataset=rows(), callbacks=[ThinwireCallback(**METHOD)])
+        trainer.train(resume_from_checkpoint=checkpoint)
+    assert (own / "checkpoint-8" / "model.safetensors").exists()
+    return values(model.parameters())
+
+
 def loss_with_weights(me: Me) -> list[float]:
     launched(me)
     model, scale = lora(), torch.nn.Parameter(torch.ones(()))
@@ -264,6 +280,8 @@ def example(me: Me, steps: int) -> dict[str, Any]:
     sys.argv = ["lora.py", "--model=base", f"--steps={steps}"]
     if me.way == "process group":
         os.environ |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    elif me.way == "hub":
+        sys.argv += [f"--hub={me.address}", f"--rank={me.rank}"]
     else:
         sys.argv += [f"--bucket={me.folder / 'bucket'}", f"--rank={me.rank}"]
     me.meet("ready")

@@ -40,6 +40,11 @@ def test_an_accelerator_that_has_sent_the_model_is_named(tmp_path) -> None:
     assert re.search(r"has sent rank 0's whole model, 2\.8 MB.*skip_broadcast", log)
 
 
+def test_each_machine_resumes_a_whole_model_from_its_own_disk(tmp_path) -> None:
+    (first, second), _ = ranks(tmp_path, "own_disk")
+    assert first == second
+
+
 def test_the_figures_for_trls_logs_wait_for_nobody(tmp_path) -> None:
     found, log = ranks(tmp_path, "sft", weighted=False)
     assert [rank["sent"] for rank in found] == [[0] * 4] * 2
@@ -113,3 +118,19 @@ def test_the_example_resumes_on_two_disks_and_its_adapter_loads(tmp_path, way) -
     assert re.search(r"resumed from .*checkpoint-8", run.logs[0])
     assert first["rounds"] == 2
     assert "loaded ['default']" in first["printed"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.filterwarnings("ignore:`torch.jit.*deprecated")  # Importing the trainers calls it.
+def test_the_example_trains_on_a_hub(tmp_path) -> None:
+    from finetuning_jobs import LoraConfig, base, get_peft_model
+
+    from thinwire.hub.settings import HubSettings
+
+    model = get_peft_model(base(), LoraConfig(r=8, task_type="CAUSAL_LM"))
+    with run_of("hub", tmp_path, settings=HubSettings(H=8), model=model) as run:
+        found = run.values(Job("finetuning_jobs", "example"), steps=16)
+    for worker in found:
+        assert worker["saved"] == worker["held"]
+        assert worker["rounds"] >= 1
+        assert "loaded ['default']" in worker["printed"]

@@ -19,6 +19,9 @@ SAVE_CHECKPOINT = "_save_checkpoint"
 COUNT_TOKENS = "_track_num_input_tokens"
 """The trainer's method that counts the tokens of all ranks. Older versions do not have it; then
 the callback warns that counting tokens makes each step wait."""
+SAVES_HERE = "should_save_on_this_rank"
+"""A model's method that lets rank 0 alone write weights, even if the trainer asks another rank to.
+Versions without it do as they are asked."""
 _SAVING = "save each rank's state in the trainer's checkpoints"
 
 
@@ -73,6 +76,12 @@ def folder_of_checkpoints(trainer: Any, args: tuple[Any, ...], kwargs: dict[str,
     """Returns the folder in which a call of `SAVE_CHECKPOINT` with these arguments saves."""
     trial = kwargs.get("trial", args[1] if len(args) > 1 else None)
     return Path(TRANSFORMERS.need(trainer, "_get_output_dir", _SAVING)(trial))
+
+
+def savers_on_rank_0_alone(trainer: Any) -> list[Any]:
+    """Returns the trainer's models whose `SAVES_HERE` would overrule `save_on_each_node`."""
+    models = trainer.model.modules() if trainer.args.save_on_each_node else ()
+    return [model for model in models if hasattr(type(model), SAVES_HERE)]
 
 
 def around_wrap_model(trainer: Any, around: Callable[..., Any]) -> None:

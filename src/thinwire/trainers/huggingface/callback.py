@@ -30,10 +30,12 @@ from thinwire.errors import ConfigError
 from thinwire.internals.transformers import (
     COUNT_TOKENS,
     SAVE_CHECKPOINT,
+    SAVES_HERE,
     calling_trainer,
     check_saving,
     folder_of_checkpoints,
     resumed_checkpoint,
+    savers_on_rank_0_alone,
 )
 from thinwire.trainers.attach import Attached, attach, check_trainer
 from thinwire.trainers.follow import follower_of
@@ -252,7 +254,9 @@ class ThinwireCallback:
     def _save(self, trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         assert self.rounds is not None
         assert self._files is not None
-        with self.rounds.agreed_model():
+        with self.rounds.agreed_model(), ExitStack() as each_node:
+            for model in savers_on_rank_0_alone(trainer):
+                each_node.enter_context(replaced(model, SAVES_HERE, lambda asked: asked))
             saved = save(*args, **kwargs)
         if not trainer.args.save_only_model:
             self._files.write(folder_of_checkpoints(trainer, args, kwargs), self.rounds)
