@@ -250,9 +250,9 @@ def written(found: dict[Cell, list[float]]) -> str:
     lines = [
         "# One bad worker of eight\n",
         f"{datetime.now(timezone.utc).date()}, `python bench/bounds.py --data DIR`, {ran_on()}.\n",
-        f"H = {H}, 5 % of the entries sent; mean and standard deviation of {SEEDS} seeds. The "
-        "goal: no worse than the good workers alone by more than two of their standard "
-        "deviations. A star marks where it is missed.\n",
+        f"H = {H}, 5 % of the entries sent; mean and standard deviation of {SEEDS} seeds. A star "
+        "marks a result that is worse than that of the good workers alone by more than two of "
+        "their standard deviations.\n",
     ]
     for task in (Mnist, Gpt):
         lines += [f"## {task.name}\n", f"{task.__doc__}\n"]
@@ -272,8 +272,8 @@ def shown(found: dict[Cell, list[float]], cell: Cell) -> str:
     own, alone, n = found[cell], found[cell._replace(who=GOOD, bound=None)], cell.task.digits
     if not all(map(math.isfinite, own)):
         return "diverges *"
-    missed = cell.task.better * (mean(alone) - mean(own)) > 2 * stdev(alone)
-    return f"{mean(own):.{n}f} +- {stdev(own):.{n}f}" + " *" * missed
+    worse = cell.task.better * (mean(alone) - mean(own)) > 2 * stdev(alone)
+    return f"{mean(own):.{n}f} +- {stdev(own):.{n}f}" + " *" * worse
 
 
 if __name__ == "__main__":

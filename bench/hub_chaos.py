@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from published import publish_goals
+from published import publish
 
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import HubEndpoint
@@ -145,12 +145,13 @@ def main() -> None:
             *rows,
             "",
             f"Ledgers {'equal' if equal else 'NOT EQUAL'} in all runs. Mean accuracy after kills "
-            f"less that of the calm runs: {apart:+.2%}; the calm seeds' spread is {spread:.2%}: "
-            f"{'met' if abs(apart) <= spread and equal else 'MISSED'}.",
+            f"less that of the calm runs: {apart:+.2%}; the calm seeds' spread is {spread:.2%}.",
             "",
         ]
     )
-    publish_goals(text, chosen.out)
+    publish(text, chosen.out)
+    if not equal or abs(apart) > spread:
+        raise SystemExit("kills changed the ledger or the accuracy; see the table")
 
 
 if __name__ == "__main__":

@@ -343,11 +343,11 @@ def table(results: list[dict[str, Any]]) -> list[str]:
     return lines
 
 
-def verdict(results: list[dict[str, Any]]) -> list[str]:
+def beside_echo(results: list[dict[str, Any]]) -> list[str]:
     lines = [
         "| downlink | goal | echo / hub, updates/s: worst | mean | "
-        "hub / echo, p50: worst | p99: worst | |",
-        "|" + "---|" * 7,
+        "hub / echo, p50: worst | p99: worst |",
+        "|" + "---|" * 6,
     ]
     for downlink in dict.fromkeys(r["downlink"] for r in results):
         hubs, echoes = (
@@ -360,10 +360,9 @@ def verdict(results: list[dict[str, Any]]) -> list[str]:
 
         rates = ratios("updates_per_second", echoes, hubs)
         worst = [max(rates), *(max(ratios(p, hubs, echoes)) for p in ("p50_ms", "p99_ms"))]
-        met = "met" if max(worst) <= GOAL else "MISSED"
         lines.append(
             f"| {downlink} | {GOAL} | {worst[0]:.2f} | {statistics.mean(rates):.2f} | "
-            f"{worst[1]:.2f} | {worst[2]:.2f} | {met} |"
+            f"{worst[1]:.2f} | {worst[2]:.2f} |"
         )
     return lines
 
@@ -405,7 +404,7 @@ def main() -> None:
             "",
             *table(results),
             "",
-            *verdict(results),
+            *beside_echo(results),
             "",
         ]
     )

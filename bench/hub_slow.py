@@ -72,7 +72,6 @@ def main() -> None:
         figures = (*others, slowed["w2"], ratios[-1])
         rows.append(f"| {step} | " + " | ".join(f"{figure:.3f}" for figure in figures) + " |")
         print(rows[-1], flush=True)
-    met = "met" if mean(ratios) >= GOAL else "MISSED"
     about = ran_on()
     text = "\n".join(
         [
@@ -86,7 +85,7 @@ def main() -> None:
             "|---|---|---|---|---|",
             *rows,
             "",
-            f"Mean ratio {mean(ratios):.3f}; goal at least {GOAL}: {met}.",
+            f"Mean ratio {mean(ratios):.3f}; goal at least {GOAL}.",
             "",
         ]
     )

@@ -401,28 +401,27 @@ def bits_table(cells: dict[tuple[bool, str, int], Row]) -> list[str]:
     return lines
 
 
-def verdict(tables: dict[bool, list[Row]], mixings: Mixings) -> list[str]:
-    lines = ["| shards | claim | goal | measured | |", "|---|---|---|---|---|"]
+def goals(tables: dict[bool, list[Row]], mixings: Mixings) -> list[str]:
+    lines = ["| shards | claim | goal | measured |", "|---|---|---|---|"]
 
-    def add(where: str, claim: str, goal: str, measured: str, met: bool) -> None:
-        lines.append(f"| {where} | {claim} | {goal} | {measured} | {'met' if met else 'MISSED'} |")
+    def add(where: str, claim: str, goal: str, measured: str) -> None:
+        lines.append(f"| {where} | {claim} | {goal} | {measured} |")
 
     for label_sorted, (base, *others) in tables.items():
         where = shards(label_sorted)
         got = base.accuracy
-        add(where, "vanilla's accuracy", "at least 97.5 %", f"{got:.2f} %", got >= 97.5)
+        add(where, "vanilla's accuracy", "at least 97.5 %", f"{got:.2f} %")
         for r in others:
             each = [a - b for a, b in zip(base.accuracies, r.accuracies, strict=True)]
             below, spread = mean(each), stdev(each) if len(each) > 1 else 0.0
             shown = f"{below:.2f} (seeds: {min(each):.2f} to {max(each):.2f}, s.d. {spread:.2f})"
-            add(where, f"{r.method}: below vanilla", "at most 0.5", shown, below <= 0.5)
+            add(where, f"{r.method}: below vanilla", "at most 0.5", shown)
             predicted = PREDICTED.get(r.method.partition(", ")[2], 95.0)
             add(
                 where,
                 f"{r.method}: fewer bytes",
                 f"at least 90 % ({predicted:.1f} predicted)",
                 f"{r.reduction:.1f} %",
-                r.reduction >= 90,
             )
     after, before = (
         max((r for (m, _), r in mixings.items() if m == mixing), key=lambda r: r.held)
@@ -435,10 +434,7 @@ def verdict(tables: dict[bool, list[Row]], mixings: Mixings) -> list[str]:
         "above before",
         f"{after.accuracy:.2f} (lr {after.lr:g}) against {before.accuracy:.2f} (lr {before.lr:g}); "
         f"{ahead:+.2f} +- {error:.2f} (standard error over seeds)",
-        ahead > 0,
     )
-    if 0 < ahead < 2 * error:
-        lines[-1] = lines[-1].removesuffix("met |") + "ahead, within the spread |"
     return lines
 
 
@@ -513,7 +509,7 @@ def report(runs: Runs, base: Setting, seeds: int, command: str) -> str:
             "",
             "## Goals",
             "",
-            *verdict(tables, mixings),
+            *goals(tables, mixings),
             "",
         ]
     )

@@ -9,10 +9,3 @@ def publish(text: str, out: Path) -> None:
     """Writes the table to its file and shows it."""
     out.write_text(text, encoding="utf-8")
     print(text)
-
-
-def publish_goals(text: str, out: Path) -> None:
-    """The same, and fails where a goal is missed."""
-    publish(text, out)
-    if "MISSED" in text:
-        raise SystemExit("a goal is missed; see the table")

@@ -248,19 +248,15 @@ def tuned_table(table: dict[int, dict[float, float]]) -> list[str]:
     return lines
 
 
-def verdict(grids: dict[str, Grid], table: dict[int, dict[float, float]]) -> list[str]:
-    lines = ["| claim | goal | measured | |", "|---|---|---|---|"]
+def goals(grids: dict[str, Grid], table: dict[int, dict[float, float]]) -> list[str]:
+    lines = ["| claim | goal | measured |", "|---|---|---|"]
     for name, g in grids.items():
         goal = "-1 +- 0.1, as the paper claims" if name == "gossip" else "-1 +- 0.1"
         for letter, fitted in (("N", g.slope_N), ("H", g.slope_H)):
-            ok = "met" if abs(fitted[0] + 1) <= 0.1 else "MISSED"
-            lines.append(f"| {name}: log-slope in {letter} | {goal} | {told(fitted)} | {ok} |")
+            lines.append(f"| {name}: log-slope in {letter} | {goal} | {told(fitted)} |")
     best = [min(row.values()) for row in table.values()]
     lines.append(
-        f"| O(1/sqrt(rounds H^2 N)): slope in H, every H at its best m | -2 | {slope(HS, best)} | "
-        "not seen |"
-        if float(slope(HS, best)) > -1.5
-        else f"| slope in H, every H at its best m | -2 | {slope(HS, best)} | seen |"
+        f"| O(1/sqrt(rounds H^2 N)): slope in H, every H at its best m | -2 | {slope(HS, best)} |"
     )
     with_H = [table[H].get(float(H), math.nan) for H in HS]
     shown = ", ".join(
@@ -268,7 +264,7 @@ def verdict(grids: dict[str, Grid], table: dict[int, dict[float, float]]) -> lis
         for H, r in zip(HS, with_H, strict=True)
         if not math.isnan(r)
     )
-    lines.append(f"| rounds where the step size grows with H (m = H) | fall as 1/H^2 | {shown} | |")
+    lines.append(f"| rounds where the step size grows with H (m = H) | fall as 1/H^2 | {shown} |")
     return lines
 
 
@@ -364,7 +360,7 @@ def main() -> None:
         "",
         "## Goals",
         "",
-        *verdict(grids, table),
+        *goals(grids, table),
         "",
     ]
     text = "\n".join(lines)

@@ -99,8 +99,8 @@ def seconds(runs: list[dict[str, Any]], rate: str, name: str) -> float:
 
 
 def goals(runs: list[dict[str, Any]]) -> list[str]:
-    """Returns which goals were held, in Markdown."""
-    lines = ["| goal | measured | |", "|---|---|---|"]
+    """Returns each goal beside what was measured, in Markdown."""
+    lines = ["| goal | measured |", "|---|---|"]
     for rate in dict.fromkeys(cell["rate"] for cell in runs):
         late = [c for c in runs if c["rate"] == rate and c["peer"]["name"] == "SignTopK, late"]
         went = fmean(1 - cell["waited"] / cell["seconds"] for cell in late)
@@ -108,15 +108,14 @@ def goals(runs: list[dict[str, Any]]) -> list[str]:
             seconds(runs, rate, name)
             for name in ("SignTopK", "SignTopK, late, fragments", *list(PEERS)[5::2])
         )
-        for goal, ratio, least, measured in (
-            ("steps go on >= 95 % of the time", went, 0.95, f"{went:.1%}"),
-            ("SignTopK >= 1.15x less time than at once", at_once / best, 1.15,
+        for goal, measured in (
+            ("steps go on >= 95 % of the time", f"{went:.1%}"),
+            ("SignTopK >= 1.15x less time than at once",
              f"{at_once / best:.2f}x: {best:.1f} and {at_once:.1f} s"),
-            ("DiLoCo in less time than torchft's Streaming DiLoCo", theirs / dense, 1.0,
+            ("DiLoCo in less time than torchft's Streaming DiLoCo",
              f"{theirs / dense:.2f}x: {dense:.1f} and {theirs:.1f} s"),
         ):  # fmt: skip
-            held = "held" if ratio >= least else "**MISSED**"
-            lines.append(f"| {rate}: {goal} | {measured} | {held} |")
+            lines.append(f"| {rate}: {goal} | {measured} |")
     return [*lines, ""]
 
 

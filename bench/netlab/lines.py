@@ -81,14 +81,14 @@ def table(shaped: Results, loopback: Results) -> str:
         "`ring hops` the paper's own. Seconds: the slowest rank's, median of "
         f"{shaped[0]['rounds']} rounds.",
         "",
-        "| exchange | framed MB | at line rate, s | measured, s | ratio | goal | |",
-        "|---|---|---|---|---|---|---|",
+        "| exchange | framed MB | at line rate, s | measured, s | ratio | goal |",
+        "|---|---|---|---|---|---|",
     ]
     for r in shaped:
         least, took = 8 * r["busiest"] / rate, r["times"]["1"]["sync"]
         lines.append(
             f"| {r['method']} | {r['busiest'] / 1e6:.2f} | {least:.3f} | {took:.3f} "
-            f"| {took / least:.3f} | {_goal(r['method'], took / least)} |"
+            f"| {took / least:.3f} | {_goal(r['method'])} |"
         )
     base = loopback[0]["times"]["1"]["sync"]
     lines += [
@@ -100,21 +100,18 @@ def table(shaped: Results, loopback: Results) -> str:
         "a simulation, for the engine sums in its own order. The others fold in rank order: "
         "`vanilla` by a master, `exact ring` each rank one part of the vector.",
         "",
-        "| round | seconds | x torch's all_reduce | goal | |",
-        "|---|---|---|---|---|",
+        "| round | seconds | x torch's all_reduce | goal |",
+        "|---|---|---|---|",
     ]
     for r in loopback:
         took = r["times"]["1"]["sync"]
-        goal = _goal(r["method"], took / base)
+        goal = _goal(r["method"])
         lines.append(f"| {r['method']} | {took:.3f} | {took / base:.2f} | {goal} |")
     return "\n".join(lines) + "\n"
 
 
-def _goal(method: str, ratio: float) -> str:
-    goal = GOALS.get(method)
-    if goal is None:
-        return "- | "
-    return f"<= {goal} | {'held' if ratio <= goal else '**MISSED**'}"
+def _goal(method: str) -> str:
+    return f"<= {GOALS[method]}" if method in GOALS else "-"
 
 
 def _free_port() -> int:

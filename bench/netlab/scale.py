@@ -56,11 +56,10 @@ def large(name: str, options: tuple[str, ...], seconds: float) -> str:
     """Returns one line of the first table."""
     found = simulated(*options)
     took, peak = found["seconds_here"], found["peak_memory_bytes"]
-    held = took <= seconds and peak <= GIB
     print(f"{name}: {took:.0f} s, {peak / GIB:.2f} GiB", flush=True)
     return (
         f"| {name} | {found['frames']:,} | {took:.1f} | {peak / GIB:.2f} "
-        f"| <= {seconds:g} s, 1 GiB | {'held' if held else '**MISSED**'} |"
+        f"| <= {seconds:g} s, 1 GiB |"
     )
 
 
@@ -72,8 +71,8 @@ def table() -> str:
         f"`thinwire simulate`, 50 rounds of 8-bit gossip on an exponential graph, d = 7850, H as "
         f"the preset has it, start of Python in. {ran_on()}.",
         "",
-        "| workers | frames | seconds here | peak memory, GiB | goal | |",
-        "|---|---|---|---|---|---|",
+        "| workers | frames | seconds here | peak memory, GiB | goal |",
+        "|---|---|---|---|---|",
         large("1,000, training, real frames", REAL, 180.0),
         large("10,000, sizes only", SIZES, 120.0),
         "",

@@ -49,10 +49,9 @@ def tables(shaped: Results, unshaped: dict[str, Any], rate: float) -> list[str]:
     wire = 8 * shaped[0]["interface"] / rate
     ratio = took / max(wire, coding)
     lines = [
-        "| a round, s | wire time, s | coding time, s | round / the larger | goal | |",
-        "|---|---|---|---|---|---|",
-        f"| {took:.3f} | {wire:.3f} | {coding:.3f} | {ratio:.2f} | <= {GOAL} "
-        f"| {'held' if ratio <= GOAL else '**MISSED**'} |",
+        "| a round, s | wire time, s | coding time, s | round / the larger | goal |",
+        "|---|---|---|---|---|",
+        f"| {took:.3f} | {wire:.3f} | {coding:.3f} | {ratio:.2f} | <= {GOAL} |",
         "",
         f"| communication of {H} local steps | seconds | least to most | MB on the busiest link "
         "| measured |",

@@ -149,17 +149,17 @@ def gain(mine: Row, theirs: Row, what: str) -> tuple[float, float]:
     return times, times * parts**0.5
 
 
-def verdict(found: dict[str, list[Row]], more: dict[str, list[Row]]) -> list[str]:
-    """Returns each goal as measured; those of schemes that were left out are left out.
+def goals(found: dict[str, list[Row]], more: dict[str, list[Row]]) -> tuple[list[str], list[str]]:
+    """Returns the table of goals and measurements, and the claims that fall short of their goal.
+
+    Goals of schemes that were not run are left out.
 
     Args:
         found: the rows of both protocols.
         more: by more seeds, of goals that were too close to call; they decide there.
     """
-    lines = [
-        "| protocol | claim | goal | measured, +- its standard error | |",
-        "|---|---|---|---|---|",
-    ]
+    lines = ["| protocol | claim | goal | measured, +- its standard error |", "|---|---|---|---|"]
+    short = []
     for protocol, ours, over, what, goal in GOALS:
         by_name = {r.name: r for r in found[protocol]}
         if not {ours, over} <= set(by_name):
@@ -173,13 +173,12 @@ def verdict(found: dict[str, list[Row]], more: dict[str, list[Row]]) -> list[str
         mine, theirs = by_name[ours], by_name[over]
         times, error = gain(mine, theirs, what)
         arrives = theirs.reached == theirs.seeds
-        met = mine.reached == mine.seeds and (times >= goal or not arrives)
         shown = _shown(times, error) if arrives else f"over {_times(times)}: it never arrives"
         claim = f"{ours} against {over}, {what}"
-        lines.append(
-            f"| {protocol} | {claim} | {goal}x | {shown}{note} | {'met' if met else 'MISSED'} |"
-        )
-    return lines
+        lines.append(f"| {protocol} | {claim} | {goal}x | {shown}{note} |")
+        if not (mine.reached == mine.seeds and (times >= goal or not arrives)):
+            short.append(f"({protocol}) {claim}")
+    return lines, short
 
 
 def _shown(times: float, error: float) -> str:

@@ -39,6 +39,7 @@ from mnist_table import (
     MORE_SEEDS,
     Result,
     Row,
+    goals,
     reading,
     row,
     rows,
@@ -46,7 +47,6 @@ from mnist_table import (
     table,
     tuned,
     tuning,
-    verdict,
 )
 
 import thinwire as tw
@@ -213,6 +213,7 @@ def publish(c: argparse.Namespace) -> None:
         protocol: [row(s, at, range(MORE_SEEDS), lambda s: result_of(s, c.out)) for s, at in pairs]
         for protocol, pairs in too_close(c, found).items()
     }
+    beside_goals, short = goals(found, more)
     text = [
         "# MNIST softmax regression: the first paper's convex experiments",
         "",
@@ -242,7 +243,7 @@ def publish(c: argparse.Namespace) -> None:
         f"A goal within two standard errors of what {len(seeds)} seeds measured, on either side, "
         f"is measured again by {MORE_SEEDS}, and those decide.",
         "",
-        *verdict(found, more),
+        *beside_goals,
         "",
         "## Beside the paper",
         "",
@@ -259,8 +260,8 @@ def publish(c: argparse.Namespace) -> None:
     ]
     c.results.write_text("\n".join(text), encoding="utf-8")
     print("\n".join(text))
-    if "MISSED" in "\n".join(text):
-        raise SystemExit("mnist: a goal is missed; see the table")
+    if short:
+        raise SystemExit(f"mnist: short of the goal: {'; '.join(short)}")
 
 
 def asked(given: Sequence[str] | None = None) -> argparse.Namespace:

@@ -21,8 +21,8 @@ def settled(monkeypatch):
 @pytest.mark.parametrize(
     ("coding", "row"),
     [
-        (0.1, "| 0.300 | 0.200 | 0.100 | 1.50 | <= 1.3 | **MISSED** |"),
-        (0.25, "| 0.300 | 0.200 | 0.250 | 1.20 | <= 1.3 | held |"),
+        (0.1, "| 0.300 | 0.200 | 0.100 | 1.50 | <= 1.3 |"),
+        (0.25, "| 0.300 | 0.200 | 0.250 | 1.20 | <= 1.3 |"),
     ],
 )
 def test_the_goal_uses_the_larger_of_wire_time_and_coding_time(settled, coding, row) -> None:

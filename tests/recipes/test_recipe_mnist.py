@@ -83,9 +83,10 @@ def test_tables_and_goals_say_what_was_measured() -> None:
     (line,) = [line for line in mnist_table.table(found["a"]) if line.startswith("| SignTopK, H=8")]
     assert "2/2" in line
     assert "1000.0x / 1000.0x" in line
-    goals = mnist_table.verdict(found, {})
-    assert any("SignTopK, H=8 against SGD, bits | 1000x | 1000x +- 0 | met" in g for g in goals)
-    assert any("MISSED" in g for g in goals)
+    goals, short = mnist_table.goals(found, {})
+    assert any("SignTopK, H=8 against SGD, bits | 1000x | 1000x +- 0 |" in g for g in goals)
+    assert "(a) SignTopK, H=8 against SGD, bits" not in short
+    assert "(a) SignTopK, gaps in [1, 8] against SGD, bits" in short
     assert "Measured: 8.00x and 1000x with one shared step size" in mnist_table.reading(found)[0]
 
 
@@ -104,9 +105,10 @@ def test_a_goal_too_close_to_call_is_decided_by_more_seeds() -> None:
     assert {s.name for s, _ in again["a"]} == names - {"SGD"}
     assert again["b"] == []
     more = {"a": [mnist_table.row(s, at, range(20), look) for s, at in again["a"]]}
-    (line,) = [g for g in mnist_table.verdict(found, more) if "8x |" in g]
+    goals, short = mnist_table.goals(found, more)
+    (line,) = [g for g in goals if "8x |" in g]
     assert "| 8.10x +- 0.13 by 20 seeds; 7.9" in line
-    assert line.endswith("| met |")
+    assert "(a) SignTopK, gaps in [1, 8] against TopK, H=1, bits" not in short
     assert not any(mnist_table.settings_again(found, schemes, range(20), 100, look).values())
 
 
