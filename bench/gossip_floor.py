@@ -221,7 +221,7 @@ def main() -> None:
             *apart,
             "",
             "The exact column's second figure is the disagreement that a constant step leaves, "
-            "whatever is said.",
+            "whatever is sent.",
             "",
             "## Found",
             "",

@@ -156,14 +156,14 @@ def written(found: dict[tuple[str, bool, int, int], list[float]], seconds: float
     """Returns the results as a page."""
     today = datetime.now(timezone.utc).date()
     lines = [
-        "# Rounds that are taken up late\n",
+        "# Rounds that are applied late\n",
         f"{today}, `python bench/late.py --data DIR`, {ran_on()}, {seconds / 60:.0f} minutes.\n",
         f"An MLP (784-128-10) on MNIST, {N} workers, batches of {BATCH}, H = {H}, {STEPS} local "
         f"steps. Accuracy of the shared model in percent: mean and standard deviation of {SEEDS} "
         "seeds.\n",
     ]
     for by_label, title in ((False, "Shards that are alike"), (True, "Shards sorted by label")):
-        lines += [f"## {title}\n", f"| taken up | {' | '.join(METHODS)} |"]
+        lines += [f"## {title}\n", f"| applied | {' | '.join(METHODS)} |"]
         lines.append("|---" * (len(METHODS) + 1) + "|")
         for late, fragments in LATE:
             when = "at once" if not late else f"{late} steps late"

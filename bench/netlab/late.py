@@ -109,7 +109,7 @@ def goals(runs: list[dict[str, Any]]) -> list[str]:
             for name in ("SignTopK", "SignTopK, late, fragments", *list(PEERS)[5::2])
         )
         for goal, measured in (
-            ("steps go on >= 95 % of the time", f"{went:.1%}"),
+            ("steps continue >= 95 % of the time", f"{went:.1%}"),
             ("SignTopK >= 1.15x less time than at once",
              f"{at_once / best:.2f}x: {best:.1f} and {at_once:.1f} s"),
             ("DiLoCo in less time than torchft's Streaming DiLoCo",
@@ -193,7 +193,7 @@ def write(target: Path, runs: list[dict[str, Any]]) -> None:
         "",
         *goals(runs),
         "Four hosts share this machine's cores, so that a host that waits lends its cores to the "
-        "others, and to wait for nobody gains them little; and a round taken up late costs some "
+        "others, and to wait for nobody gains them little; and a round applied late costs some "
         "steps more to the goal.",
         "",
     ]

@@ -76,9 +76,9 @@ def table() -> str:
         large("1,000, training, real frames", REAL, 180.0),
         large("10,000, sizes only", SIZES, 120.0),
         "",
-        "Bytes that the busiest worker sends a round, by N. On a ring a worker speaks to two "
+        "Bytes that the busiest worker sends a round, by N. On a ring a worker sends to two "
         "neighbours, whatever N, and on an exponential graph to nearly 2 log2 N; in a ring "
-        "all-reduce it says 2 (N - 1) / N of the vector, and a header a frame.",
+        "all-reduce it sends 2 (N - 1) / N of the vector, and a header a frame.",
         "",
         "| method | d | " + " | ".join(f"N = {N}" for N in COUNTS) + " |",
         "|---|---|" + "---|" * len(COUNTS),

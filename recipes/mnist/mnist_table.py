@@ -216,7 +216,7 @@ def reading(found: dict[str, list[Row]]) -> list[str]:
         f"H = 8) and a sparse one more ({steps(sign, 'SignTopK, H=1')}): 40 entries a round are "
         "the same 40 whatever H, and a longer round owes more.",
         f"- Asynchronous is behind by {_times(a[own].bits / a[sign].bits)} the bits: gaps drawn "
-        "from {1, ..., 8} are 4.5 long on the average, so that a worker speaks almost twice as "
+        "from {1, ..., 8} are 4.5 long on the average, so that a worker sends almost twice as "
         f"often. In local steps it is ahead: {steps(own, sign)} of theirs.",
         f"- Without error feedback SignTopK {arrives} at the shared step size, and at its best one "
         f"takes {_times(b[without].bits / b['SignTopK, H=4'].bits)} the bits.",

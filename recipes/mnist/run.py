@@ -222,10 +222,10 @@ def publish(c: argparse.Namespace) -> None:
         "",
         "d = 7850, N = 15, b = 8, iid shards, l2 term 1/n, one flat scope, step size "
         "c a / (a + t). The target is reached when the mean of three evaluations in a row, one "
-        "every max(8, H) steps (8 where each worker speaks at gaps of its own), is at most 0.10. "
+        "every max(8, H) steps (8 where each worker sends at gaps of its own), is at most 0.10. "
         "Uplink, all workers together, in the paper's fixed-width accounting and as framed "
         "(`len(frame)`). All factors are the paper's uplink figure: the master's replies are not "
-        "counted. QTopK says 4 bits a value. Asynchronous: each worker's gaps are drawn "
+        "counted. QTopK sends 4 bits a value. Asynchronous: each worker's gaps are drawn "
         "from {1, ..., H}.",
         "",
         "## (a) one shared step size: c = 0.3, a = 1570 for every scheme",

@@ -565,7 +565,7 @@ DENSITIES = (0.1, 0.05, 0.03, 0.02)
 SPARE = 1.1
 """A round gets so many times the steps that it needs, since some rounds take longer."""
 SHARE = 4
-"""A round that is late by up to H / SHARE steps costs no accuracy (docs/algorithms.md)."""
+"""A round that is late by up to H / SHARE steps costs no accuracy (docs/overlap.md)."""
 LOOKED_AT = 8
 """The utilisation is measured over so many times H steps."""
 
