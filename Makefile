@@ -19,7 +19,7 @@ proto: .venv/ready ## write the generated code of hub.proto anew
 
 QUICK := not slow and not network and not exhaustive
 
-test: .venv/ready ## lint, types, every law, golden frame and kind of fault, what releases wrote: a few minutes
+test: .venv/ready ## lint, types, every law, golden frame and kind of fault, what releases wrote
 	$(MAKE) -j 2 lint warm
 	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
 
@@ -29,7 +29,7 @@ test-all: test ## then the long ones: whole enumerations, training, chaos, load,
 fast: .venv/ready ## the tests of `make test` alone
 	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
 
-exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and cards: over an hour
+exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and cards
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m exhaustive
 
 # MINIO=path names the server's program, if it is not on the PATH.
@@ -58,6 +58,16 @@ dist: .venv/ready ## build the wheel, install it in a new environment, and have 
 	dist/try/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt dist/*.whl
 	cd dist && try/bin/thinwire --version && try/bin/thinwire doctor
 	rm -r dist/try
+
+.PHONY: docs
+docs: .venv-docs/ready ## build the manual, build/docs/site/index.html; fails on a broken link or a public name without an entry
+	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" .venv-docs/bin/python docs/site/build.py
+
+# Without torch: the reference is read from the source.
+.venv-docs/ready: docs/site/requirements.txt
+	$(PYTHON) -m venv --clear .venv-docs
+	.venv-docs/bin/python -m pip install --quiet --disable-pip-version-check -r $<
+	touch $@
 
 lint: .venv/ready
 	$(BIN)/ruff check .

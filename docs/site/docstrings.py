@@ -1,0 +1,37 @@
+"""Adapts thinwire's docstrings and lazy names for Griffe, which reads the source statically."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import griffe
+
+LABEL = re.compile(r"^(Source|Differs|Price|Cost|Memory|Limits?): (.*(?:\n {4}.*)*)", re.MULTILINE)
+"""A labelled paragraph. Griffe would take one of several lines for a box with a long title."""
+PATTERN = re.compile(r"""`[^`]*`|^ *(?:>>>|\.\.\.) .*|(?P<quoted>"[^"\s]*\*[^"\s]*")""", re.M)
+"""A quoted pattern such as "*embed*" outside code, whose stars Markdown would take for emphasis."""
+
+
+class Docstrings(griffe.Extension):
+    """Makes docstrings valid Markdown, and adds the names that exist only at run time."""
+
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        if obj.docstring is not None:
+            text = obj.docstring.value.replace("\nExample:\n", "\nExamples:\n")
+            text = PATTERN.sub(lambda found: f"`{found[0]}`" if found["quoted"] else found[0], text)
+            obj.docstring.value = LABEL.sub(
+                lambda found: f"\n**{found[1]}:** {' '.join(found[2].split())}", text
+            )
+
+    def on_function_instance(self, *, func: griffe.Function, **_: Any) -> None:
+        # `LeftOut(1)` is a 1 that remembers that the caller did not give it.
+        for parameter in func.parameters:
+            if marked := re.fullmatch(r"LeftOut\((.*)\)", str(parameter.default)):
+                parameter.default = marked[1]
+
+    def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
+        for name in pkg["names"].exports:
+            pkg.set_member(name, griffe.Alias(name, f"thinwire.names.{name}"))
+        strategy = "thinwire.trainers.lightning.strategy.Strategy"
+        pkg["lightning"].set_member("ThinwireStrategy", griffe.Alias("ThinwireStrategy", strategy))
