@@ -82,7 +82,7 @@ table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the I
 	$(BIN)/python recipes/mnist/run.py --data $(MNIST)
 
 clean:
-	rm -rf .venv .venv-oldest .venv-newest dist
+	rm -rf .venv .venv-oldest .venv-newest .venv-docs build/docs dist
 
 # What the demos need, which is a quarter of what developers do.
 .venv/demo: pyproject.toml constraints.txt
