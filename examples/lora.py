@@ -4,6 +4,7 @@ Start it again after a stop, and it resumes.
 """
 
 import argparse
+import os
 from pydoc_data.topics import topics
 
 import torch
@@ -19,7 +20,8 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M")
 parser.add_argument("--steps", type=int, default=200)
 parser.add_argument("--bucket", help="a folder or a URL that both machines reach")
-parser.add_argument("--hub", help="host:port")
+parser.add_argument("--hub", help="host:port; its token is read from HUB_TOKEN")
+parser.add_argument("--authority", help="the hub's certificate, or its issuer's")
 parser.add_argument("--rank", type=int, default=0, help="with a bucket or a hub: 0 or 1")
 given = parser.parse_args()
 
@@ -27,7 +29,8 @@ group = None  # Under torchrun: its process group.
 if given.bucket:
     group = tw.Bucket(given.bucket, rank=given.rank, N=2)
 if given.hub:
-    group = tw.HubGroup(given.hub, worker=f"machine-{given.rank}")
+    name, token = f"machine-{given.rank}", os.environ.get("HUB_TOKEN")
+    group = tw.HubGroup(given.hub, worker=name, token=token, authority=given.authority)
 
 set_seed(0)  # Both machines make the same adapters, so not even those are sent at the start.
 lora = LoraConfig(r=8, task_type="CAUSAL_LM")

@@ -11,6 +11,7 @@ LABEL = re.compile(r"^(Source|Differs|Price|Cost|Memory|Limits?): (.*(?:\n {4}.*
 """A labelled paragraph. Griffe would take one of several lines for a box with a long title."""
 PATTERN = re.compile(r"""`[^`]*`|^ *(?:>>>|\.\.\.) .*|(?P<quoted>"[^"\s]*\*[^"\s]*")""", re.M)
 """A quoted pattern such as "*embed*" outside code, whose stars Markdown would take for emphasis."""
+NUMBER = re.compile(r"[-+\d.e_]+")
 
 
 class Docstrings(griffe.Extension):
@@ -31,7 +32,21 @@ class Docstrings(griffe.Extension):
                 parameter.default = marked[1]
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
+        _show_values(pkg)
         for name in pkg["names"].exports:
             pkg.set_member(name, griffe.Alias(name, f"thinwire.names.{name}"))
         strategy = "thinwire.trainers.lightning.strategy.Strategy"
         pkg["lightning"].set_member("ThinwireStrategy", griffe.Alias("ThinwireStrategy", strategy))
+
+
+def _show_values(holder: griffe.Object) -> None:
+    """Replaces each default that names a constant, such as `USUAL_WAIT`, by its number."""
+    for member in holder.members.values():
+        if member.is_alias:
+            continue
+        _show_values(member)
+        for parameter in member.parameters if member.is_function else ():
+            if isinstance(parameter.default, griffe.ExprName) and parameter.default.name.isupper():
+                constant = holder.modules_collection[parameter.default.canonical_path]
+                if NUMBER.fullmatch(value := str(constant.value)):
+                    parameter.default = value

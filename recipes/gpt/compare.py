@@ -1,6 +1,6 @@
 """DDP, DiLoCo, SparseLoCo, the default and isoloco on a byte-level GPT, with equal tuning.
 
-    python recipes/gpt/compare.py           # about three hours of one core; writes RESULTS.md
+    python recipes/gpt/compare.py           # about two hours of one core; writes RESULTS.md
     python recipes/gpt/compare.py --small   # without the runs at full size: one hour
 
 Every run is one log in --out. Stop at any time: the same command does what is left.
@@ -100,6 +100,11 @@ class Comparison:
         batch = self.small.batch * self.small.workers // 16
         return [self.one(replace(self.small, method=self.tuned(name), workers=16, batch=batch))]
 
+    def with_32(self, name: str) -> Results:
+        """Returns the result with 32 local steps a round."""
+        method = self.tuned(name)
+        return [self.one(replace(self.small, method=replace(method, H=32 if method.H > 1 else 1)))]
+
     def confirmed(self, name: str) -> Results:
         """Returns the result at full size. Learning rates shrink as the model's width grows."""
         method, narrower = self.tuned(name), self.small.shape.width / self.full.shape.width
@@ -154,13 +159,16 @@ def page(runs: Comparison, small_only: bool) -> str:
         "The same total batch and the same settings, one seed. Each worker reads its own 16th of "
         "the text, and the exchange is sharded.",
         table({name: runs.with_16(name) for name in (DDP, ISOLOCO)}),
+        "## More local steps",
+        "The small GPT with 4 workers and H = 32, so 25 rounds. The same settings, one seed.",
+        table({name: runs.with_32(name) for name in (DDP, DEFAULT, ISOLOCO)}),
     ]
     if not small_only:
         parts += [
             "## At full size, 4 workers",
             f"{size(runs.full)}, one seed. The model is twice as wide, so each method has half its "
             "learning rate. Nothing was tuned at this size.",
-            table({name: runs.confirmed(name) for name in (DDP, ISOLOCO, DDP_MUON, ISOLOCO_MUON)}),
+            table({name: runs.confirmed(name) for name in (DDP, ISOLOCO)}),
         ]
     others = "[RESULTS-sparse.md](RESULTS-sparse.md) has the papers' methods with H = 4 and 5."
     return "\n\n".join([*parts, others]) + "\n"
