@@ -41,7 +41,7 @@ from thinwire.exchange import (
     Server,
 )
 from thinwire.optimizer import LocalSGD
-from thinwire.outer import Nesterov
+from thinwire.outer import Isotropic, Nesterov, Outer
 from thinwire.replica.membership import Seat
 from thinwire.runs.measure import consensus_distance
 from thinwire.simulate import LockStep
@@ -173,6 +173,7 @@ def _methods(
         "local_sgd": (Identity(), Server(NoFeedback())),
         "diloco": (Identity(), Ring()),
         "sparseloco": (topk >> TwoLevel(), Gather(Feedback(decay=0.95))),
+        "isoloco": (topk >> TwoLevel(), Gather(Feedback())),
         "vanilla": (Identity(), Server(NoFeedback())),
         "qprsgd_ring": (eight, Ring()),
         "qprsgd_gossip": (eight, Gossip()),
@@ -184,6 +185,8 @@ def _methods(
     }
 
 
+OUTERS: dict[str, Outer] = {"diloco": Nesterov(0.7, 0.9), "isoloco": Isotropic()}
+"""The outer step of the presets that do not take the plain mean."""
 WITHOUT_FEEDBACK = ("qsparse_local_sgd", "qsparse_async", "topk_sgd", "ef_sign_sgd")
 """Presets that can run with feedback off, for experiments."""
 QUANTIZES = ("qsparse_local_sgd", "qsparse_async")
@@ -193,6 +196,7 @@ KEEPS_K = (
     "qsparse_async",
     "topk_sgd",
     "sparseloco",
+    "isoloco",
     "choco_sgd",
     "squarm_sgd",
 )
@@ -331,7 +335,7 @@ class Worker:
             H=setting.gaps,
             compressor=compressor,
             exchange=exchange,
-            outer=Nesterov(0.7, 0.9) if setting.preset == "diloco" else None,
+            outer=OUTERS.get(setting.preset),
             group=group,
             seed=setting.seed,
         )
