@@ -103,7 +103,7 @@ OLDEST ?= $(firstword $(foreach p,python3.10 $(wildcard $(HOME)/.pyenv/versions/
 	$(OLDEST) -m venv --clear .venv-oldest
 	.venv-oldest/bin/python -m pip install --quiet --disable-pip-version-check uv
 	.venv-oldest/bin/uv pip install --python .venv-oldest --resolution lowest-direct --compile-bytecode \
-		-e ".[demo,gpu,hub,recipes,tensorboard,test]"
+		-e ".[demo,export,gpu,hub,recipes,tensorboard,test]"
 	touch $@
 
 # Made anew each time, since the newest versions change while pyproject.toml does not.

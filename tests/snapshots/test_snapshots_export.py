@@ -152,7 +152,7 @@ def test_torch_distributed_checkpoint_reads_it_too(tmp_path: Path) -> None:
     run = Kept(tmp_path / "runs", exchange=tw.Gather()).train(4)
     export(tmp_path / "runs", tmp_path / "out", kind="dcp")
     state = {"model": Tied().state_dict()}
-    checkpoint.load(state, checkpoint_id=tmp_path / "out", no_dist=True)
+    checkpoint.load(state, checkpoint_id=tmp_path / "out")
     assert torch.equal(state["model"]["embed.weight"], run.models[0].embed.weight)
 
 

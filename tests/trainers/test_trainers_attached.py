@@ -159,10 +159,10 @@ def test_a_container_of_optimizers_goes_on_from_a_distributed_checkpoint(tmp_pat
     saved = {"model": model.state_dict(), "rounds": tw.PerRank(rounds)}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that one process writes alone
-        save(saved, checkpoint_id=tmp_path / "saved", no_dist=True)
+        save(saved, checkpoint_id=tmp_path / "saved")
         again, other, later = contained()
         state = {"model": again.state_dict(), "rounds": tw.PerRank(later)}
-        load(state, checkpoint_id=tmp_path / "saved", no_dist=True)
+        load(state, checkpoint_id=tmp_path / "saved")
     again.load_state_dict(state["model"])
     train(again, other, range(4, 8))
     assert torch.equal(vector(again), vector(plain))

@@ -8,6 +8,7 @@ are the first worker's.
 from __future__ import annotations
 
 import importlib.util
+import inspect
 import json
 import logging
 import warnings
@@ -293,12 +294,7 @@ def write_model(folder: str | Path, model: Model, kind: Kind, about: Mapping[str
         )
     target.mkdir(parents=True, exist_ok=True)
     if kind == "dcp":
-        from torch.distributed.checkpoint.state_dict_saver import save
-
-        with warnings.catch_warnings():
-            # It warns that only one process writes, which is intended here.
-            warnings.simplefilter("ignore", UserWarning)
-            save({"model": model}, checkpoint_id=target, no_dist=True)
+        _write_dcp(target, model)
         return
     if importlib.util.find_spec("safetensors") is None:
         raise ConfigError("safetensors is not installed: pip install 'thinwire[export]'")
@@ -335,3 +331,19 @@ def _adapters(model: Model, noted: Mapping[str, Any]) -> dict[str, tuple[Any, Mo
                 "or it did not train. Resume the run, and call save_pretrained()", name,
             )  # fmt: skip
     return found
+
+
+def _write_dcp(target: Path, model: Mapping[str, Tensor]) -> None:
+    """Writes a checkpoint of `torch.distributed.checkpoint` from this process alone."""
+    from torch.distributed.checkpoint import state_dict_saver
+    from torch.distributed.checkpoint.filesystem import FileSystemWriter
+
+    # In torch 2.4 only the older function can do without the other ranks.
+    save: Any = state_dict_saver.save
+    with warnings.catch_warnings():
+        # It warns that only one process writes, which is intended here.
+        warnings.simplefilter("ignore", UserWarning)
+        if "no_dist" not in inspect.signature(save).parameters:
+            save = state_dict_saver.save_state_dict
+            warnings.simplefilter("ignore", FutureWarning)
+        save({"model": model}, storage_writer=FileSystemWriter(target), no_dist=True)
