@@ -47,6 +47,7 @@ NO_MOMENTUM = {"learning_rate": 3e-4, "adam_beta1": 0.0}
 METHODS = {
     "thinwire": (METHOD, NO_MOMENTUM),
     "default": (tw.qsparse_local_sgd(), USUAL),
+    "default-no-momentum": (tw.qsparse_local_sgd(), NO_MOMENTUM),
     "isoloco": (tw.isoloco(), {**NO_MOMENTUM, "learning_rate": 1.5e-4}),
     "short-first-rounds": (tw.qsparse_local_sgd(((0, 2), (2, 4), (3, 8))), NO_MOMENTUM),
     "ddp": (None, USUAL),

@@ -340,7 +340,7 @@ def test_speeds_recommend_rounds_by_the_clock(tmp_path, capsys) -> None:
 
 def test_the_isotropic_step_costs_a_share_of_the_local_steps_and_needs_a_slow_link() -> None:
     found = [cost(BY_NAME[name], JOB) for name in ("vanilla, all-reduce", DEFAULT)]
-    few, many = isotropic(JOB, found, tokens=1024), isotropic(JOB, found, tokens=1 << 20)
+    few, many = isotropic(JOB, found, tokens=512), isotropic(JOB, found, tokens=1 << 19)
     assert few.seconds == 4 * JOB.step == 1024 * many.seconds
     assert few.H - found[1].H_needed == pytest.approx(9 * 4, abs=1)
     assert many.H - found[1].H_needed <= 1

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from thinwire.outer import Isotropic
 from thinwire.simulate.plan import DEFAULT, Cost, Job
 
-AS_TOKENS = 4096
-"""The outer step takes about as long as a local step on so many tokens, with tiles of full size
-(bench/RESULTS-isotropic.md)."""
-COPIES = 6
-"""Temporaries of the size of a tile."""
+AS_TOKENS = 2048
+"""The outer step takes about as long as a local step on so many tokens: 1,650 at GPT-2's shapes
+(bench/RESULTS-isotropic.md), and more in wider models, whose tiles have the full size."""
+COPIES = 7
+"""Temporaries of the size of a tile; measured there, too."""
 
 
 @dataclass(frozen=True)
