@@ -357,7 +357,7 @@ def isoloco_page(runs: Runs, rows: list[Row]) -> str:
     parts = [
         "# Short runs with the isotropic outer step",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/short_runs.py --data DIR "
-        f"--isoloco`. {ran_on()}.",
+        f"--isoloco --tasks {' '.join(dict.fromkeys(row.task for row in rows))}`. {ran_on()}.",
         "Tasks and tuning are those of [RESULTS-short_runs.md](RESULTS-short_runs.md). Each cell "
         "has the score, and how many times fewer bytes than under DDP crossed the busiest link.",
         table(["task", "rounds", "optimizer", "seeds", *methods], lines),
