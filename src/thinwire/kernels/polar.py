@@ -31,7 +31,7 @@ def flatten_spectrum(M: Tensor) -> None:
     X = U V^T by Newton-Schulz steps; M = X <X, M> / <X, X>, the multiple of X nearest to M. Rows
     and columns that are zero stay zero.
 
-    Cost: 5 (4 r + 2 r^2 / c) operations an entry, for r <= c rows and columns; about six copies of M.
+    Cost: 5 (4 r + 2 r^2 / c) operations an entry, for r <= c rows and columns; six copies of M.
 
     Args:
         M: (r, c) float32; it may be a view.
