@@ -154,7 +154,7 @@ def test_workers_of_several_ranks_learn_the_same_and_share_a_line(tmp_path, caps
         ("--params 1e6 --lr 0.5", "leave out --lr, or --params"),
         ("--params 1e6 --batch 4", "--batch 4 is for a model that is trained"),
         ("--preset qprsgd_ring --workers 10000", "take fewer workers"),
-        ("--params 1e6 --rounds 9 --link 100mbit,1ms,drop=50%", "it is empty"),
+        ("--params 1e6 --rounds 9 --link 100mbit,1ms,drop=50%", "0 bytes are too few for a frame"),
     ],
 )
 def test_a_wrong_argument_is_refused_with_a_right_one(

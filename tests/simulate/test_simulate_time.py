@@ -241,7 +241,7 @@ STOPPED = [
 
 def stopped(go) -> tuple[str, str]:
     """The rank and round that the error of a lost frame names last."""
-    with pytest.raises(FrameError, match="it is empty") as refused:
+    with pytest.raises(FrameError, match="0 bytes are too few for a frame") as refused:
         go()
     return re.findall(r"frame from rank (\d+), round (\d+)", str(refused.value))[-1]
 

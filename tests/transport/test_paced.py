@@ -86,7 +86,7 @@ def test_a_link_with_jitter_and_loss_changes_no_bit_and_no_count(jobs, preset):
 
 @pytest.mark.network
 def test_a_frame_that_is_dropped_is_an_error_of_the_round_where_nothing_can_go_on(jobs):
-    with pytest.raises(ThinwireError, match="it is empty"):
+    with pytest.raises(ThinwireError, match="0 bytes are too few for a frame"):
         messages(
             2, jobs("trains"), link="100mbit,1ms,drop=90%,patience=50ms", preset="qsparse_local_sgd"
         )
