@@ -209,6 +209,7 @@ def receive(step: CommStep, at: TrafficContext) -> Traffic:
     for recv, frame in zip(step.recvs, frames, strict=False):
         if not frame:
             raise FrameError(
-                f"frame from rank {recv.source}, round {at.round}: it is empty; the link dropped "
-                "it. Only Gossip, Choco, DeepSqueeze and DPSGD can continue without it"
+                f"frame from rank {recv.source}, round {at.round}: 0 bytes are too few for a "
+                "frame; the link dropped it. Only Gossip, Choco, DeepSqueeze and DPSGD can "
+                "continue without it"
             )
