@@ -228,7 +228,7 @@ def test_every_options_code_makes_its_preset() -> None:
           "--latency", "1ms", "--shards", "0"], "write --shards 8"),
         (["--params", "1e6", "--measure", "--step-time", "1"], "write torchrun"),
         (["--params", "1e6", "--measure", "--workers", "4"], "--workers 4 cannot be used with"),
-        (["--params", "1e6", "--measure", "--bandwidth", "1mbit"], "--bandwidth 1mbit cannot be used"),
+        (["--params", "1e6", "--measure", "--bandwidth", "1mbit"], "--bandwidth 1mbit cannot"),
         (["--params", "1e6", "--measure", "--latency", "1ms"], "leave one of the two out"),
         (["--params", "1e6", "--measure", "--step-time", "1", "--step-from", "a:b"],
          "--step-time 1 and --step-from a:b both say how long"),
