@@ -174,6 +174,11 @@ class Job:
         """The most local steps a round that may be recommended."""
         return max(1, min(MOST_H, self.steps // LEAST_ROUNDS))
 
+    def H_for(self, pause: float) -> int:
+        """Returns the smallest H that keeps machines busy if a round takes so many seconds."""
+        asked = self.utilisation / (1 - self.utilisation)
+        return max(1, math.ceil(asked * pause / self.step - 1e-9))
+
     @property
     def ddp_link(self) -> int:
         """Bytes on each of DDP's links in the whole run."""
@@ -278,8 +283,7 @@ def cost(option: Option, job: Job) -> Cost:
         coded = job.coding[option.name].on(silent, sizes, job.shards)
         # Workers that share cores drift, and a few rounds may happen to end a little sooner.
         code = max(0.0, _settled(method, links, coded)[0] - seconds)
-    asked = job.utilisation / (1 - job.utilisation)
-    needed = max(1, math.ceil(asked * (talk + code) / job.step - 1e-9))
+    needed = job.H_for(talk + code)
     kept, peak = memory(preset, job.part, N, max(received) // job.shards)
     return Cost(option, max(sent), max(received), talk, code, H, needed, kept, peak, sizes.exact)
 

@@ -1,14 +1,13 @@
 """What the isotropic outer step adds to a plan: seconds and memory, and no byte.
 
-Its work is matrix products, like a local step's. So its time is estimated from the step's, which
-holds on a device that the plan does not run on.
+Its work is matrix products, like a local step's. So its time is estimated from the step's. The
+ratio was measured on a CPU; on a GPU that trains in bfloat16 the estimate is too low.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from thinwire.outer import Isotropic
 from thinwire.simulate.plan import DEFAULT, Cost, Job
@@ -47,9 +46,9 @@ def isotropic(job: Job, found: Sequence[Cost], tokens: int) -> IsotropicPlan | N
     """
     plain = next(cost for cost in found if cost.option.name == DEFAULT)
     seconds = job.step * AS_TOKENS / tokens
-    pause = plain.pause + seconds
-    H = math.ceil(job.utilisation / (1 - job.utilisation) * pause / job.step - 1e-9)
+    cost = replace(plain, code=plain.code + seconds)
+    H = job.H_for(cost.pause)
     if found[0].H_needed == 1 or job.most_H < H:
         return None
     tile = min(job.part, 4 * Isotropic().tile ** 2)
-    return IsotropicPlan(H, seconds, H * job.step / (H * job.step + pause), 4 * COPIES * tile)
+    return IsotropicPlan(H, seconds, cost.utilisation(H, job.step), 4 * COPIES * tile)
