@@ -6,10 +6,11 @@ import logging
 import time
 
 import pytest
+import torch.distributed as dist
 
 from thinwire.errors import ALL
-from thinwire.transport import waits
-from thinwire.transport.waits import Progress
+from thinwire.transport import barriers, waits
+from thinwire.transport.waits import Progress, Waits
 
 
 @pytest.fixture(autouse=True)
@@ -43,13 +44,37 @@ def test_a_wait_as_long_as_an_earlier_one_is_no_warning(caplog) -> None:
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO", "WARNING"]
 
 
-def test_a_trainers_wait_is_named_while_it_lasts(caplog, monkeypatch) -> None:
-    monkeypatch.setattr(waits, "LONG", 0.01)
+def test_a_trainers_wait_is_named_once_with_the_rank_that_is_missing(caplog, monkeypatch) -> None:
+    store = dist.HashStore()
+    own, other = Waits(store, 0, 3), Waits(store, 1, 3)
+    monkeypatch.setattr(Waits, "_start", lambda self: None)  # The test does the thread's checks.
+    monkeypatch.setattr(waits, "current_collective", lambda: ("in torch.distributed.gather", 1))
+    with own.marked("in log()"), own.marked("in gather()"), other.marked("in log()"):
+        for _ in range(31):
+            own.look()
+            other.look()
+    line = "rank {} is in log(), and has waited 30 s for rank 2"
+    assert caplog.messages == [line.format(0), line.format(1)]
+
+
+def test_a_trainers_wait_is_watched_without_a_run_and_then_taken_back(caplog, monkeypatch) -> None:
+    monkeypatch.setattr(waits, "TICK", 0.01)
+    monkeypatch.setattr(waits, "LONG", 0.05)
+    monkeypatch.setattr(barriers, "NOTED", 0.02)
+    store = dist.HashStore()
+    own = Waits(store, 0, 2)
     monkeypatch.setattr(waits.dist, "is_initialized", lambda: True)
-    monkeypatch.setattr(waits.dist, "get_rank", lambda: 0)
-    monkeypatch.setattr(waits.dist, "get_world_size", lambda: 2)
-    with waits.waiting("in barrier()"):
+    monkeypatch.setattr(waits, "waits_of_this_process", lambda: own)
+
+    def until(holds) -> None:
         end = time.monotonic() + 30
-        while not caplog.messages and time.monotonic() < end:
+        while not holds():
+            assert time.monotonic() < end
             time.sleep(0.01)
-    assert caplog.messages[0].endswith(" s for rank 1 in barrier()")
+
+    with waits.waiting("in barrier()"):
+        until(lambda: caplog.messages)
+        assert store.get("thinwire/barriers/0") == b"in barrier()"
+    assert caplog.messages[0] == "rank 0 is in barrier(), and has waited 0 s for rank 1"
+    until(lambda: not own._looks)
+    assert store.get("thinwire/barriers/0") == b""

@@ -19,11 +19,15 @@ def test_it_names_the_ranks_that_are_elsewhere_and_again_after_twice_the_time(ca
     store = dist.HashStore()
     ranks = [Barriers(store, rank, 3) for rank in range(3)]
     for second in range(70):
-        calls = ("barrier", 1), ("barrier", 2), ("barrier", 3) if second < 10 else None
+        calls = (
+            ("in barrier()", 1),
+            ("in barrier()", 2),
+            ("in barrier()", 3) if second < 10 else None,
+        )
         for rank, call in zip(ranks, calls, strict=True):
             rank.look(call, 1.0, 30.0)
     assert caplog.messages == [
-        f"rank {rank} is in torch.distributed.barrier, and has waited {seconds} s for rank 2"
+        f"rank {rank} is in barrier(), and has waited {seconds} s for rank 2"
         for seconds in (30, 60)
         for rank in (0, 1)
     ]

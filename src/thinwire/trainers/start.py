@@ -59,7 +59,7 @@ def unequal(what: str, own: object) -> str:
     """Returns in words how a number differs between ranks, or ""; all ranks must call it."""
     found = [own] * global_place()[1]
     if len(found) > 1:
-        with waiting(f"to compare {what}"):
+        with waiting(f"comparing the number of {what}"):
             dist.all_gather_object(found, own)
     other = next((rank for rank, theirs in enumerate(found) if theirs != found[0]), 0)
     return f"rank 0 has {found[0]} {what}, and rank {other} has {found[other]}" if other else ""

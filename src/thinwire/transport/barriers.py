@@ -1,8 +1,8 @@
 """Names the ranks that a barrier of the program, or of its trainer, waits for.
 
-torch's collectives say nothing until their timeout. So a thread looks where the main thread stands.
-A rank that stays inside a collective writes that into the store, and after `LONG` seconds it logs
-the ranks that have not.
+torch's collectives say nothing until their timeout. So a thread looks where the main thread stands:
+in a collective, or in a block that `waits.waiting` has marked. A rank that stays there writes that
+into the store, and after `LONG` seconds it logs the ranks that have not.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from typing import Any
 LOG = logging.getLogger("thinwire")
 NOTED = 3.0
 """Seconds inside a collective after which other ranks can see that this one is there."""
+Call = tuple[str, int]
+"""Where a rank waits, in words, and a number that tells this call from the next."""
 
 
 class Barriers:
@@ -24,48 +26,50 @@ class Barriers:
         store: the store that all processes share.
         rank: this process's global rank.
         size: the number of processes.
+
+    Attributes:
+        written: whether the store says that this rank waits.
     """
 
     def __init__(self, store: Any, rank: int, size: int) -> None:
         self._store, self._rank, self._size = store, rank, size
-        self._call: tuple[str, int] | None = None
+        self._call: Call | None = None
         self._waited = self._named = 0.0
-        self._written = False
+        self.written = False
 
-    def look(self, call: tuple[str, int] | None, seconds: float, long: float) -> None:
+    def look(self, call: Call | None, seconds: float, long: float) -> None:
         """Notes where the main thread stands, and logs a long wait.
 
         Args:
-            call: what `current_collective` returns.
+            call: where it waits for all ranks, or None.
             seconds: since the last look.
             long: seconds after which a wait is logged, and again after twice as many.
         """
         before, self._call = self._call, call
         if call is None or call != before:
-            if self._written:
+            written, self._waited, self._named, self.written = self.written, 0.0, 0.0, False
+            if written:
                 self._store.set(_key(self._rank), "")
-            self._waited, self._named, self._written = 0.0, 0.0, False
             return
         self._waited += seconds
-        if self._waited >= NOTED and not self._written:
+        if self._waited >= NOTED and not self.written:
             self._store.set(_key(self._rank), call[0])
-            self._written = True
+            self.written = True
         if self._waited < max(long, 2 * self._named):
             return
         self._named = self._waited
         absent = [r for r in range(self._size) if r != self._rank and self._place(r) != call[0]]
         whom = f"for {listed(absent)}" if absent else "although all ranks have called it"
         LOG.warning(
-            "rank %d is in torch.distributed.%s, and has waited %.0f s %s",
-            self._rank, call[0], self._waited, whom,
-        )  # fmt: skip
+            "rank %d is %s, and has waited %.0f s %s", self._rank, call[0], self._waited, whom
+        )
 
     def _place(self, rank: int) -> str:
         # `get` would wait for a key that does not exist.
         return self._store.get(_key(rank)).decode() if self._store.check([_key(rank)]) else ""
 
 
-def current_collective() -> tuple[str, int] | None:
+def current_collective() -> Call | None:
     """Returns the function of `torch.distributed` in which the main thread stands, or None.
 
     The number tells one call from the next. The frame itself would keep its tensors alive.
@@ -74,7 +78,7 @@ def current_collective() -> tuple[str, int] | None:
     if frame is None or not frame.f_globals.get("__name__", "").startswith("torch.distributed."):
         return None
     name = frame.f_code.co_name
-    return (name, id(frame)) if name in _COLLECTIVES else None
+    return (f"in torch.distributed.{name}", id(frame)) if name in _COLLECTIVES else None
 
 
 _COLLECTIVES = frozenset({

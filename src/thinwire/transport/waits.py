@@ -19,10 +19,11 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
+from itertools import count
 from statistics import median
 from typing import Any, Literal
 from weakref import WeakKeyDictionary, WeakSet
@@ -34,7 +35,7 @@ from thinwire.base import host
 from thinwire.base.watch import WINDOW, Deadline
 from thinwire.errors import ALL
 from thinwire.internals.torch import default_store
-from thinwire.transport.barriers import Barriers, current_collective, listed
+from thinwire.transport.barriers import Barriers, Call, current_collective, listed
 
 LOG = logging.getLogger("thinwire")
 Kind = Literal["made", "posted", "asked", "joined"]
@@ -174,14 +175,31 @@ class Waits:
         self._written: Wait | None = None
         self._lock = threading.Lock()
         self._looks = False
+        self._marked: Call | None = None
+        self._marks = count()
 
     def add(self, progress: Progress) -> None:
         """Checks this run's waits for as long as it exists."""
         with self._lock:
             self._runs.add(progress)
-            if not self._looks:
-                self._looks = True
-                threading.Thread(target=self._watch, name="thinwire-waits", daemon=True).start()
+            self._start()
+
+    @contextmanager
+    def marked(self, place: str) -> Iterator[None]:
+        """Watches a `with` block like a collective; of nested blocks, the log names the outer."""
+        with self._lock:
+            outer = self._marked
+            self._marked = outer or (place, next(self._marks))
+            self._start()
+        try:
+            yield
+        finally:
+            self._marked = outer
+
+    def _start(self) -> None:
+        if not self._looks:
+            self._looks = True
+            threading.Thread(target=self._watch, name="thinwire-waits", daemon=True).start()
 
     def look(self) -> None:
         """Checks for each waiting run whether it waits in vain."""
@@ -189,7 +207,7 @@ class Waits:
         self._threads |= {progress.thread for progress in runs}
         late = [progress for progress in runs if progress.is_late()]
         # A run names its own waits.
-        self._barriers.look(None if late else current_collective(), TICK, LONG)
+        self._barriers.look(None if late else self._marked or current_collective(), TICK, LONG)
         if self._written is not None and all(p.wait is not self._written for p in late):
             self._store.set(_key(self._rank), "null")
             self._written = None
@@ -226,7 +244,9 @@ class Waits:
 
     def _is_needed(self) -> bool:
         with self._lock:
-            self._looks = any(p.group is not None or p.wait is not None for p in self._runs)
+            runs = any(p.group is not None or p.wait is not None for p in self._runs)
+            # What the store says of a wait must be taken back, too.
+            self._looks = runs or self._marked is not None or self._barriers.written
             return self._looks
 
 
@@ -380,25 +400,17 @@ class Watchdog:
 
 
 @contextmanager
-def waiting(where: str) -> Iterator[None]:
+def waiting(place: str) -> Iterator[None]:
     """Logs it if a `with` block, which waits for all ranks of the default group, takes long.
 
+    A collective is seen without this only while a run exists, and only if it blocks: with NCCL the
+    wait comes later, when its result is read.
+
     Args:
-        where: what this rank waits in or for, such as "in barrier()".
+        place: where this rank is, such as "in Lightning's barrier()".
     """
-    began = time.monotonic()
-
-    def name() -> None:
-        whom = listed([other for other in range(N) if other != rank])
-        seconds = time.monotonic() - began
-        LOG.warning("rank %d has waited %.0f s for %s %s", rank, seconds, whom, where)
-
-    rank, N = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
-    over = repeated(name, LONG)
-    try:
+    with waits_of_this_process().marked(place) if dist.is_initialized() else nullcontext():
         yield
-    finally:
-        over.set()
 
 
 def repeated(call: Callable[[], None], seconds: float) -> threading.Event:

@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-import torch.distributed as dist
 from torch import nn
 
 from thinwire.base.log import warn
@@ -18,6 +17,7 @@ from thinwire.internals.trl import ONLY_FOR_LOGS
 from thinwire.replica.summary import LOG
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.patch import replaced
+from thinwire.trainers.rank_state import global_place
 from thinwire.trainers.start import broadcasts, without_broadcast
 from thinwire.transport.waits import waiting
 
@@ -48,7 +48,8 @@ def name_waits(trainer: Any) -> Iterator[None]:
     with ExitStack() as stack:
         for name, holder in waits.items():
             if (call := getattr(holder, name, None)) is not None:
-                stack.enter_context(replaced(holder, name, waiting(f"in {name}()")(call)))
+                watched = waiting(f"in the trainer's {name}()")(call)
+                stack.enter_context(replaced(holder, name, watched))
         yield
 
 
@@ -67,9 +68,7 @@ class LocalSteps:
     def __init__(self, trainer: Any, rounds: Attached) -> None:
         self._name, self._accelerator = type(trainer).__name__, trainer.accelerator
         self._logs = any(kind.__module__ in ONLY_FOR_LOGS for kind in type(trainer).__mro__)
-        self._warns = (
-            rounds.worker.members.is_first and dist.is_available() and dist.is_initialized()
-        )
+        self._warns = rounds.worker.members.is_first and global_place()[1] > 1
         self._steps_to_watch, self._warned_of_logs = 3, False
 
     def compute_loss(
