@@ -25,7 +25,7 @@ def gradient_senders(
         across: the ranks that exchange rounds, as numbered among all processes.
     """
     ours, ranks, found = {id(p) for p in params}, set(across), []
-    for held in objects_of(nn.parallel.DistributedDataParallel):
+    for held in objects_of(nn.parallel.DistributedDataParallel, next(iter(params), None)):
         theirs = set(dist.get_process_group_ranks(held.process_group))
         shares = len(ranks & theirs) > 1 and any(id(p) in ours for p in held.parameters())
         if shares and held.require_backward_grad_sync:
@@ -33,8 +33,20 @@ def gradient_senders(
     return found
 
 
-def objects_of(kind: type[T]) -> list[T]:
-    """Returns all objects of a class that exist in the program."""
+def objects_of(kind: type[T], made_after: object) -> list[T]:
+    """Returns all objects of a class that exist in the program, also after `gc.freeze()`.
+
+    Args:
+        kind: their class.
+        made_after: an object that is as old as those that matter, or older. If it is not frozen,
+            neither are they, and frozen objects are not searched.
+    """
+    everything = gc.get_objects()
+    if not any(held is made_after for held in everything) and gc.get_freeze_count():
+        # Frozen objects cannot be listed, and only all objects together can be frozen again.
+        gc.unfreeze()
+        everything = gc.get_objects()
+        gc.freeze()
     # Not isinstance: it asks lazy objects for their class, and some of them then import modules.
     # Not issubclass: for an abstract class it takes a second per million objects.
-    return [held for held in gc.get_objects() if kind in type(held).__mro__]
+    return [held for held in everything if kind in type(held).__mro__]

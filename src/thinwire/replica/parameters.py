@@ -75,7 +75,7 @@ def gathers_weights(given: Given) -> list[Any]:
     if isinstance(given, nn.Module):
         return [module for module in given.modules() if isinstance(module, kind)]
     # From parameters alone one cannot tell which modules hold them; to gather again costs little.
-    return objects_of(kind)
+    return objects_of(kind, made_after=kind)
 
 
 def named_frozen(given: Given, buffers: bool) -> Named:
