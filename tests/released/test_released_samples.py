@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -104,6 +106,26 @@ def test_a_state_dict_is_loaded_and_training_continues_as_it_did(sample: Path) -
         gradients(model, step)
         optimizer.step()
     assert figures(model) == near(expected["after"])
+
+
+@pytest.mark.slow
+@samples("trainer-*")
+def test_a_trainer_resumes_mid_round_from_an_old_and_a_new_checkpoint(sample: Path) -> None:
+    pytest.importorskip(sample.name.removeprefix("trainer-").replace("huggingface", "transformers"))
+    new = sample.parent / "new" / sample.name
+    # In a process of its own, since trainers leave a process group and variables behind.
+    program = (
+        "import json, pathlib, sys; from released.trainer_programs import train; "
+        "print(json.dumps([train(pathlib.Path(folder)) for folder in sys.argv[1:]]))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program, sample, new, new],
+        cwd=SAMPLES.parents[1], capture_output=True, text=True, timeout=300, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    old, uninterrupted, resumed = json.loads(done.stdout.splitlines()[-1])
+    assert old == near(read(sample))
+    assert resumed == uninterrupted
 
 
 @samples("settings")

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import copy
+from contextlib import nullcontext
+
 import pytest
 import torch
 from agreed_program import PROGRAMS
 from runtime_cases import Run, momentum, net, same_bits, vector
+from torch import nn
 from two_ranks_of import two_ranks_of
 
 import thinwire as tw
@@ -114,3 +118,25 @@ def test_a_model_that_holds_no_values_yet_is_refused_with_the_way_out() -> None:
         model = torch.nn.Linear(4, 1)
     with pytest.raises(tw.ConfigError, match=r"call model.to_empty\(device="):
         tw.LocalSGD(model, torch.optim.SGD(model.parameters(), lr=0.1))
+
+
+@pytest.mark.parametrize("model_first", [True, False])
+@pytest.mark.parametrize("saves_agreed", [True, False])
+def test_a_single_worker_resumes_with_its_local_steps(saves_agreed, model_first) -> None:
+    def single() -> tuple[nn.Module, tw.LocalSGD]:
+        model = nn.Linear(3, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        model.weight.grad = torch.ones(1, 3)
+        return model, tw.LocalSGD(model, torch.optim.SGD(model.parameters(), lr=1), H=2)
+
+    model, optimizer = single()
+    for _ in range(3):
+        optimizer.step()
+    with optimizer.agreed_model() if saves_agreed else nullcontext():
+        weights = copy.deepcopy(model.state_dict())
+    state, (model, optimizer) = optimizer.state_dict(), single()
+    loads = [lambda: model.load_state_dict(weights), lambda: optimizer.load_state_dict(state)]
+    for load in loads if model_first else reversed(loads):
+        load()
+    optimizer.step()
+    assert (optimizer.round, model.weight.tolist()) == (2, [[-4, -4, -4]])

@@ -112,7 +112,8 @@ class AgreedModel:
         """Finds the modules of parameters that were given alone, as to one of two optimizers."""
         if not self._hooked and self._worker.has_others:
             own = {id(p) for _, p in self._worker.named}
-            held = ((m, own_parameters(m)) for m in objects_of(nn.Module))
+            modules = objects_of(nn.Module, made_after=self._worker.named[0][1])
+            held = ((m, own_parameters(m)) for m in modules)
             self._hook(m for m, params in held if any(id(p) in own for p in params.values()))
 
     # In the parameters themselves.
@@ -243,8 +244,11 @@ class AgreedModel:
     def learned(self) -> dict[str, Any]:
         """Returns what this worker's model holds apart from the agreed one, for its own state."""
         worker = self._worker
-        if not worker.has_others or not worker.members.fixed:
+        if not worker.members.fixed:
             # Workers that do not wait for this one will have continued by the time it returns.
+            return {}
+        if not worker.has_others and not worker.ahead:
+            # A single worker's model lacks only local steps, if it is saved inside agreed_model().
             return {}
         tensors = self._aside.own if self._aside else self._tensors()
         held, shared = tensors[: len(worker.named)], tensors[len(worker.named) :]
