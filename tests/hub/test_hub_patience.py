@@ -107,6 +107,10 @@ def test_a_token_that_travels_in_clear_is_warned_of(caplog, host: str, warns: bo
     assert (f"are sent unencrypted to {host}:1; if that hub has TLS" in caplog.text) == warns
 
 
+def test_a_token_read_from_its_file_may_end_in_a_line_break() -> None:
+    assert HubEndpoint("hub:1", "a long secret\r\n").token == "a long secret"
+
+
 def test_a_token_that_no_call_can_carry_is_refused() -> None:
     for token in ("two\nlines", "schlüssel"):
         with pytest.raises(ConfigError, match="one line of printable ASCII"):

@@ -447,6 +447,9 @@ class HubEndpoint:
         host, port = host_and_port(self.address)
         if not host or not port:
             raise ConfigError(f"{self.address!r} is not an address; give host:port of the hub")
+        if isinstance(self.token, str):
+            # As the hub does with its file, which ends in a line break.
+            object.__setattr__(self, "token", self.token.strip())
         check_token(self.token)
         in_range(self, "patience", self.patience, 0.0, 1e9)
         if (self.certificate is None) != (self.key is None):
