@@ -236,11 +236,11 @@ def cost() -> str:
     return (
         "## Cost\n\n"
         f"A round of {N} workers, a million parameters, 5 % of them sent: {plain:.1f} ms of CPU a "
-        f"worker with the plain mean, {bounded:.1f} ms with a bound. The frames take {line:.0f} ms "
-        f"at 100 Mbit/s and {line / 10:.0f} ms at 1 Gbit/s, so a round takes {slow:.1f} % and "
-        f"{fast:.1f} % longer. `Gather` sends no further byte, and `Server` 4 for each worker "
-        "in its reply.\n\n"
-        f"A hub's core takes an update of 1 % of a million entries in {hub:.0f} us of CPU, and "
+        f"worker with the plain mean, {bounded:.1f} ms with a bound. The frames take {line:.0f} "
+        f"ms at 100 Mbit/s and {line / 10:.0f} ms at 1 Gbit/s, so a round takes {slow:.1f} % and "
+        f"{fast:.1f} % longer. `Gather` sends no extra bytes, and `Server` adds 4 bytes per "
+        "worker to its reply.\n\n"
+        f"A hub's core applies an update of 1 % of a million entries in {hub:.0f} us of CPU, and "
         f"with a bound in {hub_bounded:.0f} us.\n"
     )
 
@@ -252,11 +252,11 @@ def written(found: dict[Cell, list[float]]) -> str:
         f"{datetime.now(timezone.utc).date()}, `python bench/bounds.py --data DIR`, {ran_on()}.\n",
         f"H = {H}, 5 % of the entries sent; mean and standard deviation of {SEEDS} seeds. A star "
         "marks a result that is worse than that of the good workers alone by more than two of "
-        "their standard deviations.\n",
+        'their standard deviations. Shards are "alike" (iid) or "sorted" (non-iid).\n',
     ]
     for task in (Mnist, Gpt):
         lines += [f"## {task.name}\n", f"{task.__doc__}\n"]
-        lines.append("| shards | who takes part | plain mean | `bound=1.0` | `DropAbove(2.0)` |")
+        lines.append("| shards | workers | plain mean | `bound=1.0` | `DropAbove(2.0)` |")
         lines.append("|---" * 5 + "|")
         for is_sorted, who in product((False, True), (GOOD, ALL, *FAULTS)):
             name = f"{N - 1} good ones, and one that sends {who}" if who in FAULTS else who

@@ -226,11 +226,11 @@ def main() -> None:
 
 {WORKERS} workers in one process, updates of 1 MB each, no local steps; the median of five rounds.
 
-| the objects are | goal, s | seconds a round | PUT a worker and round | of the busiest worker |
+| storage | goal, s | seconds per round | PUTs per worker and round | same, busiest worker |
 |---|---|---|---|---|
 | in a folder | 1 | {near} |
 | in S3, as moto serves it on loopback | 3 | {s3} |
-| behind 50 ms a request and 50 MB/s for each | 3 | {far} |
+| with 50 ms latency and 50 MB/s per request | 3 | {far} |
 
 ## Training
 
@@ -243,8 +243,8 @@ and missed {sum(3 not in ranks for ranks in listed)} rounds.
 | over the folder | {right:.2%} | {sum(steps)} |
 | in lock-step, H = {H}, {SEEDS} seeds | {plain[0]:.2%} to {plain[-1]:.2%} | {H * N * ROUNDS} |
 
-What that run would cost on a public store, if a million PUT or LIST cost 5 dollars, a million GET
-0.40, and reading a GB 0.09:
+The cost of that run on a public store, at 5 dollars per million PUT or LIST requests, 0.40 per
+million GET requests and 0.09 per GB read:
 
 | {" | ".join(PRICES)} | cents |
 |---|---|---|---|---|

@@ -44,16 +44,23 @@ def main() -> None:
 
 {datetime.now(timezone.utc).date()}, `python bench/bucket_weeks.py {command}`.
 
-Rounds of {SECONDS:g} s with `wait={WAIT:g}`. The workers run the code of real ones; the store is a
-model, which shows objects late, loses 2 % of its answers, and lets old objects expire. A twin is a
-second process with one rank. An error ends a worker, which is then started again.
+Rounds of {SECONDS:g} s with `wait={WAIT:g}`. The workers run the real code. The store is
+simulated: it shows new objects after a lag, loses 2 % of its responses, and lets old objects
+expire.
 
-In each story the replicas were equal after every round, each update of the workers that ran at the
-end counted once at most, and a worker that had run for two rounds was in every round while the
-store was well. The last column is the least share of rounds that hold a worker, of those during
-which it ran and the store was well; the goal is 90 %.
+Each row is one scenario, and the columns from "pause" to "error" count its events. A twin is a
+second process with the same rank. An error ends a worker, which is then restarted.
 
-| seed | workers | overwrites | lag, s | days | {" | ".join(KINDS)} | least share |
+In every scenario:
+
+- The replicas were equal after every round.
+- No update was applied twice, for the workers that were running at the end.
+- A worker that had run for two rounds took part in every round while the store was healthy.
+
+A worker's participation is the share of rounds that include its update. Only rounds in which the
+worker was running and the store was healthy count. The goal is 90 % for every worker.
+
+| seed | workers | overwrites | lag, s | days | {" | ".join(KINDS)} | lowest participation |
 {"|---" * (6 + len(KINDS))}|
 {"".join(rows)}"""
     given.out.write_text(text, encoding="utf-8")

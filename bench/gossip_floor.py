@@ -202,15 +202,17 @@ def main() -> None:
     about = ran_on()
     text = "\n".join(
         [
-            "# Where gossip comes to rest: quantized differences against quantized models",
+            "# The error floor of gossip: quantized differences against quantized models",
             "",
             f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/gossip_floor.py`, seeds 0 to "
             f"{chosen.seeds - 1}, means. {about}.",
             "",
             f"f_i(x) = 1/2 sum lambda (x - c_i)^2, d = {D}, lambda in [.5, 1], N = {N}, ring "
-            f"graph, H = {H} exact steps of {STEP_SIZE} a round, mixing after them. Errors at rest "
-            f"(root mean square over {AFTER} rounds after {BEFORE}), relative to |x*|: of the mean "
-            "model / of the workers. Max norm, buckets of 1024, unbiased.",
+            f"graph, H = {H} exact steps of {STEP_SIZE} a round, mixing after them. Quantization "
+            "is unbiased, with the max norm and buckets of 1024.\n\n"
+            "Each cell gives two steady-state errors relative to |x*|: that of the mean model / "
+            f"that of the workers' own models. Both are the root mean square over {AFTER} rounds, "
+            f"after the first {BEFORE}.",
             "",
             "## All workers have the same minimum",
             "",
@@ -220,10 +222,10 @@ def main() -> None:
             "",
             *apart,
             "",
-            "The exact column's second figure is the disagreement that a constant step leaves, "
-            "whatever is sent.",
+            "The exact column's second figure is the disagreement between workers that a constant "
+            "step size causes even without quantization.",
             "",
-            "## Found",
+            "## Error of the mean model, compared",
             "",
             "| minima | operator | mean model, differences | mean model, models | ratio |",
             "|---|---|---|---|---|",
@@ -232,8 +234,9 @@ def main() -> None:
             "",
             "## Mixing before or after the local steps, and the correction",
             "",
-            "Curvatures and minima differ between workers; 8 bits. The mean model / the workers. "
-            "The last column is before over after, from the least to the most over seeds.",
+            "Curvatures and minima differ between workers; 8 bits. Cells give the error of the "
+            "mean model / of the workers. The last column divides the error with mixing before by "
+            "that with mixing after, as a range over seeds.",
             "",
             *mixings,
             "",

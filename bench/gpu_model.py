@@ -64,14 +64,14 @@ STEPS = {
         "quantize, fit, and write the message": 0.01 * 100,
         "residual less what was sent": 16.0,
         f"{N} updates added, each entry in a sector of 32 bytes": N * 0.01 * 110,
-        "sums where the parameters lie, the mean, anchor and parameters": 20.0,
+        "sum on the parameters' device, average, update anchor and parameters": 20.0,
     },
     DENSE: {
         "u, slice by slice": 16.0,
         "norm, quantize and pack, fit": 13.0,
         "residual less what was sent": 28.0,
         f"{N} updates checked, decoded and added": N * 17.0,
-        "sums where the parameters lie, the mean, anchor and parameters": 20.0,
+        "sum on the parameters' device, average, update anchor and parameters": 20.0,
     },
 }
 """Bytes that each step reads and writes, for each entry of the model."""
@@ -136,7 +136,7 @@ def table(C: tw.Compressor) -> list[str]:
         if seconds:
             lines.append(f"| {name} | | {' | '.join([f'{1e3 * seconds:.2f} ms'] * len(CARDS))} |")
     cells = " | ".join(f"**{1e3 * t:.1f} ms**" for t in totals.values())
-    return [*lines, f"| all of it, one after the other | {sum(steps.values()):.0f} | {cells} |", ""]
+    return [*lines, (f"| total, without overlap | {sum(steps.values()):.0f} | {cells} |"), ""]
 
 
 def encoded(p: float) -> float:
@@ -205,20 +205,20 @@ def default_tables() -> list[str]:
     return [
         "## The default, `qsparse_local_sgd()`",
         "",
-        "Counted for one worker. Bytes are for each parameter; the peak is the device's memory "
-        "beside the model, the anchor and the residual. Launches include torch's operations.",
+        "Counts are for one worker, and bytes are per parameter. The peak is device memory beyond "
+        "the model, the anchor and the residual. Launches include torch's operations.",
         "",
         "| workers | round | bytes to the host | bytes to the device | peak bytes | waits | copies "
         "| launches |",
         "|---" * 8 + "|",
         *(counts for counts, _ in rows),
         "",
-        f"Reckoned, in milliseconds, with all {LLOYD_ROUNDS} rounds of Lloyd's iteration. The host "
-        "codes the places where more than an eighth is kept, and the device where less is. A "
-        "card's column is the time of its memory alone.",
+        f"Estimated milliseconds, with all {LLOYD_ROUNDS} rounds of Lloyd's iteration. The host "
+        "encodes the indices if more than an eighth of the entries is kept; otherwise the device "
+        "does. A GPU's column is the time of its memory traffic alone.",
         "",
-        "| workers | round | bytes an entry | launches and waits | PCIe | places on the host "
-        f"| places on the device | {' | '.join(CARDS)} |",
+        "| workers | round | bytes an entry | launches and waits | PCIe | index coding, host | "
+        f"index coding, device | {' | '.join(CARDS)} |",
         "|---" * (7 + len(CARDS)) + "|",
         *(times for _, times in rows),
         "",
@@ -233,14 +233,16 @@ def main() -> None:
     torch.set_num_threads(1)
     cpu.warm()
     lines = [
-        "# A round on a GPU, reckoned",
+        "# A round on a GPU, estimated",
         "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/gpu_model.py`. **Reckoned, not "
-        "measured: no GPU was at hand.** Launches, copies and waits are counted for a GPT-2 of "
-        f"{SMALL:,} parameters that is cut as a large one is. What the host "
-        f"does with frames is measured on {ran_on()}; the rest follows from bytes and the "
-        f"constants in the script. Times are for {D:,} parameters, without the wire and "
-        "without entropy codes, as on a fast line. `make gpu` measures.",
+        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/gpu_model.py`. **Estimated, not "
+        "measured: no GPU was available.** `make gpu` measures on a real one.\n\n"
+        f"- Launches, copies and waits are counted for a GPT-2 of {SMALL:,} parameters that is "
+        "split into chunks like a large model.\n"
+        f"- The host's work on frames is measured on {ran_on()}.\n"
+        "- Everything else is calculated from byte counts and the constants in the script.\n"
+        f"- Times are for {D:,} parameters. They exclude network time and entropy coding, as on a "
+        "fast link.",
         "",
         *default_tables(),
         *(line for C in (SPARSE, DENSE) for line in table(C)),

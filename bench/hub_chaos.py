@@ -137,15 +137,18 @@ def main() -> None:
             f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/hub_chaos.py`, seeds "
             f"{SEEDS.start} to {SEEDS.stop - 1}. {about}.",
             "",
-            f"{N} workers, digits (64-512-10, d = 38,410), SignTopK 2 % up and down, gaps in "
-            f"[1, 8], {chosen.rounds} updates each. SIGKILL, then started again at once.",
+            f"{N} workers, digits (64-512-10, d = 38,410), SignTopK 2 % up and down, gaps in [1, "
+            f"8], {chosen.rounds} updates each. Each kill is a SIGKILL, and the process is "
+            'restarted at once. "Sent", "acknowledged" and "applied" count updates.',
             "",
-            "| seed | kills | workers / hub | sent | acknowledged | applied | accuracy | seconds |",
+            "| seed | kills | kills of workers / of the hub | sent | acknowledged | applied | "
+            "accuracy | seconds |",
             "|---|---|---|---|---|---|---|---|",
             *rows,
             "",
-            f"Ledgers {'equal' if equal else 'NOT EQUAL'} in all runs. Mean accuracy after kills "
-            f"less that of the calm runs: {apart:+.2%}; the calm seeds' spread is {spread:.2%}.",
+            f"Ledgers {'equal' if equal else 'NOT EQUAL'} in all runs. Mean accuracy with kills "
+            f"minus that without: {apart:+.2%}. Without kills, the spread over seeds is "
+            f"{spread:.2%}.",
             "",
         ]
     )

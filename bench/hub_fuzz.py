@@ -45,9 +45,9 @@ def main() -> None:
             f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/hub_fuzz.py`, seed 7, "
             f"{chosen.messages:,} messages in {took:.0f} s. {about}.",
             "",
-            "Every one refused; the state compared bit for bit every 500 messages; afterwards its "
-            "worker goes on. Over the last four fifths of the messages the memory of client and "
-            f"hub together grew by {grown / 1e6:.1f} MB.",
+            "The hub rejected every message. Its state was compared bit for bit every 500 "
+            "messages, and its worker could continue afterwards. Over the last four fifths of the "
+            f"messages the memory of client and hub together grew by {grown / 1e6:.1f} MB.",
             "",
             "| status | messages |",
             "|---|---|",

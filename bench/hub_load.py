@@ -320,9 +320,9 @@ def measure(chosen: argparse.Namespace) -> list[dict[str, Any]]:
 
 def table(results: list[dict[str, Any]]) -> list[str]:
     lines = [
-        "| downlink | turn | bytes up | bytes down | hub: updates/s | p50 ms | p99 ms | a sync | "
-        "echo: updates/s | p50 ms | p99 ms | echo / hub | lean echo: updates/s | lean / hub | "
-        "memory us |",
+        "| downlink | turn | bytes up | bytes down | hub: updates/s | p50 ms | p99 ms | updates "
+        "per sync | echo: updates/s | p50 ms | p99 ms | echo / hub | lean echo: updates/s | lean "
+        "/ hub | memory us |",
         "|" + "---|" * 15,
     ]
     pairs: dict[tuple[str, int], dict[str, Any]] = {}
@@ -387,20 +387,23 @@ def main() -> None:
         [
             "# Load on one hub, beside a plain gRPC echo",
             "",
-            f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`, "
-            f"{chosen.clients} clients, d = {chosen.d:,}, SignTopK 0.1 %, {chosen.seconds:g} s a "
-            f"turn, {SLICE:g} of them in a row, after {WARM:g} s of warm-up and {LEAD:g} s in each "
-            f"row that do not count. {about}.",
+            f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`, {chosen.clients} clients, d = "
+            f"{chosen.d:,}, SignTopK 0.1 %, {chosen.seconds:g} s per turn, measured in slices of "
+            f"{SLICE:g} s. A warm-up of {WARM:g} s and a lead-in of {LEAD:g} s per slice are not "
+            f"counted. {about}.",
             "",
-            "Clients and server share the cores. An update is decoded, checked, applied, written "
-            "and synced before its answer leaves. `a sync`: updates that one sync of the disk made "
-            "durable. The echo has the hub's shape, a stream for each client, answers with the "
-            "sizes of the hub's answers and does nothing else; the goal is beside it. Its messages "
-            "are written by protobuf, those of the lean echo, in the last columns, as the hub "
-            "writes its own. "
-            "`memory us`: what changing as many entries took just before, while nothing else ran "
-            "here. The hub does so for each update, the echo does not, so where other work shares "
-            "the host, their ratio moves with it.",
+            "Clients and server share the cores.\n\n"
+            "- **Hub:** it decodes, checks, applies and writes each update, and syncs it to disk "
+            "before it replies. **Updates per sync** is how many updates one disk sync made "
+            "durable.\n"
+            "- **Echo:** a gRPC server with one stream per client, like the hub. It only sends "
+            "replies of the same size as the hub's. The goal is relative to this echo.\n"
+            "- **Lean echo:** the same, but it serialises messages as the hub does, instead of "
+            "with protobuf.\n"
+            "- **Memory us:** the microseconds to change as many entries in memory as one update "
+            "does, measured just before, with nothing else running here. The hub does this for "
+            "each update and the echo does not, so on a shared host their ratio varies with this "
+            "time.",
             "",
             *table(results),
             "",

@@ -80,8 +80,9 @@ def main() -> None:
             f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/hub_slow.py`, seeds 0 to "
             f"{chosen.turns - 1}, {chosen.seconds:g} s each, H = {H}. {about}.",
             "",
-            "| seed | others, third as fast: updates/s each | others, third ten times slower | "
-            "the third | ratio |",
+            "| seed | updates/s per worker, all equally fast | updates/s per fast worker, with "
+            "one ten times slower | updates/s of the slow worker | fast workers, with / without a "
+            "slow one |",
             "|---|---|---|---|---|",
             *rows,
             "",

@@ -96,10 +96,10 @@ def main() -> None:
         "",
         f"GPT-2's shapes, 124 M parameters, one thread. Forward and backward of {TOKENS:,} tokens "
         f"take {step:.3g} s in {'bfloat16' if c.device.type == 'cuda' else 'float32'}. One block "
-        f"is timed and counts {BLOCKS} times. Memory is the peak of temporaries, in copies of the "
-        f"largest hidden matrix ({WIDTH} x {4 * WIDTH}).",
+        f"is timed, and its time is multiplied by {BLOCKS}. Memory is the peak of temporaries, in "
+        f"copies of the largest hidden matrix ({WIDTH} x {4 * WIDTH}).",
         "",
-        f"| `tile` | seconds a round | of {H} local steps | memory |",
+        f"| `tile` | seconds a round | relative to {H} local steps | memory, matrix copies |",
         "|---|---|---|---|",
         *rows,
         "",

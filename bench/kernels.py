@@ -54,7 +54,7 @@ def compared(seconds: dict[tuple[str, str, int], float]) -> list[str]:
     columns = [(name, n) for name in sizes for n in several]
     if not columns or not any(threads == 1 for _, _, threads in seconds):
         return []
-    lines = ["", "## Several threads beside one: times faster", ""]
+    lines = ["", ("## Speed-up of several threads over one"), ""]
     lines += ["| operation | " + " | ".join(f"{name}, {n} threads" for name, n in columns) + " |"]
     lines += ["|---|" + "---|" * len(columns)]
     for op in dict.fromkeys(op for _, op, _ in seconds):
@@ -78,15 +78,18 @@ def main() -> None:
     options = parser.parse_args()
     about = ran_on()
     lines = [
-        "# Every kernel beside a copy and plain torch",
+        "# Every kernel compared with a memory copy and plain torch",
         "",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/kernels.py --sizes {options.sizes} "
         f"--threads {options.threads} --repeats {options.repeats}`, seed {SEED}. {about}.",
         "",
-        "Medians. copies: times a `y.copy_(x)` of the same vector, run in turn with it; torch: how",
-        "many times slower plain torch is; above: bytes beside the entropy. Vectors are N(0, 1).",
-        "With several threads each timing follows a rest, since torch's own go on looking for work",
-        "for some ms after an operation, on a core that would be missing.",
+        "Times are medians, and vectors are N(0, 1).\n\n"
+        "- **Copies** is the time as a multiple of `y.copy_(x)` on the same vector, timed "
+        "alternately with it. **Goal** has the same unit.\n"
+        "- **Torch** is how many times slower plain torch is.\n"
+        "- **Above** is how far the bytes exceed the entropy.\n"
+        "- With several threads, a pause precedes each timing: torch's threads spin for some ms "
+        "after an operation and would occupy a core.",
     ]
     seconds: dict[tuple[str, str, int], float] = {}
     for name in options.sizes.split(","):

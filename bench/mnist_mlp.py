@@ -474,18 +474,22 @@ def report(runs: Runs, base: Setting, seeds: int, command: str) -> str:
             "",
             f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`, seeds 0 to {seeds - 1}. {about}.",
             "",
-            f"784-{base.hidden}-10, d = {d}, N = {N}, batches of {BATCH} a worker, H = {H}, "
-            "8-bit codes (max norm, buckets of 1024, unbiased), feedback off, plain SGD with its "
-            "step size falling to 0 as a cosine. Step sizes are the best of "
-            f"{runs.grid}, tried from the largest down for as long as it helps, by {HELD_OUT} "
-            "held-out training images at seed 0: vanilla's its own, and one for all with local "
-            f"steps, that of {TUNED[False]} (iid) and of {TUNED[True]} (label-sorted). At "
-            "N = 8 a 2 x 4 torus and the hypercube are one graph under other labels; at N = 16 a "
-            "2 x 8 torus is another, but a hypercube's degree of 4 sends more than a tenth of the "
-            f"baseline. Corrected gossip is `Gossip(correction={CORRECTION:g})`: not one byte "
-            "more. Baseline of bytes: a float32 ring all-reduce every step, 2 (N - 1)/N * 4d a "
-            "rank a step, counted; all other bytes are the frames on the busiest link, measured. "
-            "Start-up is included on both sides.",
+            f"784-{base.hidden}-10, d = {d}, N = {N}, batches of {BATCH} a worker, H = {H}, 8-bit "
+            "codes (max norm, buckets of 1024, unbiased), feedback off, plain SGD with cosine "
+            "decay of the step size to 0.\n\n"
+            f"- **Step sizes** are the best of {runs.grid} on {HELD_OUT} held-out training "
+            "images, with seed 0. They are tried from the largest down, until the result stops "
+            "improving.\n"
+            "- Vanilla has its own step size. All methods with local steps share the one tuned "
+            f"for {TUNED[False]} (iid) or for {TUNED[True]} (label-sorted).\n"
+            "- **Graphs:** at N = 8, a 2 x 4 torus is the hypercube with its nodes relabelled. At "
+            "N = 16 a 2 x 8 torus differs from it, but the hypercube's degree of 4 then sends "
+            "more than a tenth of the baseline.\n"
+            f"- **Corrected gossip** is `Gossip(correction={CORRECTION:g})`. It sends no extra "
+            "bytes.\n"
+            "- **Bytes:** the baseline is a float32 ring all-reduce at every step, calculated as "
+            "2 (N - 1)/N * 4d per rank and step. All other bytes are the frames on the busiest "
+            "link, measured. Start-up is included on both sides.",
             "",
             f"## (a) Ring and gossip against vanilla, {base.epochs} epochs each",
             "",
@@ -493,17 +497,17 @@ def report(runs: Runs, base: Setting, seeds: int, command: str) -> str:
             "",
             f"## (b) Mixing before or after the local steps: label-sorted, {short.epochs} epochs",
             "",
-            f"{MIXED}, without correction. Held out: the mean over seeds, by which each takes its "
-            "best step size. More of it, on quadratics over four graphs, in "
-            "[RESULTS-gossip_floor](RESULTS-gossip_floor.md).",
+            f'{MIXED}, without correction. "Held out" is the mean held-out accuracy over seeds, '
+            "which selects each variant's step size. The same comparison on quadratics over four "
+            "graphs is in [RESULTS-gossip_floor](RESULTS-gossip_floor.md).",
             "",
             *mixing_table(mixings),
             "",
             f"## (c) Quantized differences against quantized models, {short.epochs} epochs",
             "",
-            "Gossip over a ring graph without correction, seed 0; the mean model (in brackets the "
-            "mean over workers); mixing after the local steps; the step size is that of 8-bit "
-            "differences throughout.",
+            "Gossip over a ring graph without correction, seed 0, mixing after the local steps. "
+            "Cells give the accuracy of the mean model, with the mean over workers in brackets. "
+            "All use the step size of 8-bit differences.",
             "",
             *bits_table(cells),
             "",

@@ -124,11 +124,12 @@ def main() -> None:
         return
     encrypting, decrypting = rate_of_key()
     lines = [
-        "# What a key costs\n",
+        "# What encryption costs\n",
         f"{datetime.now(timezone.utc).date()}, `python bench/private.py`, {ran_on()}.\n",
-        f"{N} workers; {given.rounds} rounds with a key and as many without, in turn. Of the times "
-        "of rounds the lower quartile, of CPU time the least. `slower by`: the CPU time added, as "
-        "part of a round on an idle machine, which takes its CPU time and that of the frame.\n",
+        f"{N} workers; {given.rounds} rounds with a key alternate with as many without.\n\n"
+        "- **Round times** are the lower quartile, and **CPU time** is the minimum.\n"
+        "- **Slower by** is the added CPU time as a share of a round on an idle machine. Such a "
+        "round takes its CPU time plus the frame's transfer time.\n",
         "| link | frame | round without a key | with a key | CPU added | slower by | bytes added "
         "to a frame |",
         "|---|---|---|---|---|---|---|",

@@ -166,8 +166,8 @@ def rounds(given: argparse.Namespace) -> list[str]:
     rows += [(2, main, method) for method in given.methods[1:]]
     rows += [(N, 30 if N > 8 else main, given.methods[0]) for N in given.workers]
     lines = [
-        "| method | parameters | workers | rounds 0 to 3, copies | settled, copies | settled, s | "
-        "peak, bytes a parameter |",
+        "| method | parameters | workers | rounds 0 to 3, time in model copies | settled round, "
+        "time in model copies | settled round, s | peak memory, bytes per parameter |",
         "|---|---|---|---|---|---|---|",
     ]
     for N, size, method in rows:
@@ -184,10 +184,13 @@ def rounds(given: argparse.Namespace) -> list[str]:
     return [
         "## Time and memory of a round",
         "",
-        "A process of one thread for each worker, over loopback. A copy is the time to copy the "
-        "model once in the same run, on all workers at the same time. The peak is that of the "
-        "process from before `LocalSGD(...)` to the last round, beside the model; the compiled "
-        f"kernels take {found['fixed'] / 1e6:.0f} MB more, whatever the model.",
+        "Each worker is a process with one thread, and the workers connect over loopback.\n\n"
+        "- **Settled** rounds come after the default's density has fallen to its final value.\n"
+        "- **Time in model copies** is a round's time divided by the time to copy the model once "
+        "in memory. The copy is timed in the same run, on all workers at once.\n"
+        "- **Peak memory** is the process's peak beyond the model itself, from before "
+        "`LocalSGD(...)` to the last round. The compiled kernels take another "
+        f"{found['fixed'] / 1e6:.0f} MB for any model.",
         "",
         *lines,
     ]
@@ -211,8 +214,8 @@ def threads(given: argparse.Namespace) -> list[str]:
     return [
         "## Two threads",
         "",
-        f"Two workers of {size} M parameters in one process, one after the other, so that each has "
-        f"both cores. Two threads are this many times as fast as one: {first} in rounds 0 to 3, "
+        f"Two workers of {size} M parameters in one process, one after the other, so that each "
+        f"has both cores. The speed-up of two threads over one is {first} in rounds 0 to 3, "
         f"**{statistics.median(gains[FIRST:]):.2f}** settled.",
     ]
 
@@ -239,9 +242,10 @@ def links(given: argparse.Namespace) -> list[str]:
     return [
         "## Bytes on the busiest link",
         "",
-        f"How many times fewer than DDP's ring all-reduce, with 124 M parameters and H = {H}; the "
-        "workers start from the same weights. The frames are those of each exchange's `traffic`, "
-        "with the sizes that normally distributed updates have.",
+        "Each cell says how many times fewer bytes cross the busiest link than in DDP's ring "
+        f"all-reduce, with 124 M parameters and H = {H}; the workers start from the same weights. "
+        "The bytes are calculated from each exchange's `traffic`, with the frame sizes of "
+        "normally distributed updates.",
         "",
         *lines,
     ]
@@ -254,8 +258,8 @@ def losses(given: argparse.Namespace) -> list[str]:
     make, loss, judge = gpt(Path())
     torch.set_num_threads(1)
     lines = [
-        "| workers | rounds | default, bits a byte | `Gather()` | default, busiest link | "
-        "`Gather()` |",
+        "| workers | rounds | bits per byte, default | bits per byte, `Gather()` | fewer bytes "
+        "than DDP, default | fewer bytes than DDP, `Gather()` |",
         "|---|---|---|---|---|---|",
     ]
     for N, count in given.trained:
@@ -290,7 +294,8 @@ def losses(given: argparse.Namespace) -> list[str]:
         "## Loss with many workers",
         "",
         "The byte-level GPT of `short_runs.py` (0.12 M parameters), AdamW, one seed, real frames "
-        "in lock-step. In so small a model the headers and scales of its many frames count, too.",
+        "in lock-step. Bytes are those on the busiest link. In so small a model, the headers and "
+        "scales of the many frames are a noticeable part of them.",
         "",
         *lines,
     ]

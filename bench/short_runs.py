@@ -325,17 +325,18 @@ def page(runs: Runs, rows: list[Row]) -> str:
         "# How short runs learn",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/short_runs.py --data DIR`. "
         f"{ran_on()}.",
-        f"{N} workers, H = {H}. Each cell has the score on held-out data, and how many times fewer "
-        "bytes than under DDP crossed the busiest link, start-up included. "
-        "In rows marked as tuned each method "
-        "has the best of three step sizes, chosen with seed 0 on the same held-out data; in the "
-        "others all have the middle one. The GPT has 119,040 parameters. Of the pretrained "
-        "distilbert the last block is fine-tuned, and one of its 400 test texts is 0.25 points.",
+        f"{N} workers, H = {H}. Each cell has the score on held-out data, and how many times "
+        "fewer bytes than under DDP crossed the busiest link, start-up included.\n\n"
+        '- In "tuned" rows each method uses the best of three step sizes, chosen with seed 0 on '
+        "the same held-out data. In the other rows all use the middle one.\n"
+        "- The GPT has 119,040 parameters.\n"
+        "- Only the last block of the pretrained distilbert is fine-tuned. One of its 400 test "
+        "texts is 0.25 points.",
         "The last three methods are `qsparse_local_sgd` with that argument.",
         table(["task", "rounds", "optimizer", "seeds", *MAIN], main),
         "## Other candidates",
         "The default keeps the share (r + 1)^-0.75 of the entries in round r, down to a floor of "
-        "5 %, in two bits each, without decay. A row names what it does otherwise.",
+        "5 %, in two bits each, without decay. Each row names how it differs from the default.",
         beside_default(runs, CANDIDATES, [row for row in rows if row.candidates]),
         "The floor is reached in round 55, so only longer runs show what it does.",
         beside_default(runs, FLOORS, [row for row in rows if row.rounds == 300]),

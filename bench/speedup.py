@@ -329,9 +329,9 @@ def main() -> None:
         "",
         f"Quadratic, d = {D}, lambda in [.5, 1], x0 = 1, gradient noise N(0, {NOISE:g}/d I) a "
         f"worker, step size m * {STEP_SIZE:g} N, target {TARGET:g} f(x0) at the mean model; "
-        f"{OPERATOR!r}, feedback off. The rounds run the library's exchanges in lock-step, frames "
-        "and all. "
-        "Slopes are least squares on logarithms, of all cells together where no line is named.",
+        f"{OPERATOR!r}, feedback off. The rounds run the library's exchanges in lock-step, with "
+        "real frames. Slopes are least-squares fits on a log-log scale, over all cells unless a "
+        "row or column is named.",
         "",
         f"![rounds against N and against H]({picture.name})",
         "",
@@ -347,14 +347,14 @@ def main() -> None:
             "",
         ]
     lines += [
-        "The mean over workers of f(x_i), in terms of f at the mean model, on arrival:",
+        "The workers' mean f(x_i), divided by f at the mean model, when the target is reached:",
         "",
         *apart_table(done, chosen.seeds),
         "",
         f"## (b) ring, N = {TUNED_N}: the step size, m * {STEP_SIZE:g} N, tuned for each H",
         "",
-        "Rounds, mean over seeds; never: some seed had not arrived after 1.6 times the rounds of "
-        "m = 1.",
+        'Rounds, mean over seeds; "never" means that a seed had not reached the target after 1.6 '
+        "times the rounds of m = 1.",
         "",
         *tuned_table(table),
         "",

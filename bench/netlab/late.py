@@ -110,7 +110,9 @@ def goals(runs: list[dict[str, Any]]) -> list[str]:
         )
         for goal, measured in (
             ("steps continue >= 95 % of the time", f"{went:.1%}"),
-            ("SignTopK >= 1.15x less time than at once",
+            ((
+"SignTopK >= 1.15x less time than with blocking rounds"
+),
              f"{at_once / best:.2f}x: {best:.1f} and {at_once:.1f} s"),
             ("DiLoCo in less time than torchft's Streaming DiLoCo",
              f"{theirs / dense:.2f}x: {dense:.1f} and {theirs:.1f} s"),
@@ -146,8 +148,8 @@ def table(runs: list[dict[str, Any]], rate: str, coding: Coding) -> list[str]:
     lines = [
         f"## {rate}",
         "",
-        "| method | settings | seconds to 97 %, by seed | mean | steps | s a step | predicted "
-        "| steps went on | as fast as alone | MB sent, all hosts |",
+        "| method | settings | seconds to 97 %, by seed | mean | steps | s a step | predicted | "
+        "not blocked | utilisation | MB sent, all hosts |",
         "|" + "---|" * 10,
     ]
     for name in PEERS:
@@ -178,23 +180,28 @@ def table(runs: list[dict[str, Any]], rate: str, coding: Coding) -> list[str]:
 def write(target: Path, runs: list[dict[str, Any]]) -> None:
     """Writes what was measured."""
     text = [
-        "# Rounds that local steps do not wait for, on thin wires",
+        "# Overlapping rounds with local steps on slow links",
         "",
         f"{date.today()}, `python bench/netlab/late.py --data DIR`: {HOSTS} hosts as network "
         f"namespaces on one machine, links shaped both ways with `tc tbf`: {ABOUT}. "
         f"{ran_on(**versions())}.",
         "",
-        'The MLP of 1.86 M parameters on MNIST, batch 32, to 97 % test accuracy. "Steps went on": '
-        'the part of the time in which local steps did not stand still for a round. "As fast as '
-        'alone": time of as many steps with no communication, four at once on this machine, over '
-        "wall time: coding takes cores from the steps here. Judged is the model that all ranks "
-        "share, without the local steps since. Predicted: a step in virtual time, on as many "
-        "cores, with coding as `plan` measures it.",
+        "The MLP of 1.86 M parameters on MNIST, batch 32, to 97 % test accuracy. Evaluation uses "
+        "the model that all ranks share, without their latest local steps.\n\n"
+        "- **Late** rounds are applied that many steps after they start. Other rounds block the "
+        "local steps.\n"
+        "- **Not blocked** is the share of the time in which local steps did not wait for a "
+        "round.\n"
+        "- **Utilisation** is the time of the same steps without communication (four processes at "
+        "once on this machine), divided by wall time. Here encoding and decoding take CPU time "
+        "from the steps.\n"
+        "- **Predicted** is the seconds per step in virtual time, with the same number of cores "
+        "and the coding time that `plan` measures. Its error is in brackets.",
         "",
         *goals(runs),
-        "Four hosts share this machine's cores, so that a host that waits lends its cores to the "
-        "others, and to wait for nobody gains them little; and a round applied late costs some "
-        "steps more to the goal.",
+        "Overlap gains little here. The four hosts share this machine's cores, so the others use "
+        "the CPU time of a host that waits. Late rounds also need a few more steps to reach the "
+        "goal.",
         "",
     ]
     coding = measured_coding()["Qsparse 1 %, gather"]

@@ -73,15 +73,16 @@ def table(shaped: Results, loopback: Results) -> str:
     """Returns both parts in Markdown, goals first."""
     rate = units.rate(RATE)
     lines = [
-        f"## Line use: a round of {shaped[0]['params'] / 1e6:g} M parameters, {HOSTS} hosts, "
+        f"## Link use: a round of {shaped[0]['params'] / 1e6:g} M parameters, {HOSTS} hosts, "
         f"{RATE}",
         "",
-        "Framed is what the busiest line carries in one round, a master's both ways, for it "
-        "answers when it has heard all. `ring` is the form that `Ring()` chooses, two-phase, and "
-        "`ring hops` the paper's own. Seconds: the slowest rank's, median of "
-        f"{shaped[0]['rounds']} rounds.",
+        "- **MB in frames** is what the busiest link carries in one round. A master's link counts "
+        "in both directions, because the master replies only after it has received all updates.\n"
+        f"- **Measured** is the time of the slowest rank, the median of {shaped[0]['rounds']} "
+        "rounds. **Ratio** divides it by the time at link rate.\n"
+        "- `ring` is the two-phase form that `Ring()` chooses. `ring hops` is the paper's form.",
         "",
-        "| exchange | framed MB | at line rate, s | measured, s | ratio | goal |",
+        "| exchange | MB in frames | at link rate, s | measured, s | ratio | goal |",
         "|---|---|---|---|---|---|",
     ]
     for r in shaped:
@@ -96,9 +97,10 @@ def table(shaped: Results, loopback: Results) -> str:
         f"## Loopback, unshaped: a round of {loopback[0]['params'] / 1e6:g} M parameters, "
         f"{HOSTS} processes, float32",
         "",
-        "`delegate` is `vanilla(delegate=True)`: the replicas agree to the last bit, but not with "
-        "a simulation, for the engine sums in its own order. The others fold in rank order: "
-        "`vanilla` by a master, `exact ring` each rank one part of the vector.",
+        "`delegate` is `vanilla(delegate=True)`: the replicas are bit-identical to each other, "
+        "but not to a simulation, because the backend sums in its own order. The others sum in "
+        "rank order: `vanilla` on a master, and `exact ring` with one part of the vector on each "
+        "rank.",
         "",
         "| round | seconds | x torch's all_reduce | goal |",
         "|---|---|---|---|",

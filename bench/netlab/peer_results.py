@@ -20,7 +20,7 @@ from thinwire.runs import ran_on
 
 VERSIONS = ("torchft-nightly", "torchft")
 PRODUCT = "extrapolated"
-ALL_HOSTS = "that peer sends >= 8x as much, all hosts together, without start-up"
+ALL_HOSTS = "that method sends >= 8x as much, all hosts together, without start-up"
 TITLES = {
     "mlp": "the MLP of 1.86 M parameters on MNIST, batch 32, to 97 % test accuracy",
     "gpt": "the byte-level GPT of 0.84 M parameters, batch 2 x 128 bytes, to 4 bits a byte",
@@ -142,9 +142,9 @@ def settings(peer: Peer) -> str:
 
 def table(rows: Sequence[Row]) -> list[str]:
     lines = [
-        "| peer | settings | seconds to the goal, by seed | mean | steps | s a step | MB sent, all "
-        "hosts | framed MB (the rest of sent) | utilisation | how | quality in the end "
-        "| MB on the busiest link, start-up included | fewer bytes than DDP |",
+        "| method | settings | seconds to the goal, by seed | mean | steps | s a step | MB sent, "
+        "all hosts | MB in frames (overhead) | utilisation | how | final quality | MB on the "
+        "busiest link, start-up included | fewer bytes than DDP |",
         "|---|---|---|---|---|---|---|---|---|---|---|---|---|",
     ]
     ddp = next((r.busiest for r in rows if r.name == "DDP"), None)
@@ -196,15 +196,15 @@ def goals(rows: dict[str, list[Row]]) -> list[str]:
             f"({settings(other.peer)}) {other.mean:.1f} s ({other.how})"
         )
         line(goal, said)
-        if goal.endswith("best other peer"):
+        if goal.endswith("best other method"):
             part = other.sent / best.sent
             mb = f"{best.sent / 1e6:.2f} and {other.sent / 1e6:.2f} MB"
             line(f"{rate}: {ALL_HOSTS}", f"{part:.1f}x: {mb}")
 
     over("100mbit", "100mbit: >= 20x faster than DDP", lambda r: r.name == "DDP")
     over("100mbit", "100mbit: >= 3x faster than tuned PowerSGD", lambda r: "Power" in r.name)
-    over("100mbit", "100mbit: >= 1.5x faster than the best other peer", lambda r: True)
-    over("50mbit", "50mbit: >= 2x faster than the best other peer", lambda r: True)
+    over("100mbit", "100mbit: >= 1.5x faster than the best other method", lambda r: True)
+    over("50mbit", "50mbit: >= 2x faster than the best other method", lambda r: True)
     over("1gbit", "1gbit: never slower than DDP", lambda r: r.name == "DDP")
     there = [r for r in rows.get("100mbit", []) if r.ends]
     ddp = next((r for r in there if r.name == "DDP"), None)
@@ -213,30 +213,35 @@ def goals(rows: dict[str, list[Row]]) -> list[str]:
         best = min(presets, key=lambda r: r.mean)
         more = 100 * (fmean(best.ends) - fmean(ddp.ends))
         said = f"{best.name} {quality(best.ends)}, DDP {quality(ddp.ends)}: {more:+.2f} points"
-        line("100mbit: in the end within 0.3 points of DDP", said)
+        line(("100mbit: final accuracy within 0.3 points of DDP"), said)
     return lines
 
 
 def write(target: Path, runs: Path) -> None:
     """Writes the results of both tasks, and of lines and predictions where they were measured."""
     text = [
-        "# On a thin wire: peers side by side, line use, predictions",
+        "# Slow links: methods compared, link use, predictions",
         "",
         f"{date.today()}, 4 hosts as network namespaces on one machine, links shaped both ways "
         f"with `tc tbf`: {ABOUT}. {ran_on(**versions())}.",
         "",
-        "Seconds count zero_grad, forward, backward and step with all that it waits for; drawing "
-        "batches, judging, imports and connecting are left out for every peer alike. The model is "
-        "judged where all workers share it: every 16 steps, or at each round's end where H is "
-        'more. "whole" is a run to the goal on the shaped links; "extrapolated" is steps counted '
-        "unshaped, in lock-step (`tune.py`), x seconds a step measured shaped. Utilisation is the "
-        "time of as many steps of the same model with no communication, four at once on this "
-        "machine, over wall time. Quality in the end: after "
-        f"{Mlp.steps} steps of the MLP and {Gpt.steps} of the GPT with the same settings, in "
-        "lock-step, mean and standard deviation over seeds. Bytes are read from the hosts' "
-        "interfaces; those of all hosts together leave out the start-up. "
-        "Not tuned: PowerSGD and DDP's post-local SGD begin after two steps and have "
-        "one bucket of all gradients; inner steps keep their rate, without warm-up or decay.",
+        "- **Seconds** cover `zero_grad`, forward, backward and `step`, including the wait for "
+        "communication. They exclude batch loading, evaluation, imports and connecting, for every "
+        "method.\n"
+        "- **Evaluation** uses the model that all workers share. It runs every 16 steps, or after "
+        "each round if H is larger.\n"
+        '- **How:** "whole" is a complete run to the goal on the shaped links. "extrapolated" is '
+        "the steps to the goal in lock-step, without shaped links (`tune.py`), times the seconds "
+        "per step on shaped links.\n"
+        "- **Utilisation** is compute time divided by wall time. Compute time is that of the same "
+        "steps without communication, with four processes at once on this machine.\n"
+        f"- **Final quality** is measured in lock-step with the same settings, after {Mlp.steps} "
+        f"steps of the MLP or {Gpt.steps} of the GPT: mean and standard deviation over seeds.\n"
+        "- **MB sent** is read from the hosts' network interfaces and excludes start-up. **MB in "
+        "frames** is the part in thinwire's own messages; the network's overhead on top of it is "
+        "in brackets.\n"
+        "- **Not tuned:** PowerSGD and DDP's post-local SGD start after two steps and put all "
+        "gradients in one bucket. The inner learning rate is constant, without warm-up or decay.",
         "",
     ]
     for task in ("mlp", "gpt"):
@@ -256,11 +261,16 @@ def write(target: Path, runs: Path) -> None:
         for rate, ctx in ((rate, ctx) for rate, ctx in rows.items() if ctx):
             text += [f"### {rate}", "", *table(ctx), ""]
         text += [
-            "### Steps to the goal over the settings, counted in lock-step",
+            "### Tuning: steps to the goal, in lock-step",
             "",
-            "One seed for all; what is the best at a rate by that is counted with two more, until "
-            "no best has one alone. Cells that fell an eighth behind their peer's best, or plainly "
-            "went nowhere, were stopped.",
+            "- Every setting ran with one seed. A method's best setting for each link rate then "
+            "ran with two more seeds. This was repeated until every best setting had three "
+            "seeds.\n"
+            "- A run was stopped early if it fell an eighth behind its method's best run, or "
+            "clearly made no progress.\n"
+            "- The first column names the method, then its H or PowerSGD's rank. DiLoCo's further "
+            "numbers are its outer learning rate and outer momentum; a sparse method's is its "
+            "density.",
             "",
             tuned(tuning),
             "",

@@ -185,29 +185,37 @@ def table(said: argparse.Namespace) -> str:
             f"## Predictions: seconds of a round, {said.params / 1e6:g} M parameters, {HOSTS} "
             "hosts",
             "",
-            f"Goal: each within {NEAR:.0%}. Of rounds that all begin together: the simulator's "
-            f"{near['simulator', 'round']} of {len(rows)}, the planner's "
-            f"{near['planner', 'round']}; of rounds that follow each other freely: "
-            f"{near['simulator', 'freely']} and {near['planner', 'freely']}. The planner has one "
-            "prediction for both.",
+            f"The goal is that every prediction is within {NEAR:.0%} of the measurement. The "
+            "planner makes one prediction for both kinds of rounds:\n\n"
+            "- **Synchronised** rounds start on all ranks together. The simulator meets the goal "
+            f"in {near['simulator', 'round']} of {len(rows)} cases, and the planner in "
+            f"{near['planner', 'round']}.\n"
+            "- **Back-to-back** rounds follow each other without a barrier. The simulator meets "
+            f"the goal in {near['simulator', 'freely']} cases, and the planner in "
+            f"{near['planner', 'freely']}.",
             "",
-            f"Measured in the same run: what steps and rounds take on a core, {HOSTS} ranks on "
-            f"{os.cpu_count()} cores, and the latency of a small frame, as `plan --measure` "
-            "measures them. Predicted in virtual time: when what is said leaves, waits for a line, "
-            "arrives, and waits for a core. The simulator is told what each rank computes up to "
-            "the end of each turn, the planner what precedes the first answer and what each byte "
-            "heard costs. Steps: seconds on a core of a round's local steps. Talk: a round's "
-            "frames in virtual time, by themselves. Code: what coding adds to a round, as the "
-            "planner has it. "
-            f"Medians of 5 to 40 rounds. Buckets of {BURST * 1e3:g} ms at each rate.",
+            "How the figures were made:\n\n"
+            "- The models' inputs were measured in the same run, as `plan --measure` does: the "
+            f"CPU time of steps and rounds ({HOSTS} ranks on {os.cpu_count()} cores) and the "
+            "latency of a small frame.\n"
+            "- Both models compute in virtual time when a message is sent, waits for a link, "
+            "arrives and waits for a core.\n"
+            "- The simulator gets each rank's compute time in each phase of the exchange. The "
+            "planner gets the compute time before the first reply, and the cost of each byte "
+            "received.\n"
+            "- **Steps** is the CPU time of a round's local steps. **Transfer** is the virtual "
+            "time of its frames alone. **Coding** is the time that encoding and decoding add, "
+            "according to the planner.\n"
+            "- Measurements are medians of 5 to 40 rounds. The token bucket holds "
+            f"{BURST * 1e3:g} ms at each rate.",
             "",
-            "| exchange | rate | H | steps | talk | code | together, measured | simulator | "
-            "planner | freely, measured | simulator | planner |",
+            "| exchange | rate | H | steps | transfer | coding | synchronised, measured | "
+            "simulator | planner | back-to-back, measured | simulator | planner |",
             "|" + "---|" * 12,
             *rows,
             "",
-            "A published grid of utilisation (torchft with torchtitan, 4 GPUs over TCP) beside "
-            "the planner's:",
+            "Published utilisation (torchft with torchtitan, 4 GPUs over TCP), compared with the "
+            "planner's prediction:",
             "",
             published(),
             "",

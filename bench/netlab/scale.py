@@ -68,17 +68,18 @@ def table() -> str:
     lines = [
         "## Many workers on one machine",
         "",
-        f"`thinwire simulate`, 50 rounds of 8-bit gossip on an exponential graph, d = 7850, H as "
-        f"the preset has it, start of Python in. {ran_on()}.",
+        "`thinwire simulate`, 50 rounds of 8-bit gossip on an exponential graph, d = 7850, with "
+        f"the preset's H. Times include Python's start-up. {ran_on()}.",
         "",
         "| workers | frames | seconds here | peak memory, GiB | goal |",
         "|---|---|---|---|---|",
         large("1,000, training, real frames", REAL, 180.0),
         large("10,000, sizes only", SIZES, 120.0),
         "",
-        "Bytes that the busiest worker sends a round, by N. On a ring a worker sends to two "
-        "neighbours, whatever N, and on an exponential graph to nearly 2 log2 N; in a ring "
-        "all-reduce it sends 2 (N - 1) / N of the vector, and a header a frame.",
+        "The next table gives the bytes that the busiest of N workers sends per round. In gossip "
+        "a worker sends to two neighbours on a ring, and to nearly 2 log2 N on an exponential "
+        "graph. In a ring all-reduce it sends 2 (N - 1) / N of the vector, plus one header per "
+        "frame.",
         "",
         "| method | d | " + " | ".join(f"N = {N}" for N in COUNTS) + " |",
         "|---|---|" + "---|" * len(COUNTS),

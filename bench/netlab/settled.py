@@ -49,12 +49,12 @@ def tables(shaped: Results, unshaped: dict[str, Any], rate: float) -> list[str]:
     wire = 8 * shaped[0]["interface"] / rate
     ratio = took / max(wire, coding)
     lines = [
-        "| a round, s | wire time, s | coding time, s | round / the larger | goal |",
+        "| a round, s | wire time, s | coding time, s | round / the larger of the two | goal |",
         "|---|---|---|---|---|",
         f"| {took:.3f} | {wire:.3f} | {coding:.3f} | {ratio:.2f} | <= {GOAL} |",
         "",
-        f"| communication of {H} local steps | seconds | least to most | MB on the busiest link "
-        "| measured |",
+        f"| communication of {H} local steps | seconds | min to max | MB on the busiest link | "
+        "measured |",
         "|---|---|---|---|---|",
     ]
     for found in shaped:
@@ -80,14 +80,16 @@ def text(args: argparse.Namespace, shaped: Results, unshaped: dict[str, Any]) ->
         f"{date.today()}, `{command}`. The hosts are network namespaces that share this machine's "
         f"cores, with links shaped both ways by `tc tbf`: {ABOUT}. {ran_on()}.",
         "",
-        f"thinwire runs the default's last compressor, `{method['compressor']!r}`, and its "
-        f"exchange, `{method['exchange']!r}`. The model is {MATRICES} square matrices, and normal "
-        "noise stands in for local steps, which are not timed. A round lasts from the first host's "
+        "A round is settled once the default's density has fallen to its final value. thinwire "
+        f"runs that final compressor, `{method['compressor']!r}`, and the default's exchange, "
+        f"`{method['exchange']!r}`. The model is {MATRICES} square matrices, and normal noise "
+        "stands in for local steps, which are not timed. A round lasts from the first host's "
         "start to the last host's end; seconds are medians.",
         "",
-        "Wire time is the busiest link's bytes over the rate. Coding time is the same round on the "
-        "same cores over unshaped links. Bytes are those that an interface counted in its busier "
-        "direction, with headers, and with the barriers between rounds.",
+        "- **Wire time** is the busiest link's bytes divided by the link rate.\n"
+        "- **Coding time** is the time of the same round on the same cores over unshaped links.\n"
+        "- **Bytes** are counted at the network interface, in its busier direction. They include "
+        "headers and the barriers between rounds.",
         "",
         *tables(shaped, unshaped, units.rate(args.rate)),
         "",

@@ -220,17 +220,17 @@ def write(target: Path, runs: list[dict[str, Any]], counts: list[Peer]) -> None:
         return f"| {said} | {ratio:.2f}x: {measured} |"
 
     text = [
-        "# Sites that shard their replica, on a thin wire",
+        "# Sites that shard their replica, on a slow link",
         "",
-        f"{date.today()}, `python bench/netlab/sites.py --data DIR`, before that with `--count`: "
-        f"{SITES} sites of {RANKS} ranks, each a network namespace on one machine, in which the "
-        "ranks hold one replica by FSDP2 over Gloo and loopback. The link between them is shaped "
-        "both ways with `tc tbf`: "
-        f"{ABOUT}. {ran_on(**versions())}.",
+        f"{date.today()}, `python bench/netlab/sites.py --data DIR`, after a first run with "
+        f"`--count`. There are {SITES} sites of {RANKS} ranks. Each site is a network namespace "
+        "on one machine, and its ranks shard one replica with FSDP2 over Gloo on loopback. The "
+        f"link between the sites is shaped both ways with `tc tbf`: {ABOUT}. "
+        f"{ran_on(**versions())}.",
         "",
         "The MLP of 1.86 M parameters on MNIST, batch 32 a rank, to 97 % test accuracy.",
         "",
-        "| goal at 100 Mbit/s | steps x what steps and rounds cost |",
+        "| goal at 100 Mbit/s | extrapolated: ratio, then thinwire and torchft |",
         "|---|---|",
         goal(
             ">= 3x less time than torchft", theirs[0].seconds / own.seconds,
@@ -238,7 +238,7 @@ def write(target: Path, runs: list[dict[str, Any]], counts: list[Peer]) -> None:
         ),
         *(
             goal(
-                f"both sites together, without start-up: >= 50x as much sent by torchft {what}",
+                f"both sites together, without start-up: torchft sends >= 50x as much {what}",
                 way.sent / own.sent,
                 f"{own.sent / 1e6:.2f} and {way.sent / 1e6:.2f} MB ({settings(way.peer)})",
             )
@@ -246,30 +246,33 @@ def write(target: Path, runs: list[dict[str, Any]], counts: list[Peer]) -> None:
         ),
         "",
         *notes("sites"),
-        "## To the goal, by the link's rate",
+        "## Time to the goal, by link rate",
         "",
-        "Counted steps x a local step, and rounds x what one adds on a link of that rate; of each "
-        "peer the fastest of the settings that were counted, by the mean over their seeds. A local "
-        f"step is the same program for all, and taken as {local(runs):.3f} s: its CPU time, all "
-        "ranks together, over the machine's cores.",
+        "- **Seconds** are extrapolated: the counted steps times the time of a local step, plus "
+        "the rounds times the time that a round adds at that link rate.\n"
+        "- Each row shows the method's fastest setting, by the mean over seeds.\n"
+        f"- A local step is the same code for all methods and counts as {local(runs):.3f} s: the "
+        "CPU time of all ranks, divided by the machine's cores.",
         "",
-        "| link | peer | settings | steps, by seed | s a round | seconds | torchft's / these "
-        "| MB between sites |",
+        "| link | method | settings | steps, by seed | s a round | seconds | speed-up over "
+        "torchft | MB between sites |",
         "|---|---|---|---|---|---|---|---|",
         *links,
         "",
         f"## Runs at {RATE}",
         "",
-        "Seconds and bytes are counted as in [RESULTS.md](RESULTS.md): bytes between sites on "
-        "eth0, those inside a site on its loopback, both sites together. Other programs ran on "
-        "the machine at the same time, and these seconds have that in them.",
+        "Seconds and bytes are counted as in [RESULTS.md](RESULTS.md). Bytes between sites are "
+        "read on eth0 and bytes within a site on its loopback, summed over both sites. Other "
+        "programs ran on the machine at the same time, which affects these seconds.",
         "",
-        "| peer | settings | seed | steps | seconds | s a round | MB between sites | a step "
-        "| MB inside them a step |",
+        "| method | settings | seed | steps | seconds | s a round | MB between sites | MB between "
+        "sites per step | MB within sites per step |",
         "|---|---|---|---|---|---|---|---|---|",
         *rows,
         "",
-        "## Steps to the goal over the settings, counted in lock-step",
+        "## Tuning: steps to the goal, in lock-step\n\n"
+        "The first column names the method and its H, then DiLoCo's outer learning rate and outer "
+        "momentum, or SignTopK's density.",
         "",
         table(counts),
     ]  # fmt: skip

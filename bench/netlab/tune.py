@@ -241,7 +241,7 @@ def table(cells: list[dict[str, Any]]) -> str:
         peer = {k: v for k, v in cell["peer"].items() if k not in ("lr", "beta", "algorithm")}
         groups.setdefault(json.dumps(peer), []).append(cell)
     lines = [
-        "| peer | tried | best lr, momentum | steps to the goal, by seed |",
+        "| method | (lr, momentum) pairs tried | best lr, momentum | steps to the goal, by seed |",
         "|---|---|---|---|",
     ]
     for key, found in groups.items():

@@ -152,11 +152,15 @@ def main() -> None:
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/finetune/run.py`, seeds 0 to "
         f"{c.seeds - 1}, mean +- standard deviation. {ran_on()}.",
         "",
-        f"{N} workers, {STEPS} steps of a window of 128 tokens each, AdamW. All links: what "
-        "crossed the loopback interface during training. Busiest link: the most bytes that one "
-        "worker sent or received, start-up included; DDP's as a ring all-reduce sends them. "
-        "Seconds: as the planner reckons them for "
-        "workers on machines of their own, each with one core of this one.",
+        f"{N} workers, {STEPS} steps of a window of 128 tokens each, AdamW.\n\n"
+        "- **thinwire** is `finetune.py --method thinwire`, not the default preset. It uses H = "
+        "8, its own compressors and the `Server` exchange, in which a master receives all updates "
+        "and sends compressed replies.\n"
+        "- **Bytes on all links** crossed the loopback interface during training.\n"
+        "- **Busiest link** is the most bytes that one worker sent or received, start-up "
+        "included. DDP counts as a ring all-reduce.\n"
+        "- **Seconds** are the planner's estimate for workers on separate machines, each with one "
+        "core like this machine's.",
         "",
         "DDP and the worker without an exchange use a learning rate of 2e-4. thinwire uses 3e-4 "
         "and no momentum (`adam_beta1=0`), chosen with seeds 0 and 1 on the same held-out text. "

@@ -144,12 +144,15 @@ def page(runs: Comparison, small_only: bool) -> str:
         "# A byte-level GPT from scratch: loss against bytes",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/gpt/compare.py"
         f"{' --small' * small_only}`. {ran_on()}.",
-        f"The text is {texts()['test'].name}. All runs compute in float32, and all methods but DDP "
-        f"take H = {H} local steps a round. Each method gets five runs of the small GPT to choose "
-        "its settings: three learning rates, then two more values of one other setting. These runs "
-        "have a seed of their own and are judged on one half of the held-out text; the tables use "
-        'the other half. "Against DDP" compares with DDP that has the same inner optimizer. '
-        '"Fewer bytes" is DDP\'s link over the busiest link, start-up included.',
+        f"The text is {texts()['test'].name}. All runs compute in float32, and all methods but "
+        f"DDP take H = {H} local steps a round.\n\n"
+        "- **Tuning:** each method gets five runs of the small GPT: three learning rates, then "
+        "two more values of one other setting.\n"
+        "- **Evaluation:** tuning runs have their own seed and use the first half of the held-out "
+        "text. The tables use the second half.\n"
+        "- **Against DDP** compares the loss with that of DDP with the same inner optimizer.\n"
+        "- **Fewer bytes** is the bytes on DDP's link divided by those on the method's busiest "
+        "link, start-up included.",
         "Part of what `isoloco` gains is simply a better optimizer: it evens out singular values, "
         "as Muon does. **DDP with Muon stays ahead.**",
         "## The small GPT, 4 workers",
@@ -170,7 +173,13 @@ def page(runs: Comparison, small_only: bool) -> str:
             "learning rate. Nothing was tuned at this size.",
             table({name: runs.confirmed(name) for name in (DDP, ISOLOCO)}),
         ]
-    others = "[RESULTS-sparse.md](RESULTS-sparse.md) has the papers' methods with H = 4 and 5."
+    others = (
+        "[RESULTS-sparse.md](RESULTS-sparse.md) has the papers' methods with H = 4 and 5. It "
+        "trains the full-size model too, but **its losses are not comparable with these**. It "
+        "evaluates on other text: 256 windows from all held-out text, against 1024 windows from "
+        "the second half here. It also multiplies in bfloat16, and its DDP keeps an inner "
+        "momentum of 0.9. Compare each method with the DDP row of its own table."
+    )
     return "\n\n".join([*parts, others]) + "\n"
 
 

@@ -215,12 +215,19 @@ def publish(ended: dict[str, list[Job]], plan: Plan, command: str, out: Path) ->
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`, seeds 0 to {plan.seeds - 1}, mean +- "
         f"standard deviation. {ran_on()}.",
         "",
-        f"{task}. {c.tokens / 1e6:g} M tokens for every method, {c.workers} workers, local batch "
-        f"{c.batch} windows of {c.shape.context} bytes, {c.steps} local steps, AdamW. Each method "
-        f"tuned lever by lever on a {TUNED_ON}th of the tokens, seed 0, by the same held-out "
-        "windows, and sparse updates within a 200th of the float32 gradients (12.5 %: a 100th). "
-        "Busiest link: the most bytes that one worker sent or received, start-up included; DDP, "
-        "DiLoCo and dense first steps count as ring all-reduces. Fewer bytes: against DDP's link.",
+        f"The text is {task.removeprefix('bytes of ')}. {c.tokens / 1e6:g} M tokens for every "
+        f"method, {c.workers} workers, local batch {c.batch} windows of {c.shape.context} bytes, "
+        f"{c.steps} local steps, AdamW.\n\n"
+        f"- **Tuning:** one setting at a time, on 1/{TUNED_ON} of the tokens, with seed 0 and the "
+        "same held-out windows as the table. Sparse updates had to stay within 1/200 of the bytes "
+        "of DDP's float32 gradients (1/100 at a density of 12.5 %).\n"
+        "- **Busiest link** is the most bytes that one worker sent or received, start-up "
+        "included. DDP, DiLoCo and dense first steps count as ring all-reduces.\n"
+        "- **Fewer bytes** is the bytes on DDP's link divided by those on the busiest link.\n\n"
+        "**These losses are not comparable with those in [RESULTS.md](RESULTS.md)**, although its "
+        "full-size model is the same. This page evaluates on 256 windows from all held-out text, "
+        "and that page on 1024 windows from the second half. That page also computes in float32 "
+        "and takes DDP's inner momentum from tuning a smaller model; here it is 0.9.",
         "",
         *table(ended, found),
         "",

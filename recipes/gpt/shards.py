@@ -59,7 +59,7 @@ def main() -> None:
         sent = mean(uplink for _, uplink in each) / 1e6
         rows.append(f"| {S} | {told} | {mean(bits):.4f}{spread} | {sent:.2f} MB |")
     text = [
-        "# Selection by part: a byte-level GPT whose workers are 1, 2 and 4 ranks",
+        "# Top-k per shard: a byte-level GPT with 1, 2 and 4 ranks per worker",
         "",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/gpt/shards.py`. {ran_on()}.",
         "",
@@ -69,7 +69,7 @@ def main() -> None:
         "Each rank of a worker selects 3 % within its own rows of every tensor. Mean and standard "
         "deviation over the seeds.",
         "",
-        "| ranks a worker | bits per byte, by seed | mean | uplink, all workers |",
+        "| ranks per worker | bits per byte, by seed | mean | uplink, all workers |",
         "|---|---|---|---|",
         *rows,
         "",

@@ -200,24 +200,25 @@ def reading(found: dict[str, list[Row]]) -> list[str]:
         return _times(a[ours].steps / a[over].steps)
 
     sign, own, without = "SignTopK, H=8", "SignTopK, gaps in [1, 8]", "SignTopK, H=4, no feedback"
-    arrives = "arrives" if a[without].reached == a[without].seeds else "never arrives"
+    arrives = "reaches" if a[without].reached == a[without].seeds else "never reaches"
     return [
-        f"- Claimed: 10 to 15 times fewer bits than TopK-SGD, 1000 times fewer than SGD. Measured: "
+        "- Claimed: 10 to 15 times fewer bits than TopK-SGD, 1000 times fewer than SGD. Measured: "
         f"{fewer(a, sign, TOPK)} and {fewer(a, sign, SGD)} with one shared step size and H = 8; "
         f"{fewer(b, 'SignTopK, H=32', TOPK)} and {fewer(b, 'SignTopK, H=32', SGD)} with each at "
-        "its best and H = 32. Tuned at H = 8 it is "
-        f"{fewer(b, sign, TOPK)}: TopK-SGD gains more by a large step than local steps do.",
+        f"its best and H = 32. Tuned at H = 8 it is {fewer(b, sign, TOPK)}: TopK-SGD gains more "
+        "from a large step size than the schemes with local steps do.",
         f"- Operators, at H = 1: SignTopK takes {steps('SignTopK, H=1', SGD)} SGD's steps, TopK "
         f"{steps(TOPK, SGD)}, EF-Sign {steps('EF-Sign, H=1', SGD)}.",
-        "- QTopK by 4 bits, divided by 1 + beta as the theory asks, takes "
-        f"{steps('QTopK scaled, H=8', 'QTopK unscaled, H=8')} the steps that it takes undivided: "
-        "what is divided away waits in the residual.",
-        f"- Local steps cost a dense message little ({steps('Local SGD, H=8', SGD)} the steps at "
-        f"H = 8) and a sparse one more ({steps(sign, 'SignTopK, H=1')}): 40 entries a round are "
-        "the same 40 whatever H, and a longer round owes more.",
-        f"- Asynchronous is behind by {_times(a[own].bits / a[sign].bits)} the bits: gaps drawn "
-        "from {1, ..., 8} are 4.5 long on the average, so that a worker sends almost twice as "
-        f"often. In local steps it is ahead: {steps(own, sign)} of theirs.",
-        f"- Without error feedback SignTopK {arrives} at the shared step size, and at its best one "
-        f"takes {_times(b[without].bits / b['SignTopK, H=4'].bits)} the bits.",
+        "- 4-bit QTopK, divided by 1 + beta as the theory requires, takes "
+        f"{steps('QTopK scaled, H=8', 'QTopK unscaled, H=8')} the steps of the unscaled form. The "
+        "part that scaling removes stays in the residual until a later round.",
+        f"- Local steps cost little with dense updates ({steps('Local SGD, H=8', SGD)} the steps "
+        f"at H = 8) and more with sparse ones ({steps(sign, 'SignTopK, H=1')}). A round sends 40 "
+        "entries whatever H is, so a longer round leaves more in the residual.",
+        f"- Asynchronous training needs {_times(a[own].bits / a[sign].bits)} the bits of "
+        "synchronous training: gaps drawn from {1, ..., 8} average 4.5 steps, so a worker sends "
+        f"almost twice as often. It needs only {steps(own, sign)} the local steps.",
+        f"- Without error feedback SignTopK {arrives} the target with the shared step size. With "
+        f"its best step size it takes {_times(b[without].bits / b['SignTopK, H=4'].bits)} the "
+        "bits.",
     ]

@@ -220,13 +220,16 @@ def publish(c: argparse.Namespace) -> None:
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/mnist/run.py --data DIR`, seeds "
         f"{seeds.start} to {seeds.stop - 1}, mean +- standard deviation. {ran_on()}.",
         "",
-        "d = 7850, N = 15, b = 8, iid shards, l2 term 1/n, one flat scope, step size "
-        "c a / (a + t). The target is reached when the mean of three evaluations in a row, one "
-        "every max(8, H) steps (8 where each worker sends at gaps of its own), is at most 0.10. "
-        "Uplink, all workers together, in the paper's fixed-width accounting and as framed "
-        "(`len(frame)`). All factors are the paper's uplink figure: the master's replies are not "
-        "counted. QTopK sends 4 bits a value. Asynchronous: each worker's gaps are drawn "
-        "from {1, ..., H}.",
+        "d = 7850, N = 15, b = 8, iid shards, l2 term 1/n, one flat scope, step size c a / (a + "
+        "t).\n\n"
+        "- **Target:** the mean of three consecutive evaluations is at most 0.10. The model is "
+        "evaluated every max(8, H) steps, or every 8 steps in asynchronous runs.\n"
+        "- **Mbit** and **kB** are the uplink of all workers together: in the paper's fixed-width "
+        "accounting, and as real frames (`len(frame)`).\n"
+        "- **Factors** are the paper's uplink figure, which does not count the master's replies.\n"
+        "- **QTopK** sends 4 bits per value.\n"
+        "- **Gaps** are the steps between a worker's updates in asynchronous runs. Each worker "
+        "draws them from {1, ..., H}.",
         "",
         "## (a) one shared step size: c = 0.3, a = 1570 for every scheme",
         "",
@@ -234,26 +237,27 @@ def publish(c: argparse.Namespace) -> None:
         "",
         f"## (b) every scheme with its own best c of {STEP_SIZES} and a = dH/40",
         "",
-        f"The best by bits over {len(tuning(seeds))} seeds; measured over all.",
+        f"Each scheme uses the c that needed the fewest bits over {len(tuning(seeds))} seeds. The "
+        "table uses all seeds.",
         "",
         *table(found["b"]),
         "",
         "## Goals",
         "",
-        f"A goal within two standard errors of what {len(seeds)} seeds measured, on either side, "
-        f"is measured again by {MORE_SEEDS}, and those decide.",
+        f"If the result of {len(seeds)} seeds is within two standard errors of its goal, on "
+        f"either side, it is measured again with {MORE_SEEDS} seeds, and that result counts.",
         "",
         *beside_goals,
         "",
-        "## Beside the paper",
+        "## Comparison with the paper",
         "",
         *reading(found),
         "",
         "## Figures",
         "",
-        "Protocol (a), bands over all seeds. The busiest link is the master's, which says and "
-        f"hears one after the other, at {LINK / 1e6:g} Mbit/s; its bytes are measured, its "
-        "seconds are their quotient, no computation in it.",
+        "Protocol (a), bands over all seeds. The busiest link is the master's, which receives and "
+        f"sends in turn at {LINK / 1e6:g} Mbit/s. Its bytes are measured. Seconds are those bytes "
+        "divided by the link rate, and exclude computation.",
         "",
         *(f"![{name}](figures/{name}.png)" for name in FIGURES),
         "",
