@@ -1,5 +1,5 @@
-# Three commands: `make demo`, `make demo-hub` and `make test`. Each sets up .venv first; Python 3.10+, git and make
-# are all that must be there. PYTHON=python3.12 chooses another interpreter. `make test-all` tests at length.
+# Each target sets up its environment first; Python 3.10+, git and make are all that must be there.
+# PYTHON=python3.12 chooses another interpreter. CONTRIBUTING.md lists the targets.
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
@@ -84,18 +84,27 @@ table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the I
 clean:
 	rm -rf .venv .venv-oldest .venv-newest .venv-docs build/docs dist
 
-# What the demos need, which is a quarter of what developers do.
-.venv/demo: pyproject.toml constraints.txt
-	@echo "installing into .venv, which takes some minutes"
-	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[demo,hub]"
+# uv installs in a fifth of pip's time, but does not read pip's settings. So pip installs torch, of
+# which they may name a CPU build, and all the rest if uv fails, as behind a mirror. Python compiles
+# the few modules that are used when it first imports them.
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt
+define install
+	@echo "installing into .venv, which takes a minute or more"
+	$(PIP) torch uv
+	$(BIN)/uv pip install --quiet --python .venv -c constraints.txt -e ".[$(EXTRAS)]" || $(PIP) -e ".[$(EXTRAS)]"
 	touch $@
+endef
 
+# What the demos need, which is a quarter of what developers do.
+.venv/demo: EXTRAS := demo,hub
+.venv/demo: pyproject.toml constraints.txt
+	test -x $(BIN)/python || $(PYTHON) -m venv .venv
+	$(install)
+
+.venv/ready: EXTRAS := dev
 .venv/ready: pyproject.toml constraints.txt
-	@echo "installing into .venv, which takes some minutes"
 	$(PYTHON) -m venv --clear .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e ".[dev]"
-	touch $@
+	$(install)
 
 OLDEST ?= $(firstword $(foreach p,python3.10 $(wildcard $(HOME)/.pyenv/versions/3.10.*/bin/python3) python3.11 python3.12 \
 	python3.13 python3,$(shell $(p) -c "" 2>/dev/null && echo $(p))))

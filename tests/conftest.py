@@ -35,15 +35,23 @@ def _one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _young_heap() -> None:
+    collect_and_freeze()
+
+
 @pytest.fixture(autouse=True)
 def _own_log(request: pytest.FixtureRequest) -> None:
     """Has optimizers that an earlier test's error kept alive say their last words before a test."""
     if "caplog" in request.fixturenames:
-        gc.collect()
+        collect_and_freeze()
 
 
-def pytest_collection_finish() -> None:
-    """Keeps the garbage collector from walking all modules and test cases again and again."""
+def collect_and_freeze() -> None:
+    """Collects garbage, and keeps later collections from walking what is left.
+
+    With torch's compiler, Numba's kernels and all test cases loaded, one such walk takes a second.
+    """
     gc.collect()
     gc.freeze()
 

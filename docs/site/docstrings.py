@@ -11,7 +11,8 @@ LABEL = re.compile(r"^(Source|Differs|Price|Cost|Memory|Limits?): (.*(?:\n {4}.*
 """A labelled paragraph. Griffe would take one of several lines for a box with a long title."""
 PATTERN = re.compile(r"""`[^`]*`|^ *(?:>>>|\.\.\.) .*|(?P<quoted>"[^"\s]*\*[^"\s]*")""", re.M)
 """A quoted pattern such as "*embed*" outside code, whose stars Markdown would take for emphasis."""
-NUMBER = re.compile(r"[-+\d.e_]+")
+NUMBER = re.compile(r"(?:_?Default\()?([-+\d.e_]+)\)?")
+"""A number, perhaps in a class that tells a default from the same number given by the caller."""
 
 
 class Docstrings(griffe.Extension):
@@ -48,5 +49,5 @@ def _show_values(holder: griffe.Object) -> None:
         for parameter in member.parameters if member.is_function else ():
             if isinstance(parameter.default, griffe.ExprName) and parameter.default.name.isupper():
                 constant = holder.modules_collection[parameter.default.canonical_path]
-                if NUMBER.fullmatch(value := str(constant.value)):
-                    parameter.default = value
+                if number := NUMBER.fullmatch(str(constant.value)):
+                    parameter.default = number[1]

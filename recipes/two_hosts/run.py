@@ -1,6 +1,6 @@
 """GPT-2 fine-tuned on two hosts at 100 Mbit/s, by thinwire and by DDP: loss, time, memory, bytes.
 
-    python recipes/two_hosts/run.py             # about 10 minutes; writes RESULTS.md
+    python recipes/two_hosts/run.py             # about 10 minutes; writes RESULTS.md and a picture
     python recipes/two_hosts/run.py --whole     # DDP on the slow link to the end: 35 minutes more
     python recipes/two_hosts/run.py --search    # compares learning rates; writes RESULTS-search.md
 
@@ -15,11 +15,13 @@ import json
 import shlex
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date
 from importlib.util import find_spec
 from pathlib import Path
+from statistics import mean
 from typing import Any
+from urllib.parse import quote
 
 from thinwire.base import units
 from thinwire.base.files import check_writable, write_atomically
@@ -28,16 +30,19 @@ from thinwire.runs import ran_on
 from thinwire_cli.signals import run_program
 
 HERE = Path(__file__).resolve().parent
-sys.path.append(str(HERE.parents[1] / "bench" / "netlab"))
+sys.path += [str(HERE), str(HERE.parents[1] / "bench" / "netlab")]
 
 import jobs  # noqa: E402
 from lab import Lab  # noqa: E402
+from two_hosts_picture import Curve, draw  # noqa: E402
 
 MODEL, SMALL = "openai-community/gpt2", "distilbert/distilgpt2"
 NAMES = {"thinwire": "thinwire", "ddp": "DDP"}
 LEARNING_RATES = {"thinwire": 1e-4, "ddp": 2e-4}
 """The best of each method in RESULTS-search.md."""
 SEARCHED = (1e-4, 2e-4, 4e-4)
+H = 8
+"""Steps of a round in train.py, and of a point in the picture."""
 FEW = 3
 """Steps of a short run. The first allocates gradients and AdamW's state, so it is not typical."""
 BEFORE, AFTER = "held-out loss before", "held-out loss after"
@@ -117,17 +122,32 @@ def extrapolated(unshaped: Run, few: Run, steps: int) -> tuple[float, float]:
     return start + (steps - 1) * step + end, step
 
 
+def curve(name: str, run: Run, steps: int) -> Curve:
+    """Returns a point for every `H` steps: both hosts' mean loss in them, and the cost so far."""
+    losses, sent, seconds = [], [], []
+    for first in range(0, steps, H):
+        lines = [f"loss in step {step + 1}" for step in range(first, min(first + H, steps))]
+        losses.append(mean(host["lines"][line]["value"] for host in run.hosts for line in lines))
+        sent.append(max(size for host in run.hosts for size, _ in host["lines"][lines[-1]]["link"]))
+        seconds.append(run.until(lines[-1]))
+    return Curve(name, losses, sent, seconds)
+
+
 def compare(args: argparse.Namespace, folder: Path) -> list[str]:
-    """Trains with both methods, and returns the lines of RESULTS.md."""
+    """Trains with both methods, draws the picture, and returns the lines of RESULTS.md."""
     whole = {"model": folder, "tokens": args.tokens, "steps": args.steps}
     short = {**whole, "steps": FEW, "windows": 1}
     ours = train("thinwire", args.rate, lr=args.lr, **whole)
     ddp = train("ddp", args.rate if args.whole else None, lr=args.ddp_lr, **whole)
     seconds, mark, how = ddp.seconds, "", "Both methods ran to the end on the shaped link."
+    curves = [curve("thinwire", ours, args.steps), curve("DDP", ddp, args.steps)]
     if not args.whole:
         few = train("ddp", args.rate, lr=args.ddp_lr, **short)
         seconds, step = extrapolated(ddp, few, args.steps)
         mark = " (extrapolated)"
+        last = seconds - (ddp.seconds - curves[1].seconds[-1])
+        ends = [last - max(0, args.steps - end) * step for end in range(H, args.steps + H, H)]
+        curves[1] = replace(curves[1], seconds=ends, extrapolated=True)
         how = (
             f"DDP's are extrapolated: its start and {FEW} steps ran on the shaped link, at "
             f"{step:.1f} s a step after the first. Its loss, memory and bytes are from a whole run "
@@ -136,6 +156,9 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
         )
     alone = train("alone", None, **short)
     d = ours.value("parameters")
+    picture = args.results.with_suffix(".png")
+    title = f"{Path(args.model).name}, {d / 1e6:.0f} M parameters, two hosts at {args.rate}"
+    write_atomically(picture, draw(title, curves))
 
     def row(name: str, *cells: str) -> str:
         return f"| {name} | {' | '.join(cells)} |"
@@ -164,6 +187,10 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
             *(f"{(run.memory - alone.memory) / d:.1f}" for run in both), ""),
         row("learning rate", f"{args.lr:g}", f"{args.ddp_lr:g}", ""),
         "",
+        f"![Training loss against bytes and against seconds]({quote(picture.name)})",
+        "",
+        f"- **The picture** shows the training loss: the mean of both hosts over {H} steps, on "
+        "text that both methods read in the same order.",
         "- **Loss** is in nats a token, on 24 windows that neither training nor the search for "
         "learning rates reads. Both hosts print the same value.",
         "- **Seconds** run from the start of the process to its end: imports, loading and both "
@@ -255,19 +282,21 @@ def main() -> int:
     args.model = args.model or (SMALL if args.search else MODEL)
     if args.steps is None:
         args.steps = 24 if args.search else 48
-    results = args.results or HERE / ("RESULTS-search.md" if args.search else "RESULTS.md")
+    args.results = args.results or HERE / ("RESULTS-search.md" if args.search else "RESULTS.md")
 
     def work() -> None:
         for option, least in (("steps", FEW), ("tokens", 2)):
             if (value := getattr(args, option)) < least:
                 raise ConfigError(f"--{option} {value} is too few; give at least {least}")
         Lab(2, units.rate(args.rate))  # Refuses now, before a download, without root, ip or tc.
-        check_writable(results)
+        check_writable(args.results)
+        if not args.search and find_spec("matplotlib") is None:
+            raise ConfigError("matplotlib is not installed; in a clone: pip install -e '.[report]'")
         folder = model_folder(args.model)
         jobs.compile_kernels()
         text = "\n".join((search if args.search else compare)(args, folder)) + "\n"
         print(text, end="")
-        write_atomically(results, text.encode())
+        write_atomically(args.results, text.encode())
 
     return run_program("two_hosts", work, "both hosts are removed")
 

@@ -249,7 +249,7 @@ def accelerate(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) -
 TRAINERS = {"Trainer": huggingface, "Lightning": lightning, "Accelerate": accelerate}
 
 
-def launched(me: Me) -> Any:
+def launched(me: Me, wait: float | None = None) -> Any:
     """Returns `group=`; a rank of a process group first gets what torchrun would give it."""
     transformers.logging.set_verbosity_error()
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
@@ -257,13 +257,12 @@ def launched(me: Me) -> Any:
         ranks = {"RANK": me.rank, "LOCAL_RANK": me.rank, "WORLD_SIZE": me.N, "GROUP_RANK": 0}
         ranks |= {"LOCAL_WORLD_SIZE": me.N, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
         os.environ |= {"OMP_NUM_THREADS": "1", **{name: str(n) for name, n in ranks.items()}}
-    return me.group()
+    return me.group(wait or 20)
 
 
 def trains(me: Me, trainer: str, **asked: Any) -> dict[str, Any]:
-    plan, group = Plan(**asked), launched(me)
-    if plan.wait is not None and isinstance(group, tw.Bucket):
-        group.wait = plan.wait
+    plan = Plan(**asked)
+    group = launched(me, plan.wait)
     task = Task(me, plan)
     folder = me.folder / (plan.folder or ("out" if group is None else f"out-{me.rank}"))
     settings = {**tw.qsparse_local_sgd(H=H), **plan.settings, "group": group}

@@ -49,7 +49,7 @@ class Me:
     address: str = ""
     life: int = 0
 
-    def group(self) -> Any:
+    def group(self, wait: float = 20) -> Any:
         """Returns what to pass as `group=`: the one argument in which the four ways differ."""
         if self.way == "elastic":
             from thinwire.elastic import Quorum
@@ -57,13 +57,13 @@ class Me:
             return Quorum(self.address, self.N, f"w{self.rank}", host="127.0.0.1", deadline=20)
         if self.way == "bucket":
             where, options = bucket_for(self.folder / "bucket")
-            return tw.Bucket(where, self.rank, self.N, wait=20, options=options)
+            return tw.Bucket(where, self.rank, self.N, wait=wait, options=options)
         if self.way == "hub":
             return tw.HubGroup(self.address, worker=f"w{self.rank}", patience=20)
         if not dist.is_initialized():
             store = f"file://{self.folder}/store-{self.life}"
-            wait = timedelta(seconds=60)
-            dist.init_process_group("gloo", store, wait, self.N, self.rank)
+            timeout = timedelta(seconds=60)
+            dist.init_process_group("gloo", store, timeout, self.N, self.rank)
         return None
 
     def meet(self, name: str, N: int | None = None) -> None:

@@ -68,6 +68,18 @@ def test_ddp_is_extrapolated_from_its_start_and_its_later_steps(run) -> None:
     assert run.extrapolated(unshaped, few, 10) == (20 + 90 + 9 * 40 + 15, 40)
 
 
+def test_a_point_of_the_picture_is_the_mean_loss_of_its_steps_and_the_cost_after_them(run) -> None:
+    hosts = [
+        {"lines": {
+            f"loss in step {n}":
+                {"value": n + rank, "seconds": n + rank, "link": [[n, 0], [9 * n, 0]]}
+            for n in range(1, 11)
+        }}
+        for rank in range(2)
+    ]  # fmt: skip
+    assert run.curve("DDP", run.Run(hosts, 0), 10) == run.Curve("DDP", [5, 10], [72, 90], [9, 11])
+
+
 def test_hosts_that_end_with_different_models_are_an_error(run) -> None:
     with pytest.raises(ThinwireError, match=r"is 2\.0 on host 0 and 2\.1 on host 1"):
         measured(run, 1, {run.AFTER: 1}, (2.0, 2.1)).value(run.AFTER)
@@ -80,6 +92,7 @@ def test_hosts_that_end_with_different_models_are_an_error(run) -> None:
         ("ip", (), "ip is not installed; apt-get install iproute2"),
         ("tc", (), "tc is not installed; apt-get install iproute2"),
         ("transformers", (), "transformers is not installed; in a clone: pip install -e '.[hf]'"),
+        ("matplotlib", (), "matplotlib is not installed; in a clone: pip install -e '.[report]'"),
         (None, (), "has no config.json"),
         (None, ("--steps", "2"), "--steps 2 is too few; give at least 3"),
         (None, ("--rate", "fast"), "write 100mbit"),
@@ -110,6 +123,8 @@ def test_one_command_prints_loss_seconds_memory_and_bytes_of_both(model, tmp_pat
         out, err = process.communicate(timeout=600)
     assert process.returncode == 0, err
     assert out == results.read_text()
+    assert "](R.png)" in out
+    assert (tmp_path / "R.png").read_bytes().startswith(b"\x89PNG")
     rows = {row[0]: row[1:] for row in re.findall(r"^\| (.+?) \| (.+?) \| (.+?) \|", out, re.M)}
 
     def numbers(row: str) -> list[float]:

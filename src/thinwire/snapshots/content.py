@@ -166,7 +166,7 @@ class RunState:
             parts: the number of ranks that each of them had.
 
         Raises:
-            ConfigError: it is of another model, of other settings or of another version.
+            ConfigError: it is of another model, of other settings or of an unknown format.
             SnapshotError: a file is not whole.
         """
         rank, N = self.optimizer.worker.place

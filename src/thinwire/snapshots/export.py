@@ -66,7 +66,8 @@ def export(
     """Writes the model of a snapshot to a folder, for programs without thinwire.
 
     Args:
-        snapshots: the folder of the snapshots, with the files of all ranks.
+        snapshots: the folder of the snapshots. The first worker's files are enough, except in
+            gossip.
         folder: gets `model.safetensors`, or a checkpoint of `torch.distributed.checkpoint`.
         step: the snapshot's step; None for the newest complete snapshot.
         kind: "safetensors" or "dcp".

@@ -150,7 +150,7 @@ class Snapshots:
 
         Raises:
             ConfigError: another job uses the folder; a snapshot is of another model, of other
-                settings or of another version; a part cannot be saved. All ranks raise it, and no
+                settings or of an unknown format; a part cannot be saved. All ranks raise it, and no
                 snapshot was changed.
             SnapshotError: there are snapshots, and none is complete.
         """

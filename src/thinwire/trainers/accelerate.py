@@ -240,9 +240,11 @@ def _accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
     kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
     if kind is None:
         return None, 0
-    for held in objects_of(kind, made_after=kind):
-        for number, prepared in enumerate(optimizers(held)):
-            if getattr(prepared, "optimizer", None) is inner:
-                check_lists(held)
-                return held, number
+    # First among young objects; but the Accelerator may be older than the optimizer, and frozen.
+    for older in (inner, kind):
+        for held in objects_of(kind, made_after=older):
+            for number, prepared in enumerate(optimizers(held)):
+                if getattr(prepared, "optimizer", None) is inner:
+                    check_lists(held)
+                    return held, number
     return None, 0

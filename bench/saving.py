@@ -1,0 +1,118 @@
+"""How much memory saving, resuming and exporting take, with two workers at GPT-2's shapes.
+
+    python bench/saving.py                      # about two minutes, on Linux
+
+Each figure is how far the resident memory of rank 0 or rank 1 rises during one operation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ctypes
+import gc
+import json
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime, timezone
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from published import publish
+from real_size import SHAPES, shapes_of, status
+from torch import nn
+
+import thinwire as tw
+from thinwire.runs import ran_on
+from thinwire.snapshots.export import export
+
+N, H = 2, 2
+
+
+def worker(millions: int) -> tuple[nn.Module, tw.LocalSGD]:
+    shapes = shapes_of(millions)
+    model = nn.ParameterDict({name: torch.full(shape, 0.1) for name, shape in shapes.items()})
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    return model, tw.LocalSGD(model, inner, **tw.qsparse_local_sgd(H=H))
+
+
+def measure(rank: int, folder: Path, millions: int) -> None:
+    """Runs one rank, and writes its bytes a parameter for each operation to FOLDER/RANK.json."""
+    torch.set_num_threads(1)
+    torch.manual_seed(rank)
+    dist.init_process_group("gloo", (folder / "store").as_uri(), rank=rank, world_size=N)
+    model, optimizer = worker(millions)
+    d = sum(p.numel() for p in model.parameters())
+    found: dict[str, float] = {}
+
+    @contextmanager
+    def peak(operation: str) -> Iterator[None]:
+        gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)  # Memory that the allocator keeps would hide the rise.
+        Path("/proc/self/clear_refs").write_text("5")
+        before = status("VmRSS")
+        yield
+        found[operation] = (status("VmHWM") - before) / d
+
+    with tw.Snapshots(folder / "run", every=1000) as snapshots:
+        snapshots.resume(model, optimizer)
+        for p in model.parameters():
+            p.grad = torch.randn(p.shape)
+        for _ in range(H + 1):
+            optimizer.step()
+            snapshots.after_step()
+        with peak("a snapshot"):
+            snapshots.take()
+        with peak("`snapshots.export`"):
+            snapshots.export(folder / "now")
+    del model, optimizer, snapshots, p
+    model, optimizer = worker(millions)
+    with tw.Snapshots(folder / "run", every=1000) as snapshots, peak("`resume`"):
+        snapshots.resume(model, optimizer)
+    with peak("`thinwire export`"):
+        if rank == 0:
+            export(folder / "run", folder / "later")
+    with peak("`optimizer.state_dict()`"):
+        state = optimizer.state_dict()
+    with peak("`optimizer.load_state_dict()`"):
+        optimizer.load_state_dict(state)
+    del state
+    with peak("`model.state_dict()`"):
+        model.state_dict()
+    with peak("`agreed_model()`"), optimizer.agreed_model():
+        pass
+    with peak("`finish()` with the exact mean"):
+        optimizer.finish(written=True)
+    (folder / f"{rank}.json").write_text(json.dumps({"d": d, "found": found}))
+    dist.destroy_process_group()
+
+
+def main() -> None:
+    p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    p.add_argument("--millions", type=int, choices=SHAPES, default=124, help="of parameters")
+    p.add_argument("--out", type=Path, default=Path(__file__).with_name("RESULTS-saving.md"))
+    c = p.parse_args()
+    with tempfile.TemporaryDirectory(prefix="thinwire-saving-") as folder:
+        torch.multiprocessing.spawn(measure, (Path(folder), c.millions), N)
+        ranks = [json.loads(Path(folder, f"{rank}.json").read_text()) for rank in range(N)]
+    lines = [
+        "# Memory for saving and loading",
+        "",
+        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/saving.py --millions {c.millions}`. "
+        f"{ran_on()}.",
+        "",
+        f"{N} workers with {ranks[0]['d'] / 1e6:.1f} M float32 parameters, plain SGD and the "
+        "default, one local step after a round. The figure is how far the peak resident memory "
+        "(`VmHWM`) rises during the operation, on the rank where it rises more.",
+        "",
+        "| operation | bytes a parameter |",
+        "|---|---|",
+        *(f"| {op} | {max(r['found'][op] for r in ranks):.1f} |" for op in ranks[0]["found"]),
+        "",
+    ]
+    publish("\n".join(lines), c.out)
+
+
+if __name__ == "__main__":
+    main()
