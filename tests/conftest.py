@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 import torch
 
+gc.set_threshold(50_000)  # Collecting the tests makes a million objects that all stay.
+
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"
 
@@ -64,7 +66,7 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
 
 @pytest.hookimpl(tryfirst=True)  # before pytest chooses by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks as slow what `sample(n)` leaves out, and as exhaustive what `in_ci(...)` does.
+    """Marks as slow what `sample(n)` leaves out, and as exhaustive what `in_ci` does.
 
     A sample is drawn by the cases' names: the same everywhere, and scattered over their order.
     """
@@ -76,6 +78,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("sample") and not item.get_closest_marker("slow"):
             cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
     for each in cases.values():
-        (n,) = next(each[0].iter_markers("sample")).args
-        for item in sorted(each, key=lambda item: zlib.crc32(item.nodeid.encode()))[n:]:
+        sample = next(each[0].iter_markers("sample"))
+        drawn = sorted(each, key=lambda item: zlib.crc32(item.nodeid.encode()))
+        for item in drawn[sample.args[0] :]:
             item.add_marker(pytest.mark.slow)
+        for item in drawn[sample.kwargs.get("in_ci", len(drawn)) :]:
+            item.add_marker(pytest.mark.exhaustive)

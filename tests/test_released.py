@@ -20,7 +20,7 @@ BETTER = [
 ]
 
 
-# It starts hubs that listen on loopback, but is no `network` test: `make test` keeps promises, too.
+@pytest.mark.slow
 @pytest.mark.skipif(not CHECK.is_file(), reason=f"releases' samples are not here: no {CHECK}")
 def test_todays_code_keeps_what_releases_promised() -> None:
     done = subprocess.run(

@@ -56,6 +56,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_where_all_attend_it_is_the_calm_run(folder: Path) -> None:
     assert digest(folder) == baseline(STORY, str(folder / "digits.npz"))["digest"]
 

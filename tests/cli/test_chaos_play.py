@@ -34,13 +34,17 @@ def play() -> Iterator[Play]:
 
 @pytest.mark.network
 @pytest.mark.xdist_group("player")
-def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(play: Play) -> None:
-    for form in ("gather", "server", "ring"):
-        for what, seconds in (("exit", 0.0), ("kill", 0.0), ("stop", DEADLINE + 2)):
-            result = play(scenario("elastic", form, Event(what, 2, 20, 2, seconds)))
-            print(f"{form}, {what}: held up {result['slowest_step']} s, deadline {DEADLINE} s")
-            check(result, SPREAD)
-            assert result["slowest_step"] < DEADLINE + 2
+@pytest.mark.in_ci("gather-stop", "server-kill", "ring-exit")
+@pytest.mark.parametrize("what", ["exit", "kill", "stop"])
+@pytest.mark.parametrize("form", ["gather", "server", "ring"])
+def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(
+    play: Play, form: str, what: str
+) -> None:
+    seconds = DEADLINE + 2 if what == "stop" else 0.0
+    result = play(scenario("elastic", form, Event(what, 2, 20, 2, seconds)))
+    print(f"{form}, {what}: held up {result['slowest_step']} s, deadline {DEADLINE} s")
+    check(result, SPREAD)
+    assert result["slowest_step"] < DEADLINE + 2
 
 
 @pytest.mark.network

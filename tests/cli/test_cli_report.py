@@ -151,6 +151,7 @@ def test_a_picture_is_a_png(page: Path, tmp_path: Path) -> None:
     assert (tmp_path / "r.png").read_bytes()[:8] == b"\x89PNG\r\n\x1a\n"
 
 
+@pytest.mark.slow
 def test_runs_of_two_tasks_are_drawn_apart_and_said(page: Path, tmp_path: Path, capsys) -> None:
     other = write_run(tmp_path / "x.jsonl", "TopK-SGD", task="words")
     assert report(page.parent, other, "-o", tmp_path / "r.html") == 0
@@ -260,6 +261,7 @@ NAMES = (
 )
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", NAMES)
 def test_names_stay_text_in_a_page_a_picture_and_a_terminal(
     name: str, tmp_path: Path, capsys

@@ -195,7 +195,7 @@ def library(C: Compressor, exchange: tw.Exchange):
     return run
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1, in_ci=8)
 @pytest.mark.parametrize(("C", "Q"), CASES, ids=[repr(C) for C, _ in CASES])
 def test_a_hundred_rounds_follow_algorithm_1(C: Compressor, Q: QComp) -> None:
     run = library(C, tw.Server(tw.Feedback(permit="any")))

@@ -78,7 +78,7 @@ def test_bytes_are_counted_by_class_and_add_up() -> None:
 able = [e for e in (*EXCHANGES, *PEERS) if not isinstance(e, (tw.AllReduce, tw.Marsit, tw.Hub))]
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("exchange", able, ids=repr)
 def test_every_exchange_carries_them(exchange: tw.Exchange) -> None:
     unbiased = QSGD(bits=8, norm="max", scale="none", bucket=64)

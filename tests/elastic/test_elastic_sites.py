@@ -53,6 +53,7 @@ def test_a_calm_mesh_runs_plain_rounds() -> None:
     assert term.names == ("s0", "s1", "s2")
 
 
+@pytest.mark.slow
 def test_no_fault_of_a_rank_tears_its_site() -> None:
     assert run_all(GATHER, each=180, first=7) >= 8
 

@@ -96,7 +96,7 @@ def same_refusal(ends: Sequence[End], found: list[tuple[int, str]], round: int) 
         assert str(end.error) == str(ends[0].error)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(1, in_ci=6)
 @forms
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("C", [UNBIASED, Identity()], ids=repr)
@@ -248,6 +248,7 @@ def test_a_neighbour_of_two_bad_workers_names_one_of_them_at_least() -> None:
         assert ends[rank].error.found[0] in [(0, "w"), (2, "b")]
 
 
+@pytest.mark.sample(36)
 @pytest.mark.parametrize(("exchange", "C"), GOSSIPS, ids=repr)
 @pytest.mark.parametrize(
     "fault", [f for f in FAULTS if f not in ("empty", "an unreadable refusal")]

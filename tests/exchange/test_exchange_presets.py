@@ -55,6 +55,7 @@ class Cluster:
         return self
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
     preset = tw.topk_sgd(k=4) if name == "topk_sgd" else tw.PRESETS[name]()
@@ -66,6 +67,7 @@ def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
     assert all(shell.round >= least for shell in cluster.shells)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_replicas_agree_in_bits_or_are_each_workers_own(name: str) -> None:
     cluster = Cluster(tw.PRESETS[name]()).run(6)
@@ -120,6 +122,7 @@ def test_every_preset_goes_to_plain_data_and_back(name: str) -> None:
     assert set(preset) == {"H", "compressor", "exchange", "outer"}
 
 
+@pytest.mark.slow
 def test_streaming_diloco_learns_as_diloco_does_with_fewer_bytes() -> None:
     plain = Cluster(tw.diloco(H=10)).run(20)
     streaming = Cluster(tw.streaming_diloco(H=10, late=2)).run(40)

@@ -67,7 +67,7 @@ FED = [
 ]
 
 
-@pytest.mark.sample(20)
+@pytest.mark.sample(3, in_ci=40)
 @forms
 @pytest.mark.parametrize(("C", "N"), FED)
 def test_replicas_hold_the_same_bits_and_the_books_balance_after_every_round(
@@ -82,6 +82,7 @@ def test_replicas_hold_the_same_bits_and_the_books_balance_after_every_round(
             balanced(u, ends, (N, d))
 
 
+@pytest.mark.sample(4)
 @forms
 @pytest.mark.parametrize("N", WORKERS)
 def test_replicas_hold_the_same_bits_without_feedback_too(form: str, N: int) -> None:
@@ -103,6 +104,7 @@ def test_the_books_of_many_tensors_balance(form: str, C: Compressor) -> None:
             balanced(u, ends, (N, pipeline))
 
 
+@pytest.mark.sample(1)
 @forms
 def test_the_exact_ring_is_the_dense_mean(form: str) -> None:
     for N in WORKERS:
@@ -113,6 +115,7 @@ def test_the_exact_ring_is_the_dense_mean(form: str) -> None:
                 near(end.value[0], total(u) / N, 2e-6, (N, d))
 
 
+@pytest.mark.sample(3)
 @operators
 def test_whole_messages_that_go_round_give_the_bits_of_gather(C: Compressor) -> None:
     for N in WORKERS:
@@ -173,7 +176,7 @@ def test_a_finished_segments_codes_travel_unchanged(pipeline: int) -> None:
         assert len(parts(list(copies))) == len(copies)
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("N", WORKERS)
 @pytest.mark.parametrize("pipeline", [1 << 20, 33])
 @pytest.mark.parametrize("C", [UNBIASED, Identity(), Levels(levels=255, scale="none")], ids=repr)

@@ -90,7 +90,7 @@ def test_the_mean_test_notices_a_bias(form: str) -> None:
 D = 1 << 18
 
 
-@pytest.mark.sample(8)
+@pytest.mark.sample(1, in_ci=14)
 @pytest.mark.parametrize("inputs", INPUTS)
 @pytest.mark.parametrize("N", [2, 4, 8, 16])
 @pytest.mark.parametrize("bits", [4, 8])
@@ -127,6 +127,7 @@ TABLE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("norm", "bits", "N", "row"), TABLE)
 def test_the_table_of_errors_is_met_within_a_tenth(norm, bits, N, row) -> None:
@@ -154,6 +155,7 @@ def test_eight_bits_leave_less_than_two_hundredths(form: str, C: Compressor, mos
         assert end.sent / (2 * (N - 1) / N * d) == pytest.approx(1.0, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("N", [2, 4, 8, 16])
 def test_two_phase_is_never_less_exact_than_the_ring_at_equal_bytes(N: int) -> None:

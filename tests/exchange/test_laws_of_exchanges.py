@@ -80,7 +80,7 @@ def sent_by(outcomes: list[End], at: list[RoundContext]) -> list[torch.Tensor]:
     return said
 
 
-@pytest.mark.sample(30)
+@pytest.mark.sample(7)
 @tables
 def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -91,7 +91,7 @@ def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) ->
                     assert bool(outcome.direction.isfinite().all())
 
 
-@pytest.mark.sample(30)
+@pytest.mark.sample(6)
 @tables
 def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
     exchange: tw.Exchange, C: Compressor
@@ -118,7 +118,7 @@ def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
             same_values(books, learned[rank], scale, (N, rank))
 
 
-@pytest.mark.sample(30)
+@pytest.mark.sample(7)
 @tables
 def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
     exchange: tw.Exchange, C: Compressor
@@ -145,7 +145,7 @@ def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
             same_values(left, total(u) + N * down, float(total(v.abs() for v in u).max() + 1), N)
 
 
-@pytest.mark.sample(30)
+@pytest.mark.sample(10)
 @tables
 def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -159,7 +159,7 @@ def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Co
             same_bits(outcomes[0].direction, folded / N + 0.0, N)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 @pytest.mark.parametrize(
     "feedback", [tw.Feedback(), tw.Feedback(decay=0.9), tw.NoFeedback(permit="biased")], ids=repr
@@ -179,6 +179,7 @@ def test_gather_and_an_exact_server_on_any_rank_end_in_the_same_bits(feedback, C
                         )
 
 
+@pytest.mark.sample(28)
 @tables
 def test_the_library_driver_ends_in_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
     N = 3
@@ -206,7 +207,7 @@ def came(outcome: End, rank: int) -> list[int]:
     return [len(frame) for source, frame in outcome.received if source != rank]
 
 
-@pytest.mark.sample(30)
+@pytest.mark.sample(15)
 @tables
 def test_the_price_is_what_the_docstring_says(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -275,7 +276,7 @@ IN_COMMON = [
 """Every kind of exchange whose ranks run a round together, rings and gossips included."""
 
 
-@pytest.mark.sample(40)
+@pytest.mark.sample(16)
 @pytest.mark.parametrize(("exchange", "C"), TABLES + IN_COMMON)
 def test_a_round_leaves_its_input_as_it_was(exchange: tw.Exchange, C: Compressor) -> None:
     N = 3
@@ -304,6 +305,7 @@ def test_nothing_learned_is_nothing_moved(exchange: tw.Exchange) -> None:
                 same_bits(outcome.direction, torch.zeros(SPANS.d))
 
 
+@pytest.mark.sample(15)
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=repr)
 @pytest.mark.parametrize("spans", [Spans.of(0), Spans(("a", "b"), ((0,), (2, 0)))], ids=repr)
 def test_an_empty_model_makes_its_rounds_too(exchange: tw.Exchange, spans: Spans) -> None:

@@ -68,7 +68,7 @@ def check_refused(exchange, place: tuple[int, int], outcomes: list[End], what: s
             same_bits(outcome.direction, whole[rank].direction, what)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1, in_ci=5)
 @framed
 def test_a_wrong_frame_at_any_yield_is_a_frame_error(exchange: tw.Exchange) -> None:
     for place in places(exchange):
@@ -76,6 +76,7 @@ def test_a_wrong_frame_at_any_yield_is_a_frame_error(exchange: tw.Exchange) -> N
             check_refused(exchange, place, run_with(exchange, place, change), what)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "exchange", [tw.Gather(), tw.Server(root=1), tw.Server(downlink=Sign())], ids=repr
@@ -193,6 +194,7 @@ LOUD = [
 ]
 
 
+@pytest.mark.sample(17)
 @pytest.mark.parametrize("operator", LOUD, ids=repr)
 @pytest.mark.parametrize(
     "exchange",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
+import pytest
 from house_source import files, imports, module_of, room_of, tree_of
 
 PRIVATE = re.compile(r"_[a-z]\w*|f_locals")
@@ -38,6 +39,7 @@ def used(tree: ast.AST) -> set[str]:
     return {name for name in found if PRIVATE.fullmatch(name)} | modules
 
 
+@pytest.mark.slow
 def test_no_other_module_uses_a_private_name_that_thinwire_does_not_define() -> None:
     trees = {m: tree_of(path) for path in files() if room_of(m := module_of(path)) != "internals"}
     ours = OF_PYTHON.union(*map(defined, trees.values()))

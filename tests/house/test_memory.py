@@ -95,6 +95,7 @@ def test_threads_never_share_memory() -> None:
         assert all(pool.map(work, range(1, 5)))
 
 
+@pytest.mark.slow
 def test_vectors_that_live_until_the_end_end_quietly() -> None:
     code = """
 from thinwire.base import host

@@ -103,7 +103,7 @@ def plain(answer: UpdateResult | Rejected) -> tuple:
     return b"".join(answer.reply), record, answer.staleness
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("exchange", HUBS, ids=repr)
 @settings(max_examples=40, deadline=None)
 @given(data=st.data())

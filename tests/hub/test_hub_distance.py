@@ -28,7 +28,7 @@ def test_a_worker_joins_a_far_hub_with_tls_on_its_first_connection(
 
 
 @pytest.mark.network
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_joins_through_a_relay_that_buffers_on_its_first_connection(
     tmp_path: Path,
 ) -> None:

@@ -75,7 +75,7 @@ def both_step(given: tuple, divisors: torch.Tensor, room: float, how: str) -> li
     return answers[0][0].tolist()
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
@@ -107,6 +107,7 @@ def test_bodies_step_as_one_after_the_other_would(C: Compressor, how: str) -> No
     same(x, alone)
 
 
+@pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["plain", "marked", "touched"])
 def test_runs_of_any_length_are_read_side_by_side(how: str) -> None:

@@ -71,6 +71,7 @@ def agree(mine: torch.Tensor, defined: torch.Tensor) -> None:
     same(mine.cpu(), defined)
 
 
+@pytest.mark.sample(5)
 @cases
 @pytest.mark.parametrize("comparison", COMPARISONS)
 def test_operations_agree(comparison, v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
@@ -161,6 +162,7 @@ def test_decoding_agrees_for_any_scales_a_frame_may_hold(gpu: Kernels) -> None:
     agree(gpu.decode(there(packed), *coded), reference.decode(packed, *coded))
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("width", range(1, 17))
 def test_packing_agrees(width: int, gpu: Kernels) -> None:
     for n in (0, 5, 4099):
@@ -181,6 +183,7 @@ def test_rotations_agree(lengths: list[int], gpu: Kernels) -> None:
     rotations(Compared(gpu, DEVICE), vector("wide", int(starts[-1])), starts)
 
 
+@pytest.mark.slow
 def test_long_groups_are_sifted_and_where_that_fails_all_is_compared(
     gpu: Kernels, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +226,7 @@ def test_long_groups_are_sifted_and_where_that_fails_all_is_compared(
     assert fine == [[True, False, True, False, True]] * 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("few", [True, False])
 def test_pending_updates_agree(
@@ -258,6 +262,7 @@ SECTIONS = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=[pytest.mark.slow] if n == "pieces" else []) for n in SECTIONS]
 )
@@ -352,6 +357,7 @@ def test_the_gpu_table_refuses_vectors_of_the_host_but_under_the_interpreter(
         kernels._on_device(host.CPU)
 
 
+@pytest.mark.slow
 def test_a_device_chooses_its_table_and_use_overrides_it(gpu: Kernels) -> None:
     cuda = torch.device("cuda", 0)
     from impostor import impostor
@@ -384,6 +390,7 @@ def pending_update(name: str, n: int, to: Callable, residual: bool = True) -> Pe
 fewer_cases = pytest.mark.parametrize(("v", "starts"), QUICK + SLOW[::4])
 
 
+@pytest.mark.sample(2)
 @fewer_cases
 def test_two_levels_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
     agreed = Compared(gpu, DEVICE)

@@ -66,6 +66,7 @@ def test_first_nonfinite_names_the_first_bad_group(table: Kernels, bad: float) -
         assert table.first_nonfinite(v, starts) == group
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 def test_a_sum_is_divided_once_and_its_first_bad_group_named(table: Kernels, bad: float) -> None:
     n = 100_000
@@ -131,6 +132,7 @@ def test_norms_agree_with_exact_sums(table: Kernels) -> None:
     assert table.norms(v, starts, "max").item() == max(map(abs, exact))
 
 
+@pytest.mark.sample(2)
 def test_norms_add_sixty_four_lanes_in_each_chunk_in_order(table: Kernels) -> None:
     n, first = 140_000, 100
     v = noise(n) * torch.exp2(30 * noise(n, 8))
@@ -347,6 +349,7 @@ def test_use_names_the_choices_when_it_refuses() -> None:
         pass
 
 
+@pytest.mark.slow
 def test_importing_the_kernels_does_not_import_numba() -> None:
     import subprocess
     import sys

@@ -107,6 +107,7 @@ def test_a_division_that_loses_subnormals_is_noticed(monkeypatch: pytest.MonkeyP
     assert "torch 2.11" in found
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("untried")
 def test_a_product_and_a_sum_that_are_rounded_once_are_noticed(
     monkeypatch: pytest.MonkeyPatch,

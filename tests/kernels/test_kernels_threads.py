@@ -140,6 +140,7 @@ def test_threads_refuse_as_one_does() -> None:
     assert refused > 60, "most altered streams are refused"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("where", [26, 30, 34, 400_000])
 def test_segments_of_codes_are_refused_alike(where: int) -> None:
     n = conventions.SEGMENT + 5000
@@ -148,6 +149,7 @@ def test_segments_of_codes_are_refused_alike(where: int) -> None:
     assert cpu.decode_codes(data, n, 4, 14)[1:] == reference.decode_codes(data, n, 4, 14)[1:]
 
 
+@pytest.mark.slow
 def test_segments_of_codes_are_those_of_the_definition() -> None:
     n = conventions.SEGMENT + 5000
     packed = cpu.pack(cpu.unpack(CODES, N, 4)[:n], 4)

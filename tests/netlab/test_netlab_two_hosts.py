@@ -144,7 +144,7 @@ def test_one_command_prints_loss_seconds_memory_and_bytes_of_both(model, tmp_pat
 
 
 @needs_root
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_ctrl_c_removes_both_hosts(model, tmp_path) -> None:
     results = tmp_path / "R.md"

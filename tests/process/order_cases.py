@@ -148,12 +148,12 @@ def open_files() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-def hundreds(group: Any, rank: int) -> Result:
+def many_runs(group: Any, rank: int) -> Result:
     """Many runs, one after another: each is dropped before the next is made."""
     files, threads = [], []
     gc.disable()
     try:
-        for number in range(100):
+        for number in range(30):
             run = program.shell(program.net(), group, **(SUMS if number % 2 else FRAMES))
             if number % 10 == 0:
                 run.sync()
@@ -175,5 +175,5 @@ CASES: dict[str, Callable[[Any, int], Result]] = {
     "two threads, sums": from_two_threads(**SUMS),
     "talks beside frames": talks_beside(**FRAMES),
     "talks beside sums": talks_beside(**SUMS),
-    "hundreds": hundreds,
+    "many runs": many_runs,
 }

@@ -95,7 +95,7 @@ def test_what_the_program_sends_and_sums_beside_a_round_is_its_own(ranks, method
 
 @network
 def test_a_run_that_is_dropped_leaves_no_socket_and_no_thread(ranks) -> None:
-    for r in fine(case(ranks, "hundreds")):
+    for r in fine(case(ranks, "many runs")):
         assert r["files"][-1] <= r["files"][0] + 2
         assert r["threads"][-1] <= r["threads"][0] + 2
 

@@ -1,12 +1,15 @@
 """Python imports this at the start of each program that a test starts, for it lies in PYTHONPATH.
 
 Torch imports its compiler with any optimizer, which is half of such a program's start, to mark what
-it must not compile. Here that waits until a program compiles something.
+it must not compile. Here that waits until a program compiles something. Another fifth of the start
+is the garbage collector, which walks all that was imported, again and again and at the end.
 """
 
 from __future__ import annotations
 
+import atexit
 import functools
+import gc
 import sys
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
@@ -67,3 +70,5 @@ def without_gradients(step: Any) -> Any:
 
 
 sys.meta_path.insert(0, Waiting())
+gc.set_threshold(50_000)
+atexit.register(gc.freeze)

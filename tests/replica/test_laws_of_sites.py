@@ -64,6 +64,7 @@ def equal(a: nn.Module, b: nn.Module) -> bool:
     return all(torch.equal(p, q) for p, q in zip(a.parameters(), b.parameters(), strict=True))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("exchange", [tw.Gather(), tw.Server(), tw.Ring("gather", tw.Feedback())])
 @pytest.mark.parametrize("S", [2, 3])
 def test_what_loses_nothing_ends_in_the_bits_of_ranks_that_hold_all(exchange, S) -> None:
@@ -241,6 +242,7 @@ def had_said_done(calm: Group, fault: Fault) -> bool:
     return fault.at > says or (fault.at == says and fault.n > 0)
 
 
+@pytest.mark.slow
 def test_no_fault_among_two_sites_of_two_tears_a_round() -> None:
     assert run_all("gather", each=9) > 100
 

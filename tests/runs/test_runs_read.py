@@ -146,6 +146,7 @@ def test_a_log_past_the_limit_is_refused_unread(tmp_path: Path) -> None:
     assert said == "a.jsonl: it has more than 1,073,741,824 bytes, so it must be another file."
 
 
+@pytest.mark.slow
 def test_lines_with_a_wrong_value_anywhere_never_end_in_a_traceback(tmp_path: Path) -> None:
     """Every field of every line, replaced by values of all types, seeded."""
     from thinwire_cli.report import page

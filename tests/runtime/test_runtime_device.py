@@ -97,6 +97,7 @@ SETTINGS = {
 QUICK = ("topk_qsgd_gather", "sign_server", "thinning", "downlink")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -116,6 +117,7 @@ def test_a_model_on_a_device_ends_in_the_bits_of_one_on_the_host(settings: dict)
         assert torch.equal(a, b)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "overlap",
     [{"late": 1}, {"late": 2, "fragments": 2, "residual": "bfloat16"}, {"outer_on": "cpu"}],
@@ -145,6 +147,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -206,6 +209,7 @@ def test_another_table_may_be_forced_on_a_device(table: str) -> None:
         assert torch.equal(a, b)
 
 
+@pytest.mark.slow
 def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     k = 5
     settings = {"compressor": tw.TopK(k=k, scope="global") >> tw.QSGD(bits=4), **FEEDBACK}
@@ -220,6 +224,7 @@ def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     assert sum(sizes) < 2 * 2 * 4 * D / 4
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("C", "most"),
     [
@@ -247,6 +252,7 @@ DEFAULT = tw.qsparse_local_sgd()
 RAGGED = ((20, 15), (0,), (7,), (190,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("N", "round"),
     [
@@ -360,6 +366,7 @@ def test_a_refused_round_has_written_nothing_on_a_device() -> None:
         assert all(torch.equal(a, b) for a, b in zip(kept, ends(cluster), strict=True))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 def test_half_precision_rounds_in_place_are_those_of_the_host(dtype: torch.dtype) -> None:
     ended = []
@@ -403,7 +410,7 @@ QUANTIZERS = [
 ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1, in_ci=3)
 @pytest.mark.parametrize("Q", QUANTIZERS, ids=repr)
 def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> None:
     spans = Spans(("a", "b"), ((40,), (30,)))

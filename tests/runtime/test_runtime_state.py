@@ -88,7 +88,7 @@ def maker(inner, **arguments):
     return lambda seed: Run(N, inner, lambda: net(seed), **arguments)
 
 
-@pytest.mark.sample(12)
+@pytest.mark.sample(2, in_ci=36)
 @pytest.mark.parametrize("outer", OUTERS, ids=repr)
 @pytest.mark.parametrize("name", PRESETS)
 @pytest.mark.parametrize("inner", [adam, momentum])
@@ -102,6 +102,7 @@ def test_every_preset_resumes_in_the_same_bits_from_any_step(inner, name, outer)
     resumes(maker(inner, **{**PRESETS[name], "outer": outer}))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -55,6 +55,7 @@ def test_both_intervals_are_one_clear_error() -> None:
         tw.Snapshots("runs", every_steps=0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "method",
     [
