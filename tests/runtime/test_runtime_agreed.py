@@ -122,12 +122,14 @@ def test_a_model_that_holds_no_values_yet_is_refused_with_the_way_out() -> None:
 
 @pytest.mark.parametrize("model_first", [True, False])
 @pytest.mark.parametrize("saves_agreed", [True, False])
-def test_a_single_worker_resumes_with_its_local_steps(saves_agreed, model_first) -> None:
+@pytest.mark.parametrize("as_module", [True, False])
+def test_a_single_worker_resumes_with_its_local_steps(as_module, saves_agreed, model_first) -> None:
     def single() -> tuple[nn.Module, tw.LocalSGD]:
         model = nn.Linear(3, 1, bias=False)
         nn.init.zeros_(model.weight)
         model.weight.grad = torch.ones(1, 3)
-        return model, tw.LocalSGD(model, torch.optim.SGD(model.parameters(), lr=1), H=2)
+        given = model if as_module else model.parameters()
+        return model, tw.LocalSGD(given, torch.optim.SGD(model.parameters(), lr=1), H=2)
 
     model, optimizer = single()
     for _ in range(3):

@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from thinwire.transport import waits
+from thinwire.transport import barriers, waits
 from thinwire.transport.barriers import Barriers, current_collective
 
 
@@ -31,6 +31,27 @@ def test_it_names_the_ranks_that_are_elsewhere_and_again_after_twice_the_time(ca
         for seconds in (30, 60)
         for rank in (0, 1)
     ]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_wait_is_logged_though_the_store_is_lost(caplog, monkeypatch, hangs) -> None:
+    monkeypatch.setattr(barriers, "ANSWER", 0.05)
+    over = threading.Event()
+
+    class Lost:
+        def set(self, *_) -> None:
+            raise RuntimeError("Broken pipe")
+
+        def check(self, *_) -> None:
+            over.wait(30 * hangs)
+            raise RuntimeError("Connection reset by peer")
+
+    rank = Barriers(Lost(), 0, 2)
+    for _ in range(31):
+        rank.look(("in barrier()", 1), 1.0, 30.0)
+    over.set()
+    (line,) = caplog.messages
+    assert line.endswith("has waited 30 s for rank 1; the rendezvous store does not answer")
 
 
 def test_many_short_waits_are_no_long_one(caplog) -> None:

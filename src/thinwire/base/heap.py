@@ -39,7 +39,8 @@ def objects_of(kind: type[T], made_after: object) -> list[T]:
     Args:
         kind: their class.
         made_after: an object that is as old as those that matter, or older. If it is not frozen,
-            neither are they, and frozen objects are not searched.
+            neither are they, and frozen objects are not searched. To search them freezes all
+            objects that exist now, so that cycles among these are never freed.
     """
     everything = gc.get_objects()
     if not any(held is made_after for held in everything) and gc.get_freeze_count():

@@ -108,9 +108,9 @@ class AgreedModel:
         self_ = ref(self)
         self._worker.unsent.reads_agreed = lambda: (me := self_()) is not None and me.in_states
 
-    def _hook_owners(self) -> None:
+    def _hook_owners(self, even_alone: bool = False) -> None:
         """Finds the modules of parameters that were given alone, as to one of two optimizers."""
-        if not self._hooked and self._worker.has_others:
+        if not self._hooked and (self._worker.has_others or even_alone):
             own = {id(p) for _, p in self._worker.named}
             modules = objects_of(nn.Module, made_after=self._worker.named[0][1])
             held = ((m, own_parameters(m)) for m in modules)
@@ -263,7 +263,7 @@ class AgreedModel:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Restores in the model what this worker had learned when it saved this state."""
-        self._hook_owners()
+        self._hook_owners(even_alone=LEARNED in state)
         self._aside = None
         self._own = Own(state["inner"])
         if not self._worker.members.fixed and not self._each_once:

@@ -241,7 +241,8 @@ def _accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
     if kind is None:
         return None, 0
     # First among young objects; but the Accelerator may be older than the optimizer, and frozen.
-    for older in (inner, kind):
+    made_one = getattr(sys.modules.get("accelerate.state"), "is_initialized", lambda: True)()
+    for older in (inner, kind) if made_one else (inner,):
         for held in objects_of(kind, made_after=older):
             for number, prepared in enumerate(optimizers(held)):
                 if getattr(prepared, "optimizer", None) is inner:

@@ -10,11 +10,14 @@ from __future__ import annotations
 import logging
 import sys
 import threading
+from contextlib import suppress
 from typing import Any
 
 LOG = logging.getLogger("thinwire")
 NOTED = 3.0
 """Seconds inside a collective after which other ranks can see that this one is there."""
+ANSWER = 10.0
+"""Seconds that the store has to tell where the other ranks are."""
 Call = tuple[str, int]
 """Where a rank waits, in words, and a number that tells this call from the next."""
 
@@ -53,16 +56,33 @@ class Barriers:
             return
         self._waited += seconds
         if self._waited >= NOTED and not self.written:
-            self._store.set(_key(self._rank), call[0])
             self.written = True
+            with suppress(RuntimeError):  # The wait is logged without the store, too.
+                self._store.set(_key(self._rank), call[0])
         if self._waited < max(long, 2 * self._named):
             return
         self._named = self._waited
-        absent = [r for r in range(self._size) if r != self._rank and self._place(r) != call[0]]
-        whom = f"for {listed(absent)}" if absent else "although all ranks have called it"
         LOG.warning(
-            "rank %d is %s, and has waited %.0f s %s", self._rank, call[0], self._waited, whom
-        )
+            "rank %d is %s, and has waited %.0f s %s",
+            self._rank, call[0], self._waited, self._whom(call[0]),
+        )  # fmt: skip
+
+    def _whom(self, place: str) -> str:
+        """Returns the ranks that are not in that place, in words."""
+        others = [rank for rank in range(self._size) if rank != self._rank]
+        answers: list[list[int]] = []
+
+        def ask() -> None:
+            with suppress(RuntimeError):
+                answers.append([rank for rank in others if self._place(rank) != place])
+
+        # If the link is down, the store answers nothing until its own timeout.
+        asking = threading.Thread(target=ask, name="thinwire-barriers", daemon=True)
+        asking.start()
+        asking.join(ANSWER)
+        if not answers:
+            return f"for {listed(others)}; the rendezvous store does not answer"
+        return f"for {listed(answers[0])}" if answers[0] else "although all ranks have called it"
 
     def _place(self, rank: int) -> str:
         # `get` would wait for a key that does not exist.

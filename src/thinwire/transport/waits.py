@@ -188,13 +188,14 @@ class Waits:
     def marked(self, place: str) -> Iterator[None]:
         """Watches a `with` block like a collective; of nested blocks, the log names the outer."""
         with self._lock:
-            outer = self._marked
-            self._marked = outer or (place, next(self._marks))
+            if outermost := self._marked is None:
+                self._marked = place, next(self._marks)
             self._start()
         try:
             yield
         finally:
-            self._marked = outer
+            if outermost:
+                self._marked = None
 
     def _start(self) -> None:
         if not self._looks:
