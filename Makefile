@@ -84,9 +84,9 @@ table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the I
 clean:
 	rm -rf .venv .venv-oldest .venv-newest .venv-docs build/docs dist
 
-# uv installs in a fifth of pip's time, but does not read pip's settings. So pip installs torch, of
-# which they may name a CPU build, and all the rest if uv fails, as behind a mirror. Python compiles
-# the few modules that are used when it first imports them.
+# uv is five times as fast as pip, but ignores pip's settings, which may point to a CPU build of torch
+# or to a mirror. So pip installs torch, and takes over if uv fails. No bytecode is compiled here:
+# few of the installed modules are ever imported.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt
 define install
 	@echo "installing into .venv, which takes a minute or more"

@@ -8,7 +8,6 @@ Each figure is how far the resident memory of rank 0 or rank 1 rises during one 
 from __future__ import annotations
 
 import argparse
-import ctypes
 import gc
 import json
 import tempfile
@@ -24,6 +23,7 @@ from real_size import SHAPES, shapes_of, status
 from torch import nn
 
 import thinwire as tw
+from thinwire.base import host
 from thinwire.runs import ran_on
 from thinwire.snapshots.export import export
 
@@ -49,7 +49,7 @@ def measure(rank: int, folder: Path, millions: int) -> None:
     @contextmanager
     def peak(operation: str) -> Iterator[None]:
         gc.collect()
-        ctypes.CDLL(None).malloc_trim(0)  # Memory that the allocator keeps would hide the rise.
+        host._trim()  # Memory that the allocator keeps would hide the rise.
         Path("/proc/self/clear_refs").write_text("5")
         before = status("VmRSS")
         yield

@@ -128,7 +128,6 @@ TABLE = [
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("norm", "bits", "N", "row"), TABLE)
 def test_the_table_of_errors_is_met_within_a_tenth(norm, bits, N, row) -> None:
     C = QSGD(bits=bits, norm=norm, bucket=512, scale="none")
@@ -156,7 +155,6 @@ def test_eight_bits_leave_less_than_two_hundredths(form: str, C: Compressor, mos
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("N", [2, 4, 8, 16])
 def test_two_phase_is_never_less_exact_than_the_ring_at_equal_bytes(N: int) -> None:
     for bits in (4, 8):

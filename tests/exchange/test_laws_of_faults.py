@@ -77,7 +77,6 @@ def test_a_wrong_frame_at_any_yield_is_a_frame_error(exchange: tw.Exchange) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "exchange", [tw.Gather(), tw.Server(root=1), tw.Server(downlink=Sign())], ids=repr
 )

@@ -108,7 +108,6 @@ def test_bodies_step_as_one_after_the_other_would(C: Compressor, how: str) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("how", ["plain", "marked", "touched"])
 def test_runs_of_any_length_are_read_side_by_side(how: str) -> None:
     spans, C = Spans(("w", "v"), ((40_000,), (30_000,))), tw.TopK(k=201) >> tw.Sign()

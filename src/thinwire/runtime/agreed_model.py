@@ -248,7 +248,7 @@ class AgreedModel:
             # Workers that do not wait for this one will have continued by the time it returns.
             return {}
         if not worker.has_others and not worker.ahead:
-            # A single worker's model lacks only local steps, if it is saved inside agreed_model().
+            # A single worker saves only its local steps, which agreed_model() hides; it has none.
             return {}
         tensors = self._aside.own if self._aside else self._tensors()
         held, shared = tensors[: len(worker.named)], tensors[len(worker.named) :]

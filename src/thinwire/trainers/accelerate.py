@@ -240,7 +240,8 @@ def _accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
     kind = getattr(sys.modules.get("accelerate"), "Accelerator", None)
     if kind is None:
         return None, 0
-    # First among young objects; but the Accelerator may be older than the optimizer, and frozen.
+    # The Accelerator may be older than the optimizer, and frozen. Searching frozen objects has a
+    # cost, so it comes second, and only if the program has made an Accelerator.
     made_one = getattr(sys.modules.get("accelerate.state"), "is_initialized", lambda: True)()
     for older in (inner, kind) if made_one else (inner,):
         for held in objects_of(kind, made_after=older):

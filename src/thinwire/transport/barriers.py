@@ -50,8 +50,9 @@ class Barriers:
         """
         before, self._call = self._call, call
         if call is None or call != before:
-            written, self._waited, self._named, self.written = self.written, 0.0, 0.0, False
-            if written:
+            self._waited = self._named = 0.0
+            if self.written:
+                self.written = False
                 self._store.set(_key(self._rank), "")
             return
         self._waited += seconds
