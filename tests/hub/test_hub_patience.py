@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -57,6 +58,23 @@ def test_a_hub_that_can_be_reached_and_never_answers_is_not_waited_for_for_good(
         hub.server.turns.update = stuck
         with pytest.raises(TransportError, match=r"can be reached but has not replied"):
             train(optimizer, model, 1)
+
+
+def test_the_log_is_shown_while_a_worker_waits_to_join(monkeypatch, capsys) -> None:
+    ours = logging.getLogger("thinwire")
+    level = ours.level
+    ours.setLevel(logging.NOTSET)
+    try:
+        with socket.socket() as closed, monkeypatch.context() as patch:
+            closed.bind(("127.0.0.1", 0))
+            # As in a program that has set up no logging.
+            for logger in (logging.getLogger(), ours):
+                patch.setattr(logger, "handlers", [])
+            with pytest.raises(TransportError, match="cannot be reached"):
+                join(f"127.0.0.1:{closed.getsockname()[1]}", worker="a", patience=0.5)
+    finally:
+        ours.setLevel(level)
+    assert capsys.readouterr().err.startswith("thinwire: worker 'a': the hub at 127.0.0.1:")
 
 
 def test_no_wait_for_a_word_is_without_a_bound() -> None:

@@ -16,6 +16,7 @@ from torch import nn
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.arguments import of_kind
+from thinwire.base.log import show_log
 from thinwire.base.schedules import Timed, check_schedule, schedule_json
 from thinwire.compress import SPARSE, Compressor, compressor_of
 from thinwire.errors import ConfigError
@@ -161,6 +162,7 @@ class HubGroup(Group):
     def settings_for(self, options: Options) -> Settings:
         """Returns the hub's settings, with those that are each worker's own."""
         chosen = _chosen(options)
+        show_log()  # The next line may wait for the hub, and the log says why.
         theirs = self._line.settings()
         hub = HubSettings.from_dict(theirs)
         if (outer := options["outer"]) not in (None, Adopt(), Average(), hub.exchange.outer):

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans
-from thinwire.base.schedules import H_at, Timed
+from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Timed
 from thinwire.base.units import format_size
 from thinwire.compress import ByTensor, Compressor, TwoLevel
 from thinwire.replica.settings import Settings
@@ -41,12 +41,9 @@ class Summarized(Protocol):
 def announce(run: Summarized, workers: str) -> Summary:
     """Logs what `workers`, such as "4 workers", are about to send, and later what they sent."""
     settings, d = run.settings, run.spans.d
-    H, C = H_at(settings.H, 0), settings.compressor
+    when, C = round_length(settings.H), settings.compressor
     first, later = (format_size(expected_bytes(c, run.spans)) for c in (C.in_round(0), C.settled))
     size = later if first == later else f"{first}, falling to {later} by round {C.changes[-1]}"
-    when = (
-        f"{settings.H.seconds:g} seconds" if isinstance(settings.H, Timed) else f"{H} local steps"
-    )
     about = "up to" if _may_shrink_much(C, run.spans) else "about"
     LOG.info(
         "%s train %s parameters. After every %s each sends an update of %s %s; "
@@ -56,6 +53,24 @@ def announce(run: Summarized, workers: str) -> Summary:
     summary = Summary(run)
     finalize(run, summary.ended, run.stats, os.getpid())
     return summary
+
+
+def round_length(H: HSchedule) -> str:
+    """Returns how long a round is, as it stands behind "after every".
+
+    Example:
+        >>> [round_length(H) for H in (1, 16, RandomGaps(8), Timed(seconds=60))]
+        ['local step', '16 local steps', '1 to 8 local steps', '60 seconds']
+        >>> round_length(((0, 1), (100, 8))), round_length(lambda round: 4 + round)
+        ('local step (H changes later)', '4 local steps (H changes later)')
+    """
+    if isinstance(H, Timed):
+        return f"{H.seconds:g} seconds"
+    first = H_at(H, 0)
+    steps = "local step" if first == 1 else f"{first} local steps"
+    if isinstance(H, RandomGaps):
+        return steps if first == 1 else f"1 to {steps}"
+    return steps if isinstance(H, int) else f"{steps} (H changes later)"
 
 
 def expected_bytes(C: Compressor, spans: Spans) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import time
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,7 +27,7 @@ PATIENCE = 180.0
 
 def demo_hub(
     updates: Annotated[
-        int, typer.Option(min=30, help="Number of updates after which the demo ends.")
+        int, typer.Option(min=30, help="The least number of updates before the demo ends.")
     ] = 600,
     seed: Annotated[
         int, typer.Option(min=0, help="Seed of the data split, the model and the order of images.")
@@ -90,19 +91,21 @@ def play(updates: int, seed: int, run: RunLog, drawn: Bars) -> dict[str, Any]:
             drawn.finish("starting", f"a hub on {local.address}")
             for name in names:
                 local.start_worker(name)
-            _reach(local, updates // 4, drawn, "three workers")
+            _reach(local, updates // 4, names, drawn, "three workers")
             local.kill_worker(names[1])
             run.write("killed", who=names[1])
-            _reach(local, updates // 2, drawn, f"{names[1]} was killed; two workers train")
+            others = [names[0], names[2]]
+            _reach(local, updates // 2, others, drawn, f"{names[1]} was killed; two workers train")
             local.start_worker(names[1])
             run.write("returned", who=names[1])
-            _reach(local, updates * 3 // 4, drawn, f"{names[1]} is back; three workers train")
+            back = "is back; three workers train"
+            _reach(local, updates * 3 // 4, names, drawn, f"{names[1]} {back}")
             before = _status(local)
             local.kill_hub()
             run.write("killed", who="hub")
             local.start_hub()
             run.write("returned", who="hub")
-            _reach(local, updates, drawn, "the hub was killed and is back; three workers train")
+            _reach(local, updates, names, drawn, f"the hub was killed and {back}")
             local.stop_workers()
             local.settled()
             after = _status(local)
@@ -112,7 +115,7 @@ def play(updates: int, seed: int, run: RunLog, drawn: Bars) -> dict[str, Any]:
         up, down = (before[k] + after[k] for k in ("bytes_up", "bytes_down"))
         return {
             "workers": len(names),
-            "updates": {w["name"]: w["sequence"] for w in after["workers"]},
+            "updates": dict(sorted(_updates(after).items())),
             "sent": sent,
             "acknowledged": acknowledged,
             "applied": after["applied"],
@@ -191,14 +194,32 @@ def show(result: dict[str, Any]) -> None:
         raise ThinwireError("an update was lost or applied twice; please report this")
 
 
-def _reach(local: LocalHub, applied: int, drawn: Bars, note: str) -> None:
-    until = time.monotonic() + PATIENCE
+def _reach(local: LocalHub, applied: int, names: list[str], drawn: Bars, note: str) -> None:
+    """Waits until the hub has applied so many updates, and a new one of each of these workers."""
     drawn.add(note, 0)
-    while (known := _status(local)["applied"]) < applied:
-        if time.monotonic() > until:
-            raise ThinwireError(f"the hub applied fewer than {applied} updates in {PATIENCE:g} s")
-        time.sleep(0.1)
+    known = 0
+    while known < applied:
+        # A worker takes seconds to start, in which the others alone could reach the number.
+        for name in names:
+            known = _after_an_update_of(local, name)["applied"]
     drawn.finish(note, f"{known} updates applied")
+
+
+def _after_an_update_of(local: LocalHub, name: str) -> dict[str, Any]:
+    """Returns the hub's status once it has this worker's next update."""
+    until = time.monotonic() + PATIENCE
+    before = _updates(_status(local))[name]
+    while _updates(status := _status(local))[name] == before:
+        if (code := local.workers[name].poll()) is not None:
+            raise ThinwireError(f"{name} has ended by itself, with exit code {code}")
+        if time.monotonic() > until:
+            raise ThinwireError(f"the hub got no update of {name} in {PATIENCE:g} s")
+        time.sleep(0.05)
+    return status
+
+
+def _updates(status: dict[str, Any]) -> Counter[str]:
+    return Counter({worker["name"]: worker["sequence"] for worker in status["workers"]})
 
 
 def _status(local: LocalHub) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import multiprocessing
 import os
 import signal
@@ -103,6 +104,8 @@ def train_worker(job: WorkerJob, pipe: Connection) -> None:
     stopped: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, frame: stopped.append(number))
     torch.set_num_threads(1)
+    # Workers share their launcher's screen, and the kills that they would warn of are intended.
+    logging.getLogger("thinwire").setLevel(logging.ERROR)
     digits = Digits(job.data, job.rank, job.N, job.seed)
     model = network(job.seed)
     inner = torch.optim.SGD(model.parameters(), lr=job.lr)
@@ -204,8 +207,7 @@ class LocalHub:
         try:
             port = reader.recv()[1]
         except EOFError:
-            log = Path(self.hub_job.log)
-            raise ThinwireError(f"the hub ended while it was starting; see {log}") from None
+            raise ThinwireError("the hub ended while it was starting; its error is above") from None
         host = self.hub_job.listen.rpartition(":")[0]
         self.hub_job = replace(self.hub_job, listen=f"{host}:{port}")
 
