@@ -23,6 +23,7 @@ from thinwire.hub.access import AccessControl
 from thinwire.hub.hub_pb2 import Down, Hello, Up
 from thinwire.hub.server import HubServer, Limits
 from thinwire.hub.settings import HubSettings
+from thinwire.replica.parameters import named_parameters
 
 SETTINGS = HubSettings(
     H=2,
@@ -42,7 +43,8 @@ class Live:
     def __init__(self, folder: Path, listen: str = "127.0.0.1:0", **more: Any) -> None:
         settings = more.pop("settings", SETTINGS)
         self.metrics = more.pop("metrics", None)
-        model = list((more.pop("model", None) or net()).named_parameters())
+        # As `thinwire hub` does it: frozen parameters are not the hub's.
+        model = named_parameters(more.pop("model", None) or net())
         self.server = HubServer(settings, model, folder, **more)
         self.listen, self.port = listen, 0
         self._ready = threading.Event()
