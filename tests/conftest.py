@@ -15,8 +15,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from hypothesis import settings
 
 gc.set_threshold(50_000)  # Collecting the tests makes a million objects that all stay.
+
+# The same examples in every run, however long each takes on a busy machine.
+settings.register_profile("seeded", derandomize=True, deadline=None, database=None)
+settings.load_profile("seeded")
 
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"

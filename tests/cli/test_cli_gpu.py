@@ -66,7 +66,7 @@ def parts_in_this_process(monkeypatch: pytest.MonkeyPatch, *given: Part) -> None
         Part, "target", property(lambda self: f"cli.test_cli_gpu:{self.name}"), raising=True
     )
     folder = os.path.dirname(os.path.dirname(__file__))
-    monkeypatch.setitem(os.environ, "PYTHONPATH", folder)
+    monkeypatch.setenv("PYTHONPATH", folder, prepend=os.pathsep)
 
 
 @pytest.mark.network

@@ -25,6 +25,7 @@ def main(
     group = Quorum(
         address, N=4, name=name, deadline=10.0, host="127.0.0.1", mean="configured", key=key
     )
+    print("joining", flush=True)
     optimizer = tw.LocalSGD(
         model, inner, H=H, compressor=tw.TopK(density=0.1), exchange=tw.Gather(), group=group,
         late=late, fragments=fragments,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
 
 import pytest
+from ports import free_port
 
 from thinwire.base.encryption import make_key_file
 from thinwire.elastic import Lighthouse
@@ -20,57 +20,54 @@ PROGRAM = Path(__file__).parent / "elastic_program.py"
 SITE_PROGRAM = Path(__file__).parent / "elastic_site_program.py"
 
 
-@pytest.mark.network
-def test_a_worker_of_other_settings_is_refused_and_the_others_end_in_the_same_bits() -> None:
+def three_and_a_stranger(usual: list[str], strange: list[str]) -> list[tuple[int, str, str]]:
+    """Runs three workers and a fourth with other arguments; returns codes, outputs and errors."""
+    workers: list[subprocess.Popen[str]] = []
+
+    def start(number: int, arguments: list[str]) -> subprocess.Popen[str]:
+        worker = subprocess.Popen(
+            [sys.executable, PROGRAM, address, f"w{number}", *arguments],
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+            env={**environment(), "RUST_LOG": "off"},
+        )  # fmt: skip
+        workers.insert(number, worker)
+        return worker
+
     with Lighthouse(min_replicas=3, wait=10.0, bind="127.0.0.1:0") as lighthouse:
         address = f"http://127.0.0.1:{lighthouse.address.rpartition(':')[2]}"
-        workers = [
-            subprocess.Popen(
-                [sys.executable, PROGRAM, address, f"w{n}", str(2 if n < 3 else 4), "6"],
-                stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-                env={**environment(), "RUST_LOG": "off"},
-            )
-            for n in range(4)
-        ]  # fmt: skip
         try:
+            # It comes first: else the others could be done before it has started.
+            assert start(3, strange).stdout.readline() == "joining\n"
+            for number in range(3):
+                start(number, usual)
             ends = [worker.communicate(timeout=120) for worker in workers]
         finally:
             for worker in workers:
                 worker.kill()
                 worker.wait()
-    digests = {out.strip() for out, _ in ends[:3]}
-    assert [worker.returncode for worker in workers[:3]] == [0, 0, 0], ends
-    assert len(digests) == 1
-    assert digests.pop().startswith("digest")
-    assert workers[3].returncode == 1
-    assert "differs from rank" in ends[3][1]
-    assert "H: 4 against 2" in ends[3][1]
+    return [(worker.returncode, *end) for worker, end in zip(workers, ends, strict=True)]
+
+
+@pytest.mark.network
+def test_a_worker_of_other_settings_is_refused_and_the_others_end_in_the_same_bits() -> None:
+    ends = three_and_a_stranger(["2", "6"], ["4", "6"])
+    assert [code for code, _, _ in ends] == [0, 0, 0, 1], ends
+    (digest,) = {out.splitlines()[-1] for _, out, _ in ends[:3]}
+    assert digest.startswith("digest")
+    assert "differs from rank" in ends[3][2]
+    assert "H: 4 against 2" in ends[3][2]
 
 
 @pytest.mark.network
 def test_a_worker_with_another_key_is_refused_and_the_others_train_on(tmp_path: Path) -> None:
-    for name in ("run.key", "old.key"):
-        make_key_file(tmp_path / name)
-    keys = [tmp_path / ("run.key" if n < 3 else "old.key") for n in range(4)]
-    with Lighthouse(min_replicas=3, wait=10.0, bind="127.0.0.1:0") as lighthouse:
-        address = f"http://127.0.0.1:{lighthouse.address.rpartition(':')[2]}"
-        workers = [
-            subprocess.Popen(
-                [sys.executable, PROGRAM, address, f"w{n}", "2", "6", "0", "1", str(key)],
-                stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-                env={**environment(), "RUST_LOG": "off"},
-            )
-            for n, key in enumerate(keys)
-        ]  # fmt: skip
-        try:
-            ends = [worker.communicate(timeout=120) for worker in workers]
-        finally:
-            for worker in workers:
-                worker.kill()
-                worker.wait()
-    assert [worker.returncode for worker in workers] == [0, 0, 0, 1], ends
-    assert len({out.strip() for out, _ in ends[:3]}) == 1
-    assert "has another key than all others" in ends[3][1]
+    keys = [tmp_path / "run.key", tmp_path / "old.key"]
+    for key in keys:
+        make_key_file(key)
+    ends = three_and_a_stranger(*(["2", "6", "0", "1", str(key)] for key in keys))
+    assert [code for code, _, _ in ends] == [0, 0, 0, 1], ends
+    (digest,) = {out.splitlines()[-1] for _, out, _ in ends[:3]}
+    assert digest.startswith("digest")
+    assert "has another key than all others" in ends[3][2]
 
 
 @pytest.mark.network
@@ -147,9 +144,7 @@ class Site:
     """Two processes that hold one replica together."""
 
     def __init__(self, name: str, folder: Path, *arguments: str) -> None:
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = str(free.getsockname()[1])
+        port = str(free_port())
         self.files = [folder / f"{name}-{rank}-{port}" for rank in range(2)]
         self.ranks = []
         place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": "2"}
@@ -181,7 +176,8 @@ def test_a_site_that_loses_a_rank_ends_and_returns_whole(tmp_path: Path) -> None
         given = tmp_path, address, str(tmp_path / "last")
         try:
             sites += [Site(f"site-{number}", *given) for number in range(3)]
-            sites[2].await_round(3)
+            for site in sites:
+                site.await_round(3)
             sites[2].ranks[1].kill()
             assert sites[2].ranks[0].wait(timeout=120) != 0
             alone = int(sites[0].said("round")[-1]) + 3

@@ -33,6 +33,7 @@ from live_hub import (
     net,
     train,
 )
+from test_hub_places import until
 
 import thinwire as tw
 from thinwire.errors import ConfigError, NonFiniteError, TransportError
@@ -123,7 +124,7 @@ def test_snapshots_take_the_journals_place_while_it_serves(tmp_path: Path) -> No
         optimizer, model = join(hub, worker="a")
         for step in range(8):
             train(optimizer, model, 3, step)
-            time.sleep(0.1)
+            until(lambda: hub.server.journal.size <= 500 and hub.server._snapshot is None)
         assert hub.server.journal.generation > 1
         assert len(list(tmp_path.glob("journal-*"))) <= 2
         state = copy.deepcopy(hub.state)

@@ -190,13 +190,18 @@ def test_a_worker_returns_to_a_hub_with_other_memory(tmp_path: Path) -> None:
 
 @pytest.mark.network
 def test_a_worker_that_is_dropped_without_a_word_is_gone_from_its_hub(tmp_path: Path) -> None:
+    def beats() -> set[threading.Thread]:
+        return {t for t in threading.enumerate() if t.name == "thinwire-beat"} - of_other_tests
+
+    of_other_tests = set(threading.enumerate())
     with live(tmp_path, limits=Limits(timeout=1.0)) as hub:
         optimizer, _ = join(hub, worker="a")
         assert hub.server.core.live == 1
+        assert beats()
         del optimizer
         gc.collect()
         until(lambda: hub.server.core.live == 0)
-        until(lambda: not any(t.name == "thinwire-beat" for t in threading.enumerate()))
+        until(lambda: not beats())
 
 
 def test_a_token_is_not_shown() -> None:

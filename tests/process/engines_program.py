@@ -507,12 +507,13 @@ def gossip(folder: Path) -> None:
     reports: list[tw.RoundReport] = []
     optimizer = shell(model, None, on_round=reports.append, **tw.qprsgd_gossip(H=1))
     train(model, optimizer, rank, 2)
-    began = time.monotonic()
     if rank == 2:
         time.sleep(LATE)
+    began = time.monotonic()  # All processes of a machine read the same clock.
     train(model, optimizer, rank, 2, first=2)
     result: Result = {
-        "waited": time.monotonic() - began,
+        "began": began,
+        "ended": time.monotonic(),
         "anchor": optimizer.anchor.clone(),
         "lost": sum(r.lost for r in reports),
     }

@@ -38,8 +38,8 @@ def test_a_late_neighbour_is_waited_for_and_changes_no_bit(ranks) -> None:
         there, ctx = result["anchor"], shells[rank].anchor
         assert torch.equal(there.view(torch.int32), ctx.view(torch.int32)), rank
         assert result["lost"] == 0
-    neighbours = [r for r in range(N) if r in (1, 3)]
-    assert all(ranks[r]["waited"] > 0.8 * program.LATE for r in neighbours)
+    for neighbour in (ranks[1], ranks[3]):
+        assert neighbour["began"] < ranks[2]["began"] < neighbour["ended"]
 
 
 def test_a_dead_neighbour_is_lost_by_name_and_nobody_hangs(ranks) -> None:

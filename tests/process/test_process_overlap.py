@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 import time
@@ -12,6 +11,7 @@ from typing import Any
 import overlap_program as program
 import pytest
 import torch
+from ports import free_port
 from torch import nn
 
 import thinwire as tw
@@ -21,9 +21,7 @@ pytestmark = [pytest.mark.network, pytest.mark.xdist_group("overlap")]
 
 
 def start(argument: str) -> list[subprocess.Popen[str]]:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = str(free.getsockname()[1])
+    port = str(free_port())
     place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": str(N)}
     return [
         subprocess.Popen(

@@ -104,14 +104,14 @@ def test_a_simulation_has_no_clock(monkeypatch) -> None:
 
 
 def wait_for(rank: int, N: int, args: dict, say) -> None:
-    """Trains until told otherwise; says what its log says, and what it raises."""
+    """Trains until rank 1 stops; says what its log says from then on, and what it raises."""
     import torch
+    import torch.distributed as dist
 
     class Emit(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             say("log", text=record.getMessage())
 
-    logging.getLogger("thinwire").addHandler(Emit())
     model = torch.nn.Linear(4, 2)
     watch = tw.Watch(deadline=tw.Deadline(least=0.3, hard=args["hard"]))
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -124,8 +124,12 @@ def wait_for(rank: int, N: int, args: dict, say) -> None:
             model(torch.ones(1, 4) + rank).sum().backward()
             began = time.monotonic()
             optimizer.step()
-            if optimizer.round in (10, 11):
-                say("round", number=optimizer.round)
+            if optimizer.round == 10:
+                # Between two rounds: amid one, another rank could rightly be waited for too.
+                dist.barrier()
+                logging.getLogger("thinwire").addHandler(Emit())
+                if rank == 1:
+                    os.kill(os.getpid(), signal.SIGSTOP)
     except tw.TransportError as error:
         took = time.monotonic() - began
         say("raised", kind=type(error).__name__, text=str(error), after=took)
@@ -139,15 +143,12 @@ def test_a_stopped_rank_is_named_after_the_deadline_and_ends_the_run_after_the_h
 ) -> None:
     path = os.pathsep.join((str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")))
     monkeypatch.setenv("PYTHONPATH", path)
-    hard, pids, logs, raised, stopped = 3.0, {}, {}, {}, False
+    hard, pids, logs, raised = 3.0, {}, {}, {}
     with LocalGroup(3, "test_runtime_late:wait_for", {"hard": hard}) as ranks:
         for message in ranks.messages():
             rank = message["rank"]
             if message["event"] == "pid":
                 pids[rank] = message["number"]
-            elif message["event"] == "round" and rank == 1 and not stopped:
-                stopped = True
-                os.kill(pids[1], signal.SIGSTOP)
             elif message["event"] == "log":
                 logs.setdefault(rank, message["text"])
             elif message["event"] == "raised":

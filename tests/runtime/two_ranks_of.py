@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
 
+from ports import free_port
+
 
 def two_ranks_of(name: str) -> list[dict]:
     """Returns what each of two ranks of a program of this folder printed, and its last lines."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     where = {
         **os.environ, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2",
         "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1",

@@ -68,7 +68,10 @@ def main() -> None:
                 # Whole or not there: the test reads it as soon as it appears.
                 (out / "pid.part").write_text(str(os.getpid()))
                 (out / "pid.part").replace(out / "pid")
-                time.sleep(1.0)
+                until = time.monotonic() + 100
+                while not snapshots._stop_signal:
+                    assert time.monotonic() < until, "no signal came"
+                    time.sleep(0.01)
             worker.backward()
             worker.optimizer.step()
             worker.schedule.step()
