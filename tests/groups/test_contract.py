@@ -11,6 +11,7 @@ import pytest
 import torch
 from contract import REFUSED, TABLE, YES, cell, markdown
 from ways import net, run_of
+from with_minio import bucket_for
 
 import thinwire as tw
 from thinwire.base.store import open_store
@@ -56,7 +57,7 @@ def test_the_isotropic_step_keeps_replicas_equal(way, promise, tmp_path) -> None
     assert first == second
     assert first["spread"] < 3
     if way == "bucket":
-        _, model = newest_model(open_store(tmp_path / "bucket"))
+        _, model = newest_model(open_store(*bucket_for(tmp_path / "bucket")))
         assert model["1.weight"].tolist() == first["weight"]
 
 
