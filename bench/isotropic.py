@@ -16,7 +16,7 @@ from pathlib import Path
 
 import torch
 from published import publish
-from real_size import shapes_of, status
+from real_size import shapes_of, watch_peak
 from torch import nn
 
 import thinwire as tw
@@ -68,8 +68,7 @@ def outer_step(tile: int, device: torch.device) -> tuple[float, float]:
         torch.cuda.reset_peak_memory_stats(device)
         before, peak = torch.cuda.memory_allocated(device), torch.cuda.max_memory_allocated
     else:
-        Path("/proc/self/clear_refs").write_text("5")
-        before, peak = status("VmRSS"), lambda: status("VmHWM")
+        before, peak = 0, watch_peak()
     took = seconds(lambda: outer.shape_direction(direction, spans), device)
     return BLOCKS * took, (peak() - before) / (4 * max(spans.sizes))
 

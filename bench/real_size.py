@@ -96,6 +96,13 @@ def status(field: str) -> int:
     return next(1024 * int(line.split()[1]) for line in lines if line.startswith(field))
 
 
+def watch_peak() -> Callable[[], int]:
+    """Returns a function that tells by how many bytes resident memory has risen at most since."""
+    Path("/proc/self/clear_refs").write_text("5")  # Linux forgets the peak so far.
+    before = status("VmRSS")
+    return lambda: status("VmHWM") - before
+
+
 def seconds(act: Callable[[], object]) -> float:
     began = time.perf_counter()
     act()
@@ -125,13 +132,12 @@ def one_rank(size: int, method: str) -> dict[str, Any]:
     cpu.warm()
     fixed, own = status("VmRSS") - bare, Changing(shapes_of(size), rank)
     own.change()
-    Path("/proc/self/clear_refs").write_text("5")
-    before, optimizer, times = status("VmRSS"), own.optimizer(method), []
+    rise, optimizer, times = watch_peak(), own.optimizer(method), []
     for _ in numbered([optimizer]):
         own.change()
         dist.barrier()
         times.append(seconds(optimizer.sync))
-    peak = status("VmHWM") - before
+    peak = rise()
     dist.barrier()
     # Into the anchor, which the model equals now: no further vector is needed.
     copy = copy_seconds(list(own.model.parameters()), optimizer.worker.state.anchor)

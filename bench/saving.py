@@ -19,7 +19,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from published import publish
-from real_size import SHAPES, shapes_of, status
+from real_size import SHAPES, shapes_of, watch_peak
 from torch import nn
 
 import thinwire as tw
@@ -49,11 +49,10 @@ def measure(rank: int, folder: Path, millions: int) -> None:
     @contextmanager
     def peak(operation: str) -> Iterator[None]:
         gc.collect()
-        host._trim()  # Memory that the allocator keeps would hide the rise.
-        Path("/proc/self/clear_refs").write_text("5")
-        before = status("VmRSS")
+        host.trim()  # Memory that the allocator keeps would hide the rise.
+        rise = watch_peak()
         yield
-        found[operation] = (status("VmHWM") - before) / d
+        found[operation] = rise() / d
 
     with tw.Snapshots(folder / "run", every=1000) as snapshots:
         snapshots.resume(model, optimizer)

@@ -250,12 +250,12 @@ def _taken(size: int) -> Memory:
     before = free_bytes()
     _shrink_to(max(SPARE, before - rounded))
     if before - free_bytes() > TRIM:
-        _trim()
+        trim()
     # NumPy asks for huge pages and torch does not: that is 512 times fewer faults on first touch.
     return np.empty(rounded, np.uint8)
 
 
-def _trim() -> None:
+def trim() -> None:
     """Makes glibc return freed memory to the system: it keeps pieces of up to 32 MiB otherwise."""
     with suppress(AttributeError, OSError, TypeError):
         ctypes.CDLL(None).malloc_trim(0)
