@@ -29,6 +29,7 @@ def test_a_group_made_after_the_optimizer_is_found(told: list[dict]) -> None:
     [
         ("wrapped", "model.module"),
         ("wrapped_later", "model.module"),
+        ("wrapped_and_frozen", "model.module"),
         ("saves_amid", "optimizer.agreed_model()"),
     ],
 )

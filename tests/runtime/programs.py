@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import pickle
@@ -58,6 +59,12 @@ def main() -> None:
         model = torch.nn.parallel.DistributedDataParallel(bare)
         step(model, optimizer, 2)
 
+    def wrapped_and_frozen() -> None:
+        model = torch.nn.parallel.DistributedDataParallel(line())
+        gc.freeze()
+        step(model, made(model)[1], 2)
+        gc.unfreeze()
+
     def steps_inner() -> None:
         model = line()
         inner, _optimizer = made(model)
@@ -84,8 +91,8 @@ def main() -> None:
         (model.state_dict(), optimizer.state_dict())
         step(model, optimizer)
 
-    programs = wrapped, wrapped_later, steps_inner, saves_amid, saves_agreed_amid, saves_all_amid
-    for program in programs:
+    wraps = wrapped, wrapped_later, wrapped_and_frozen
+    for program in (*wraps, steps_inner, saves_amid, saves_agreed_amid, saves_all_amid):
         found[program.__name__] = heard(program)
     model = line()
     _, optimizer = made(model)
