@@ -197,7 +197,8 @@ def test_an_error_in_one_ranks_codec_stops_the_round_of_all(monkeypatch) -> None
 
 def meshed(name: str) -> Setting:
     exchange, compressor = EXCHANGES[name]
-    return Setting(exchange, compressor, shards=2, books=False)
+    lossy = "mended" if name in ("gossip", "choco") else None
+    return Setting(exchange, compressor, lossy=lossy, shards=2, books=False)
 
 
 def run_all(name: str, each: int = 1) -> int:
@@ -225,6 +226,11 @@ def check_untorn(group: Group, calm: Group, fault: Fault) -> None:
     # What some rank has taken up, all had done.
     if fault.what == "dies" and max(rounds) > calm.rounds[fault.rank][fault.at]:
         assert had_said_done(calm, fault), (fault, rounds)
+    if fault.what == "lost" and not group.errors:
+        # Gossip goes on without a message and repairs that later. A site is still one replica.
+        assert group.setting.lossy, (fault, "a message was lost, and nobody noticed")
+        assert all(torch.equal(*group.params[one], *group.params[one + 1]) for one in (0, 2)), fault
+        return
     for rank, held in enumerate(group.held):
         for mine, theirs in zip(held, calm.held[rank], strict=False):
             assert torch.equal(mine["anchor"], theirs["anchor"]), (fault, rank)
@@ -240,6 +246,15 @@ def had_said_done(calm: Group, fault: Fault) -> bool:
     last = [at for at, round in enumerate(rounds) if round == rounds[fault.at]][-4:]
     says = last[1] if fault.rank < 2 else last[0]
     return fault.at > says or (fault.at == says and fault.n > 0)
+
+
+@pytest.mark.parametrize("what", ["lost", "wrong"])
+@pytest.mark.parametrize("first", [0, 2])
+def test_a_damaged_hello_inside_a_site_ends_the_start_on_all_ranks(first: int, what: str) -> None:
+    group = Group(meshed("gather"), 2, 1, [Fault(first, 0, what)])
+    assert set(group.errors) == {0, 1, 2, 3}
+    for error in group.errors.values():
+        assert "in one site, rank 0 cannot read the hello of rank 1" in str(error)
 
 
 @pytest.mark.slow

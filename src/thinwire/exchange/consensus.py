@@ -131,7 +131,7 @@ def decide(
         max_bytes: the most bytes that a rank sends.
 
     Raises:
-        FrameError: rank 0's answer cannot be read.
+        FrameError: rank 0's answer cannot be read, or a `strict` judge could not read a rank's.
 
     Price: 2 steps; each worker sends one short frame and receives one.
     """
@@ -156,6 +156,23 @@ def decide(
         raise FrameError(
             f"frame from rank {ROOT}, {where}: cannot read the result of comparing the ranks"
         )
+    return checked_verdict(verdict)
+
+
+def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
+    """Returns a judge for decisions that need every rank's info: a damaged one fails all ranks."""
+
+    def judged(infos: list[Info]) -> Info:
+        problem = first_problem(infos)["problem"]
+        return judge(infos) if problem is None else {"unreadable": problem}
+
+    return judged
+
+
+def checked_verdict(verdict: Info) -> Info:
+    """Returns a verdict; raises a FrameError if a `strict` judge could not give one."""
+    if "unreadable" in verdict:
+        raise FrameError(f"the ranks cannot be compared: {verdict['unreadable']}")
     return verdict
 
 
@@ -419,10 +436,11 @@ def compare(held: Held, ctx: RoundContext) -> CommCoroutine[None]:
 
     Raises:
         DivergedError: it names the ranks that differ from the majority, and the first tensor.
+        FrameError: a rank's hashes were damaged on their way.
     """
     own = {name: digests(tensor, spans) for name, (tensor, spans) in held.items()}
     at = ctx.address(ctx.rank, WATCH_PART)
-    verdict = yield from decide({"held": own}, first_difference, at, ctx.N, HELLO_BOUND)
+    verdict = yield from decide({"held": own}, strict(first_difference), at, ctx.N, HELLO_BOUND)
     if verdict["ranks"]:
         spans = held[verdict["name"]][1] if verdict["name"] in held else ctx.spans
         raise DivergedError(verdict["ranks"], _named(verdict, spans), ctx.round)

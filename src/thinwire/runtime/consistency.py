@@ -23,6 +23,7 @@ from thinwire.exchange.consensus import (
     SHORT,
     Held,
     Info,
+    checked_verdict,
     compare,
     decide,
     digest,
@@ -64,7 +65,7 @@ def decide_together(
     part = yield from worker.fail_together(decide(own, lambda infos: {"all": infos}, at, N, most))
     site = yield from all_in_site(part, worker.site, worker.at_site)
     everybody = [info for each in zip(*(p["all"] for p in site), strict=True) for info in each]
-    return dict(json.loads(json.dumps(judge(everybody))))
+    return checked_verdict(json.loads(json.dumps(judge(everybody))))
 
 
 def mean_of(worker: Worker, own: Tensor, place: Place | None = None) -> CommCoroutine[Tensor]:

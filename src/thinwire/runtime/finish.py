@@ -11,7 +11,7 @@ from dataclasses import replace
 from thinwire.base import flat, piecewise
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.chain import broadcast
-from thinwire.exchange.consensus import Info
+from thinwire.exchange.consensus import Info, strict
 from thinwire.replica.membership import Place
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import checksum_of, decide_together, mean_of
@@ -28,7 +28,8 @@ def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[b
         place: its place among the workers that end together.
     """
     info = {"written": written, "sum": checksum_of(worker.params, worker.device)}
-    way = (yield from decide_together(worker, info, judge, worker.round, place=place))["way"]
+    verdict = yield from decide_together(worker, info, strict(judge), worker.round, place=place)
+    way = verdict["way"]
     if way == "round":
         return False
     if way == "differ":
@@ -63,7 +64,7 @@ def _check_finite(worker: Worker, sent: bool, place: Place) -> CommCoroutine[Non
     first = yield from decide_together(
         worker,
         own,
-        lambda infos: next((i for i in infos if "found" in i), {}),
+        strict(lambda infos: next((i for i in infos if "found" in i), {})),
         worker.round,
         place=place,
     )

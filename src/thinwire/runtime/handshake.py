@@ -88,6 +88,12 @@ def _join_site(worker: Worker) -> CommCoroutine[None]:
     infos = yield from all_in_site(info, site, Address(0, 0, 0), problems=True)
     if (error := difference_in_site(infos)) is not None:
         members.problem = members.problem or ConfigError(error)
+    if members.problem is None and "problem" in infos[site.rank]:
+        # It was damaged on its way. As this rank's problem it ends the start on all ranks.
+        members.problem = ConfigError(
+            f"in one site, rank 0 cannot read the hello of rank {site.rank}: "
+            f"{infos[site.rank]['problem']}. Start the run again"
+        )
     if members.problem is not None or any("problem" in info for info in infos):
         return
     members.site_run = crc32(json.dumps([info["tensors"] for info in infos]).encode())
