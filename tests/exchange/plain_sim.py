@@ -213,14 +213,18 @@ class Group(Network):
     def reduce(self) -> None:
         """All who are left have come to an all-reduce: it ends well only if all came."""
         vectors = {rank: ask.vector for rank, ask in self.asks.items()} | self.handed
-        there = list(self.asks)
-        fine = there if len(vectors) == self.N else []
+        there, S = list(self.asks), self.shards
+        # The ranks that hold the same shard add up among themselves.
+        parts = [[vectors[rank] for rank in sorted(vectors) if rank % S == s] for s in range(S)]
+        fine = [rank for rank in there if len(parts[rank % S]) == self.N // S]
         if self.handed:
-            fine, self.handed = fine[: self.sums], {}
-        total = torch.stack([vectors[rank] for rank in sorted(vectors)]).sum(0)
+            (dead,) = self.handed
+            failed = [rank for rank in fine if rank % S == dead % S][self.sums :]
+            fine, self.handed = [rank for rank in fine if rank not in failed], {}
+        totals = [torch.stack(part).sum(0) if part else None for part in parts]
         for rank in there:
             if rank in fine:
-                self.answer(rank, total.clone())
+                self.answer(rank, totals[rank % S].clone())
             else:
                 self.end(rank, TransportError(f"all-reduce failed on rank {rank}"))
 

@@ -303,4 +303,6 @@ def test_no_fault_with_two_fragments_on_their_way_does_harm(name: str) -> None:
 @pytest.mark.parametrize("name", OVERLAPPED)
 @pytest.mark.parametrize("N", [2, 3])
 def test_no_fault_at_any_yield_with_two_fragments_does_harm(name: str, N: int) -> None:
-    assert run_all(name, N) > 100
+    count = run_all(name, N)
+    # Two workers that all-reduce have only nine yields each: three to start, and six rounds.
+    assert count == 80 if (name, N) == ("all-reduce", 2) else count > 100
