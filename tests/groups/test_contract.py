@@ -148,9 +148,8 @@ def test_an_elastic_group_goes_on_without_the_worker_that_loaded_weights(tmp_pat
 
 @cell("frozen weights that differ")
 def test_frozen_weights_that_differ(way, promise, tmp_path) -> None:
-    trained = net()[2].named_parameters(prefix="2")
-    model = type("Trained", (), {"named_parameters": lambda self: trained})()
-    with run_of(way, tmp_path, model=model) as run:
+    trained = list(net()[2].named_parameters(prefix="2"))
+    with run_of(way, tmp_path, model=trained) as run:
         ended = run.start(jobs.has_frozen_weights, enough=1 if way == "elastic" else 2)
     if promise == REFUSED:
         (error,) = [each.error for each in ended if each and each.error]

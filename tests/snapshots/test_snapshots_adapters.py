@@ -35,10 +35,9 @@ def test_peft_loads_the_export(tmp_path: Path, kept_in: str, more: dict) -> None
         if kept_in == "hub":
             from live_hub import HubSettings, live
 
-            held = type("Trained", (), {"named_parameters": lambda self: trained.items()})()
             settings = HubSettings(H=2, exchange=tw.Hub(downlink=tw.Exact()))
             group = tw.HubGroup(
-                stack.enter_context(live(run, model=held, settings=settings)).address
+                stack.enter_context(live(run, model=model, settings=settings)).address
             )
         inner = torch.optim.AdamW(trained.values(), lr=0.05)
         optimizer = tw.LocalSGD(model, inner, group=group, **tw.qsparse_local_sgd(H=2))
