@@ -105,7 +105,7 @@ def plain(answer: UpdateResult | Rejected) -> tuple:
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("exchange", HUBS, ids=repr)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(data=st.data())
 def test_a_batch_is_one_after_the_other(exchange: tw.Hub, data) -> None:
     C = data.draw(st.sampled_from(OPERATORS))

@@ -367,7 +367,7 @@ def test_a_ring_keeps_its_bound_and_says_what_it_lost() -> None:
     assert ring.stamp(3) is None
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(st.data())
 def test_any_life_of_a_hub_is_its_records(data) -> None:
     exchange = data.draw(st.sampled_from(HUBS))

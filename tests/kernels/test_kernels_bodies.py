@@ -77,7 +77,7 @@ def both_step(given: tuple, divisors: torch.Tensor, room: float, how: str) -> li
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(data=st.data())
 def test_altered_bodies_end_what_is_taken(C: Compressor, data) -> None:
     bodies = bodies_of(C, 4)

@@ -117,7 +117,7 @@ def test_the_smaller_form_wins_by_a_byte() -> None:
     assert min(sizes.values()) > 5
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(st.lists(st.integers(0, 10_000), min_size=1, max_size=16).filter(any), st.integers(8, 16))
 def test_shares_are_of_the_whole_and_none_is_lost(counts: list[int], R: int) -> None:
     shares = entropy_shares(counts, R)
@@ -150,7 +150,7 @@ def agree(data: torch.Tensor, case: tuple[int, int, int]) -> None:
         assert 0 <= cpu.largest_code(packed, n, width) <= top
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(st.sampled_from([0, 1, 1, 1, 2]), st.binary(max_size=60), CASES)
 @example(1, b"\0" + b"\xff" * 40, (33, 4, 14))
 def test_any_bytes_are_decoded_alike_or_refused_alike(
@@ -160,7 +160,7 @@ def test_any_bytes_are_decoded_alike_or_refused_alike(
     agree(octets(rest), case)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(st.data(), CASES, st.integers(0, 50))
 def test_altered_streams_are_decoded_alike_or_refused_alike(
     data: Any, case: tuple[int, int, int], seed: int

@@ -38,7 +38,7 @@ def chosen(draw: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     return tensor(index), tensor(counts), tensor(starts)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(chosen(), st.binary(max_size=3))
 def test_indices_come_back_and_later_bytes_are_left_alone(
     case: tuple[torch.Tensor, torch.Tensor, torch.Tensor], rest: bytes
@@ -69,7 +69,7 @@ def test_encoders_agree_on_what_is_really_selected(v: torch.Tensor, starts: torc
         same(back, index)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.lists(st.integers(0, 400), min_size=1, max_size=12), st.integers(1, 3000))
 def test_the_rice_parameter_is_the_true_minimum(gaps: list[int], spare: int) -> None:
     positions, at = [], -1
@@ -118,7 +118,7 @@ def test_the_entropy_check_notices_four_percent_and_too_little() -> None:
             check_near_entropy(data.new_zeros(size), 1_000_000, 10_000)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(chosen(), st.integers(0, 15))
 def test_a_section_is_never_above_fixed_width(
     case: tuple[torch.Tensor, torch.Tensor, torch.Tensor], joined: int
@@ -255,7 +255,7 @@ def test_indices_that_do_not_ascend_are_not_encoded(table: Kernels) -> None:
 TAGS = st.sampled_from([0, 1, 2, 3, 4, 4 | 2 << 3, 3 | 1 << 3, 3 | 5 << 3, 3 | 31 << 3, 9, 255])
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=400)
 @given(
     st.lists(st.tuples(TAGS, st.binary(max_size=6)), max_size=4),
     st.lists(st.tuples(st.integers(0, 12), st.integers(0, 40)), max_size=3),
@@ -287,7 +287,7 @@ def test_any_bytes_are_decoded_alike_or_refused_alike(
     assert cpu.encode_index(index, counts, starts, domains).numel() <= most
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(st.binary(max_size=40), st.integers(0, 30))
 def test_any_bytes_at_all_are_safe(garbage: bytes, k: int) -> None:
     counts, starts = tensor([k, k]), tensor([0, 30, 1 << 31])

@@ -46,7 +46,7 @@ def changed(marked: MarkedVector, g: torch.Generator, many: int, scale: float, t
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("cut", CUTS, ids=len)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(data=st.data())
 def test_marks_select_what_a_look_at_all_would(cut: list[int], data) -> None:
     g = torch.Generator().manual_seed(data.draw(st.integers(0, 1000)))

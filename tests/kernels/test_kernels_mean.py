@@ -298,7 +298,7 @@ def test_pack_lays_out_planes_of_blocks(table: Kernels, width: int) -> None:
     assert table.pack(codes, width).tolist() == packed_by_hand(codes.tolist(), width)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.integers(1, 16), st.data())
 def test_unpack_reads_back_what_pack_wrote(width: int, data: Any) -> None:
     codes = data.draw(st.lists(st.integers(0, 2**width - 1), max_size=60))

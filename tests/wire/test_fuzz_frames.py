@@ -56,8 +56,8 @@ OPERATORS: tuple[Compressor, ...] = (
     RandK(k=5) >> Levels(levels=4),
 )
 operators = st.sampled_from(OPERATORS)
-fuzzed = settings(max_examples=200, deadline=None, derandomize=True, database=None)
-long_fuzzed = settings(max_examples=5000, deadline=None, derandomize=True, database=None)
+fuzzed = settings(max_examples=200)
+long_fuzzed = settings(max_examples=5000)
 
 
 @st.composite
