@@ -97,7 +97,7 @@ def status(field: str) -> int:
 
 
 def watch_peak() -> Callable[[], int]:
-    """Returns a function that tells by how many bytes resident memory has risen at most since."""
+    """Returns a function that gives the peak of resident memory above its level now, in bytes."""
     Path("/proc/self/clear_refs").write_text("5")  # Linux forgets the peak so far.
     before = status("VmRSS")
     return lambda: status("VmHWM") - before

@@ -6,7 +6,7 @@ import contextlib
 import random
 import socket
 
-# Below the ports that the system hands out: any connection could take one of those meanwhile.
+# Below the ports that the system hands out, which another process could get in those seconds.
 UNASSIGNED = range(15_000, 29_000)
 
 

@@ -1,4 +1,4 @@
-"""A decision that needs every rank's word is never taken without one: all ranks raise an error."""
+"""If a message for a joint decision arrives damaged, all ranks raise an error."""
 
 from __future__ import annotations
 

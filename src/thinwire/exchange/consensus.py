@@ -160,7 +160,7 @@ def decide(
 
 
 def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
-    """Returns a judge for decisions that need every rank's info: a damaged one fails all ranks."""
+    """Wraps a judge so that all ranks raise a FrameError if some rank's info arrives damaged."""
 
     def judged(infos: list[Info]) -> Info:
         problem = first_problem(infos)["problem"]

@@ -56,13 +56,13 @@ def announce(run: Summarized, workers: str) -> Summary:
 
 
 def round_length(H: HSchedule) -> str:
-    """Returns how long a round is, as it stands behind "after every".
+    """Returns the length of a round in words that can follow "after every".
 
     Example:
         >>> [round_length(H) for H in (1, 16, RandomGaps(8), Timed(seconds=60))]
         ['local step', '16 local steps', '1 to 8 local steps', '60 seconds']
         >>> round_length(((0, 1), (100, 8))), round_length(lambda round: 4 + round)
-        ('local step (H changes later)', '4 local steps (H changes later)')
+        ('local step (at first)', '4 local steps (at first)')
     """
     if isinstance(H, Timed):
         return f"{H.seconds:g} seconds"
@@ -70,7 +70,7 @@ def round_length(H: HSchedule) -> str:
     steps = "local step" if first == 1 else f"{first} local steps"
     if isinstance(H, RandomGaps):
         return steps if first == 1 else f"1 to {steps}"
-    return steps if isinstance(H, int) else f"{steps} (H changes later)"
+    return steps if isinstance(H, int) else f"{steps} (at first)"
 
 
 def expected_bytes(C: Compressor, spans: Spans) -> int:

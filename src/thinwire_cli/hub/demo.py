@@ -98,14 +98,15 @@ def play(updates: int, seed: int, run: RunLog, drawn: Bars) -> dict[str, Any]:
             _reach(local, updates // 2, others, drawn, f"{names[1]} was killed; two workers train")
             local.start_worker(names[1])
             run.write("returned", who=names[1])
-            back = "is back; three workers train"
-            _reach(local, updates * 3 // 4, names, drawn, f"{names[1]} {back}")
+            note = f"{names[1]} is back; three workers train"
+            _reach(local, updates * 3 // 4, names, drawn, note)
             before = _status(local)
             local.kill_hub()
             run.write("killed", who="hub")
             local.start_hub()
             run.write("returned", who="hub")
-            _reach(local, updates, names, drawn, f"the hub was killed and {back}")
+            note = "the hub was killed and is back; three workers train"
+            _reach(local, updates, names, drawn, note)
             local.stop_workers()
             local.settled()
             after = _status(local)
