@@ -25,6 +25,8 @@ GRACE = 0.5
 """Seconds from SIGTERM to SIGKILL."""
 TICK = 0.01
 """Seconds between two checks whether a process has ended."""
+NOTICE = 1.0
+"""Seconds that a process whose job has failed waits to learn whether its launcher was killed."""
 PR_SET_PDEATHSIG = 1
 """Linux's option of prctl by which a process asks for a signal when its parent ends."""
 
@@ -93,7 +95,7 @@ class Launcher:
         """
         context = multiprocessing.get_context("forkserver")
         if not self._running:
-            context.set_forkserver_preload([work.__module__])
+            context.set_forkserver_preload(["thinwire_cli.fork_server", work.__module__])
             # The server inherits that Ctrl-C is blocked. It would start the tracker, which unblocks
             # it.
             resource_tracker.ensure_running()
@@ -276,5 +278,11 @@ def _serve(work: Callable[..., object], *arguments: object) -> None:
         os._exit(3)
 
     os.setsid()
-    threading.Thread(target=leave_with_launcher, daemon=True).start()
-    work(*arguments)
+    watcher = threading.Thread(target=leave_with_launcher, daemon=True)
+    watcher.start()
+    try:
+        work(*arguments)
+    except Exception:
+        # If a killed launcher is the cause, the watcher ends this process without a traceback.
+        watcher.join(NOTICE)
+        raise
