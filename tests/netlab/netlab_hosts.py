@@ -25,18 +25,26 @@ time.sleep(600)
 def can_make_namespaces() -> bool:
     if sys.platform != "linux" or os.geteuid() != 0:
         return False
+    probe = f"twlabprobe{os.getpid()}"  # All workers of pytest ask at the same time.
     try:
-        made = subprocess.run(
-            ["ip", "netns", "add", "twlabprobe"], capture_output=True, check=False
-        )
-        subprocess.run(["ip", "netns", "del", "twlabprobe"], capture_output=True, check=False)
+        made = subprocess.run(["ip", "netns", "add", probe], capture_output=True, check=False)
+        subprocess.run(["ip", "netns", "del", probe], capture_output=True, check=False)
         shaped = subprocess.run(["tc", "-V"], capture_output=True, check=False)
     except FileNotFoundError:
         return False
     return made.returncode == 0 and shaped.returncode == 0
 
 
-needs_root = pytest.mark.skipif(not can_make_namespaces(), reason="needs root, ip netns and tc")
+CAN_MAKE_NAMESPACES = can_make_namespaces()
+
+
+def needs_root(test):
+    """Marks a test that starts a lab. Such tests run one after the other.
+
+    A lab that starts removes what killed labs have left, which another test wants to look at.
+    """
+    skip = pytest.mark.skipif(not CAN_MAKE_NAMESPACES, reason="needs root, ip netns and tc")
+    return skip(pytest.mark.xdist_group("netlab")(test))
 
 
 def popen(*command, **options):
