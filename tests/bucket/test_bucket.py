@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +12,7 @@ import fsspec
 import pytest
 import torch
 from like_s3 import LikeS3
+from waiting import until
 from with_minio import bucket_for
 
 import thinwire as tw
@@ -98,7 +98,7 @@ def together(where: Any, first: int = 0, **more: Any) -> dict[int, Any]:
     threads = [threading.Thread(target=train, args=(where, r, ended), kwargs=more) for r in order]
     threads[0].start()
     store = open_store(where, more.get("options"))
-    until(lambda: store.get("run.json") is not None or bool(ended))
+    until(lambda: store.get("run.json") is not None or bool(ended), 60.0)
     for thread in threads[1:]:
         thread.start()
     for thread in threads:
@@ -107,14 +107,6 @@ def together(where: Any, first: int = 0, **more: Any) -> dict[int, Any]:
     if errors:
         raise errors[0]
     return ended
-
-
-def until(done: Callable[[], bool]) -> None:
-    for _ in range(6000):
-        if done():
-            return
-        time.sleep(0.01)
-    raise AssertionError("it never came")
 
 
 def in_lock_step(lr: tuple[float, ...] = (0.1,) * N, **more: Any) -> list[float]:

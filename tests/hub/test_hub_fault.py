@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from live_hub import AccessControl, Live, certificates, join, live, train
-from test_hub_places import until
+from waiting import until
 
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import proxy_for

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from live_hub import Limits, Live, join, live, train
+from waiting import until
 
 from thinwire.errors import TransportError
 from thinwire.hub import client, endpoint, protocol, service
@@ -66,13 +67,6 @@ class Mute:
 
     def stop(self) -> None:
         pass
-
-
-def until(true: Callable[[], bool], seconds: float = 20.0) -> None:
-    end = time.monotonic() + seconds
-    while not true():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def wide() -> torch.nn.Module:

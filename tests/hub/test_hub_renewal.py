@@ -16,7 +16,7 @@ import pytest
 import torch
 from cryptography import x509
 from live_hub import AccessControl, certificates, join, live, net, train
-from test_hub_places import until
+from waiting import until
 
 from thinwire.errors import ConfigError
 from thinwire.hub.access import end_of

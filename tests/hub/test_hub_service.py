@@ -33,7 +33,7 @@ from live_hub import (
     net,
     train,
 )
-from test_hub_places import until
+from waiting import until
 
 import thinwire as tw
 from thinwire.errors import ConfigError, NonFiniteError, TransportError

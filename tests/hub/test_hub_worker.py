@@ -15,7 +15,7 @@ import pytest
 import torch
 from live_hub import SETTINGS, AccessControl, Limits, Rude, certificates, join, live, train
 from rich.console import Console
-from test_hub_places import until
+from waiting import until
 
 import thinwire as tw
 from thinwire.errors import ConfigError, TransportError

@@ -6,13 +6,13 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from waiting import until
 
 import thinwire as tw
 from thinwire import kernels
@@ -122,19 +122,12 @@ def cold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[meanwhile.
     compiler.end()
 
 
-def until(done: Any) -> None:
-    end = time.monotonic() + 60
-    while not done():
-        assert time.monotonic() < end
-        time.sleep(0.02)
-
-
 def test_a_process_that_fails_leaves_compiling_to_this_one_and_the_log_says_so(
     cold: meanwhile.Compiler, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(meanwhile, "PROGRAM", "raise SystemExit(3)")
     cold.attend()
-    until(lambda: not cold._compiling())
+    until(lambda: not cold._compiling(), 60.0)
     assert not cold.done
     cold.attend()
     assert cold.compiled()
@@ -225,4 +218,4 @@ def test_a_program_that_ends_early_leaves_no_process_behind(tmp_path: Path, end:
     assert answer == "[0]"
     stat = Path(f"/proc/{compiling}/stat")
     # Nobody's child may be a zombie until somebody looks.
-    until(lambda: not stat.exists() or ") Z" in stat.read_text())
+    until(lambda: not stat.exists() or ") Z" in stat.read_text(), 60.0)

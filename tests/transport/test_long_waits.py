@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import time
 
 import pytest
 import torch.distributed as dist
+from waiting import until
 
 from thinwire.errors import ALL
 from thinwire.transport import barriers, waits
@@ -66,15 +66,9 @@ def test_a_trainers_wait_is_watched_without_a_run_and_then_taken_back(caplog, mo
     monkeypatch.setattr(waits.dist, "is_initialized", lambda: True)
     monkeypatch.setattr(waits, "waits_of_this_process", lambda: own)
 
-    def until(holds) -> None:
-        end = time.monotonic() + 30
-        while not holds():
-            assert time.monotonic() < end
-            time.sleep(0.01)
-
     with waits.waiting("in barrier()"):
-        until(lambda: caplog.messages)
+        until(lambda: caplog.messages, 30.0)
         assert store.get("thinwire/barriers/0") == b"in barrier()"
     assert caplog.messages[0] == "rank 0 is in barrier(), and has waited 0 s for rank 1"
-    until(lambda: not own._looks)
+    until(lambda: not own._looks, 30.0)
     assert store.get("thinwire/barriers/0") == b""
