@@ -163,3 +163,45 @@ def test_who_waits_long_for_others_to_make_theirs_says_so_once(caplog) -> None:
     assert [record.message for record in caplog.records] == [
         "rank 0 makes a LocalSGD, and has waited 5 s for rank 1 to make it too"
     ]
+
+
+def late_run(monkeypatch) -> tuple[Any, Waits, Progress]:
+    """A store in which rank 0 has written a wait; no thread checks, as if it were held up."""
+    monkeypatch.setattr(Waits, "_start", lambda self: None)
+    store = torch.distributed.HashStore()
+    waits = Waits(store, 0, 2)
+    progress = Progress("a", "is in a round", 0, [0, 1], wait=("posted", 1, 1))
+    waits.add(progress)
+    waits.look()
+    waits.look()
+    assert b"is in a round" in store.get("thinwire/waits/0")
+    return store, waits, progress
+
+
+def test_a_wait_that_is_over_leaves_the_store_before_the_ranks_meet_again(monkeypatch) -> None:
+    store, waits, progress = late_run(monkeypatch)
+    progress.wait = None
+    seen = []
+
+    def meet(*_: Any) -> None:
+        seen.append(store.get("thinwire/waits/0"))
+        raise KeyboardInterrupt
+
+    class Given:
+        group_name, rank = "given", int
+
+    monkeypatch.setattr(groups, "waits_of_this_process", lambda: waits)
+    monkeypatch.setattr(groups.dist, "get_process_group_ranks", lambda given: [0, 1])
+    monkeypatch.setattr(groups, "_Meeting", meet)
+    with pytest.raises(KeyboardInterrupt):
+        groups.own_group(Given(), None)
+    assert seen == [b"null"]
+
+
+def test_checks_go_on_until_a_wait_that_is_over_has_left_the_store(monkeypatch) -> None:
+    store, waits, progress = late_run(monkeypatch)
+    progress.wait = None
+    assert waits._is_needed()
+    waits.look()
+    assert store.get("thinwire/waits/0") == b"null"
+    assert not waits._is_needed()

@@ -61,6 +61,9 @@ def own_group(
         TransportError: other ranks wait for this one elsewhere.
     """
     waits, ranks = waits_of_this_process(), dist.get_process_group_ranks(given)
+    # Now, not at the next check: a rank that waits in this meeting would take the records of an
+    # earlier deadlock for a new one.
+    waits.withdraw()
     if given not in _MAKING:
         _MAKING[given] = Progress(
             f"new in {given.group_name}", "makes a LocalSGD", given.rank(), ranks

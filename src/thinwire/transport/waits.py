@@ -209,9 +209,7 @@ class Waits:
         late = [progress for progress in runs if progress.is_late()]
         # A run names its own waits.
         self._barriers.look(None if late else self._marked or current_collective(), TICK, LONG)
-        if self._written is not None and all(p.wait is not self._written for p in late):
-            self._store.set(_key(self._rank), "null")
-            self._written = None
+        self.withdraw()
         if len(self._threads) > 1:
             return
         for progress in late:
@@ -223,6 +221,15 @@ class Waits:
                 self._written = wait
             chain = closed_chain(self._rank, _Records(self._store, self._rank, own))
             progress.judge(_in_words(chain) if chain else "")
+
+    def withdraw(self) -> None:
+        """Removes this rank's record from the store if the wait that it describes is over."""
+        written = self._written
+        if written is not None and all(p.wait is not written for p in list(self._runs)):
+            self._written = None
+            # If the process with the store has ended, nobody can read the record.
+            with suppress(RuntimeError):
+                self._store.set(_key(self._rank), "null")
 
     def _record(self, late: Progress, wait: Wait, runs: list[Progress]) -> Record:
         kind, rank, number = wait
@@ -247,7 +254,8 @@ class Waits:
         with self._lock:
             runs = any(p.group is not None or p.wait is not None for p in self._runs)
             # What the store says of a wait must be taken back, too.
-            self._looks = runs or self._marked is not None or self._barriers.written
+            written = self._written is not None or self._barriers.written
+            self._looks = runs or self._marked is not None or written
             return self._looks
 
 
