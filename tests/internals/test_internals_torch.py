@@ -44,6 +44,22 @@ def test_without_foreach_tensors_are_done_one_by_one(monkeypatch, caplog) -> Non
     assert "has no _foreach_zero_, so rounds on a GPU" in caplog.text
 
 
+@pytest.mark.parametrize("name", ["copy_", "sub_"])
+def test_no_foreach_call_mixes_dtypes(monkeypatch, name: str) -> None:
+    calls, real = [], getattr(torch, f"_foreach_{name}")
+
+    def recorded(*lists):
+        calls.append([{t.dtype for t in each} for each in lists])
+        real(*lists)
+
+    monkeypatch.setattr(torch, f"_foreach_{name}", recorded)
+    held = [torch.zeros(2, dtype=t) for t in (torch.float32, torch.bfloat16, torch.float32)]
+    each = internals.copy_each if name == "copy_" else internals.subtract_each
+    each(held, [torch.full((2,), float(n)) for n in (1, 2, 3)])
+    assert [abs(float(t[0])) for t in held] == [1, 2, 3]
+    assert calls == [[{torch.float32}, {torch.float32}], [{torch.bfloat16}, {torch.float32}]]
+
+
 @pytest.mark.parametrize(
     ("use", "name"),
     [

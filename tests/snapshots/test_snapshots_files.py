@@ -91,13 +91,13 @@ def test_without_any_complete_set_every_rank_says_what_is_missing(tmp_path: Path
     assert files_of(tmp_path) == before
 
 
-def test_a_first_snapshot_that_was_never_complete_lets_the_run_start_anew(tmp_path: Path) -> None:
+def test_the_only_snapshot_is_kept_when_the_other_disk_is_empty(tmp_path: Path) -> None:
+    # Nobody can tell this from a first snapshot that was never complete, so neither starts anew.
     kept(tmp_path).steps(1).close()
     (tmp_path / File(1, 2, 0).name).unlink()
-    again = kept(tmp_path)
-    assert again.resumed == [None, None]
-    assert files_of(tmp_path) == []
-    again.close()
+    with pytest.raises(tw.SnapshotError, match=r"none is complete\. ranks \[0\] find no snapshot"):
+        kept(tmp_path)
+    assert files_of(tmp_path) == [File(1, 2, 1).name]
 
 
 def test_what_was_left_half_written_is_removed_and_not_read(tmp_path: Path) -> None:

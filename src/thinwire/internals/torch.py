@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib import import_module
@@ -53,7 +54,13 @@ def zero_each(tensors: Sequence[Tensor]) -> None:
 
 def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
     if (together := getattr(torch, f"_foreach_{method}", None)) is not None:
-        together(*map(list, lists))
+        # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel takes all
+        # tensors for the first one's dtype, and writes garbage; later it takes a launch a tensor.
+        alike = defaultdict(list)
+        for row in zip(*lists, strict=True):
+            alike[tuple(t.dtype for t in row)].append(row)
+        for rows in alike.values():
+            together(*map(list, zip(*rows, strict=True)))
         return
     TORCH.warn(f"_foreach_{method}", "rounds on a GPU take one launch a tensor, which is slower")
     for first, *others in zip(*lists, strict=True):

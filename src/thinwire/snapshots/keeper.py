@@ -555,15 +555,14 @@ def select_snapshot(infos: list[Info]) -> Info:
         note = f"{cut}{skipped}Continuing from step {sets[0][0]}" if cut or skipped else None
         own = [step for step, *parted in sets if parted == [len(infos) // shards, shards]]
         return {**verdict, "take": sets[0], "complete": sorted(own), "note": note}
-    if broken or len(steps) > 1:
+    if broken or steps:
+        # Also for a single step: its file may be all that is left of a run whose other disk is new.
         lacking = [rank for rank, files in enumerate(seen) if not files]
         missing = f"ranks {lacking} find no snapshot of their own. " if lacking else ""
         return {**verdict, "error": (
             f"there are snapshots, and none is complete. {cut}{missing}Bring the files of all "
             "ranks together in this folder, or start a new run in another"
         )}  # fmt: skip
-    if steps:
-        verdict["note"] = "the first snapshot was never completed; starting from the beginning"
     return verdict
 
 

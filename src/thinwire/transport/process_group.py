@@ -142,7 +142,8 @@ def shown(data: Bytes) -> Tensor:
 R = TypeVar("R")
 MESSAGE = Cutting(first=1 << 18, each=1 << 18, unread=4)
 """Gloo aborts the process that receives more than it asked for, and does not report when it got
-less. So a receiver asks for what `max_bytes` allows until it has read the frame's length."""
+less. A rank that is in another round, or sends another kind of frame, may exceed `max_bytes`. So a
+receiver always offers room for a whole message, and then refuses such a frame by its header."""
 
 HELD_BACK = 3
 """How many of the next frames to ask for even if the window is full, if their senders are
@@ -156,7 +157,7 @@ class _Coming:
 
     Args:
         take: the request for it.
-        room: the memory for its bytes.
+        room: the memory for its bytes, in whole messages.
         n: its length, once known.
         asked: messages asked for, of which those in `on_way` have not arrived.
         whole: whether all its messages have been asked for.
@@ -169,7 +170,7 @@ class _Coming:
     asked: int = 0
     whole: bool = False
     passed: int = 0
-    on_way: deque[tuple[Any, Tensor]] = field(default_factory=deque)
+    on_way: deque[tuple[Any, int]] = field(default_factory=deque)
 
 
 _SHARED: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
@@ -379,14 +380,16 @@ class DistributedTransport:
         most, all = MESSAGE.count(n, max_bytes), MESSAGE.count(frame.n or max_bytes, max_bytes)
         while frame.asked < most and (early or self._window.open or (awaited and not frame.on_way)):
             cut = MESSAGE.cut(frame.asked, max_bytes if frame.n is None else n)
-            piece, source = _piece(frame.room, cut), frame.take.source
-            work = self._tried(source, self._wires.recv, [piece], source, self._tag)
-            frame.on_way.append((work, piece))
+            offered = _piece(frame.room, MESSAGE.cut(frame.asked, len(frame.room)))
+            source, expected = frame.take.source, cut.stop - cut.start
+            work = self._tried(source, self._wires.recv, [offered], source, self._tag)
+            frame.on_way.append((work, expected))
             frame.asked += 1
-            self._window.ask(piece.numel())
+            self._window.ask(expected)
         frame.whole = frame.asked == all
 
-    def _room(self, n: int) -> Tensor:
+    def _room(self, max_bytes: int) -> Tensor:
+        n = MESSAGE.first + (MESSAGE.count(max_bytes, max_bytes) - 1) * MESSAGE.each
         # The body starts on a cache line, so that its values can be read in place.
         room = host.empty(n + LINE, torch.uint8)
         before = -(room.data_ptr() + self._header) % LINE
@@ -399,9 +402,9 @@ class DistributedTransport:
         while frame.on_way:
             # They arrive in order. Waiting for each one would wake this thread as many times.
             some = 1 if frame.n is None else (len(frame.on_way) + 1) // 2
-            for work, piece in reversed([frame.on_way.popleft() for _ in range(some)]):
+            for work, expected in reversed([frame.on_way.popleft() for _ in range(some)]):
                 self._wait(work, "posted", take.source, number)
-                self._window.came(piece.numel())
+                self._window.came(expected)
             if frame.n is None:
                 frame.n = self._checked(frame)
             if take.forward_to is not None:

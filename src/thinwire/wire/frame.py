@@ -176,6 +176,9 @@ def address_of(frame: Bytes) -> Address:
     return Address(run, round, rank, part)
 
 
+SAME_CHECKPOINT = "if the program loads a checkpoint, load the same one on all ranks"
+
+
 def unseal(frame: Bytes, address: Address, *kinds: Kind) -> tuple[Kind, memoryview]:
     """Returns kind and body of a received frame, after checking that it belongs to `address`.
 
@@ -193,7 +196,10 @@ def unseal(frame: Bytes, address: Address, *kinds: Kind) -> tuple[Kind, memoryvi
     except FrameError as error:
         raise FrameError(f"{where}: {error}") from None
     if announced != len(frame):
-        raise FrameError(f"{where}: {len(frame)} bytes arrived, its header announces {announced}")
+        raise FrameError(
+            f"{where}: {len(frame)} bytes arrived, its header announces {announced}. It was cut "
+            f"short, or is of another round; {SAME_CHECKPOINT}"
+        )
     _, _, kind, run, round, rank, part, _, _, checksum = _LAYOUT.unpack_from(frame)
     if frame[2] not in READ and kind not in TIMELESS:
         raise FrameError(
@@ -218,7 +224,7 @@ def unseal(frame: Bytes, address: Address, *kinds: Kind) -> tuple[Kind, memoryvi
     if (round, rank, part) != (address.round & 0xFFFFFFFF, address.rank, address.part):
         raise FrameError(
             f"{where}: its header says rank {rank}, round {round}, part {part}; "
-            "it is of an older round, or went to the wrong place"
+            f"it is of another round, or went to the wrong place; {SAME_CHECKPOINT}"
         )
     if kind not in kinds:
         expected = " or ".join(k.name for k in kinds)
