@@ -20,6 +20,7 @@ from thinwire.compress import (
     TopK,
     TwoLevel,
 )
+from thinwire.ddp.wrapper import DistributedDataParallel
 from thinwire.errors import (
     ConfigError,
     DivergedError,
@@ -127,6 +128,7 @@ __all__ = [
     "Deadline",
     "DeepSqueeze",
     "DelayedNesterov",
+    "DistributedDataParallel",
     "DivergedError",
     "Draws",
     "DropAbove",

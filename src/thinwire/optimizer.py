@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial, wraps
-from typing import Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary, finalize, ref
 
 import torch
@@ -25,10 +25,10 @@ from thinwire.base.watch import Watch
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
-from thinwire.internals.torch import may_compile
+from thinwire.internals.torch import allow_hooks, may_compile
 from thinwire.outer import Outer
 from thinwire.process.group import as_group
-from thinwire.process.inner import InnerTraffic
+from thinwire.process.traffic import ProgramTraffic
 from thinwire.replica.connect import Ranks, SiteGroup
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Buffers, Late, LeftOut, OuterOn, ResidualDtype
@@ -37,6 +37,7 @@ from thinwire.runtime.group import Group
 from thinwire.runtime.handshake import join
 from thinwire.runtime.modes import Modes
 from thinwire.runtime.runner import RoundRunner
+from thinwire.runtime.state_dict import marked
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import WorkCoroutine
 
@@ -180,6 +181,7 @@ class LocalSGD(torch.optim.Optimizer):
         inner: the inner optimizer.
         worker: what this worker keeps between rounds.
         runner: runs the rounds.
+        traffic: watches what the program itself sends between workers.
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1.
     """
@@ -202,6 +204,8 @@ class LocalSGD(torch.optim.Optimizer):
     _frozen_groups = False
     _steps_inner = False
     _warned_of_inner = False
+    _warns_of_scores = True
+    _to_lose_less = "To keep it, load the state into LocalSGD, not into the optimizer inside it"
 
     @known_names
     def __init__(
@@ -241,15 +245,27 @@ class LocalSGD(torch.optim.Optimizer):
         self.inner = optimizer
         joined, self.worker = as_group(group).enter(model_or_params, optimizer, options, site)
         self.runner = RoundRunner(self.worker, joined, on_round)
-        self._inner_traffic = InnerTraffic(optimizer, joined.global_ranks)
+        self.traffic = ProgramTraffic(self.worker, joined.global_ranks)
         self._modes = Modes(optimizer, self.worker)
         self._agreed = AgreedModel(self.runner, model_or_params, self._modes)
+        if self._warns_of_scores:
+            self._agreed.watch_scores()
         self._show_inner()
+        self.runner.resume_from_mark(self._to_lose_less)
+
+    if not TYPE_CHECKING:  # A type checker would accept any name.
+
+        def __getattr__(self, name: str) -> Any:
+            # Programs ask their optimizer for the methods and flags of its own class.
+            if name.startswith("_") or "inner" not in vars(self):
+                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            return getattr(self.inner, name)
 
     def _show_inner(self) -> None:
         """Makes this object a view of the inner optimizer's `param_groups` and `state`."""
         torch.optim.Optimizer.__init__(self, self.inner.param_groups, self.inner.defaults)
         self._adopt_inner()
+        allow_hooks(self.inner)
         # The inner optimizer's own `load_state_dict` gives it new groups.
         hook = self.inner.register_load_state_dict_post_hook(partial(_adopt_anew, ref(self)))
         finalize(self, hook.remove)
@@ -313,8 +329,7 @@ class LocalSGD(torch.optim.Optimizer):
         """
         if only_makes_state(self.inner):
             return self._inner_step(closure)
-        self._agreed.check_hidden("step()")
-        self.runner.group.before_step(self.worker)
+        self._begin_step("step()")
         loss = self._local_step(closure)
         self.runner.local_step_done()
         self._agreed.stepped()
@@ -324,12 +339,13 @@ class LocalSGD(torch.optim.Optimizer):
     def sync(self) -> None:
         """Runs a round now, however few local steps are done; every rank must call it.
 
-        Call it after the last step: until then each rank's model holds local steps of its own. To
+        After the last step call `finish`, which also keeps weights that the program has loaded. To
         evaluate or save the model during training you need no round: see `agreed_model`.
         """
         self._agreed.check_hidden("sync()")
         self.runner.group.before_step(self.worker)
         with self._modes.training():
+            self.runner.compare_start()
             self.runner.sync()
         self._ended_round()
 
@@ -374,15 +390,17 @@ class LocalSGD(torch.optim.Optimizer):
         ends at its own time, keeps them as they are.
 
         Args:
-            written: True if the program did so in a way that torch does not notice, such as
-                `p.data.copy_`.
+            written: True if the program has changed only a few entries by `p.data`, which neither
+                torch nor thinwire notices.
 
         Raises:
             ConfigError: some ranks have put other weights into the model, and others have not.
         """
         self._agreed.check_hidden("finish()")
         with self._modes.training():
-            self.runner.finish(written or self._agreed.program_wrote)
+            written = self._agreed.ends_written() or written
+            self.runner.compare_start()
+            self.runner.finish(written)
         self._ended_round()
 
     def _ended_round(self) -> None:
@@ -397,22 +415,25 @@ class LocalSGD(torch.optim.Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state, from which training resumes with exactly the same numbers.
 
-        Each rank saves its own. It holds the inner optimizer's state, the anchor, the residual, the
-        outer state, the counters, and what this rank's model has learned since the last round. Save
-        the model's own `state_dict` beside it, as always.
+        It holds the inner optimizer's state, the anchor, the residual, the outer state, the
+        counters, and what this rank's model has learned since the last round. Save the model's own
+        `state_dict` beside it, as always. A plain optimizer can load it, too.
         """
-        return {**self.runner.state_dict(), **self._agreed.learned()}
+        state = marked(self.runner.state_dict(), self.runner.begun, self.runner.local)
+        return {**state, **self._agreed.learned()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores this rank from a `state_dict`; load the model's own before or after it.
 
+        With each rank's own state the run is bit-identical to an uninterrupted one. One rank's
+        state resumes any number of ranks, and so does a plain optimizer's: before the next step the
+        ranks compare what they have loaded, and the log says what is lost.
+
         Raises:
-            ConfigError: it was saved under other settings, for other tensors or by another rank;
-                nothing is changed.
+            ConfigError: it was saved under other settings or for other tensors; nothing is changed.
         """
-        self.runner.load_state_dict(state_dict)
-        if "inner" in state_dict:
-            self._agreed.restore(state_dict)
+        if (loaded := self.runner.load_state_dict(state_dict)) is not None:
+            self._agreed.restore(state_dict, own=loaded.kind == "own")
 
     def books(self) -> dict[str, Tensor]:
         """Returns this worker's books so far; see `Ledger`.
@@ -464,12 +485,14 @@ class LocalSGD(torch.optim.Optimizer):
 
     def steps(self, closure: Closure | None = None) -> CommCoroutine[Any]:
         """Like `step`, as a coroutine that the caller drives."""
+        self.runner.notice_changes()
         loss = self._local_step(closure)
         yield from self.runner.step_coroutine(self.runner.count_local_step())
         return loss
 
     def steps_beside(self, closure: Closure | None = None) -> WorkCoroutine[Any]:
         """Like `steps`, for callers that can run a round beside local steps."""
+        self.runner.notice_changes()
         loss = self._local_step(closure)
         yield from self.runner.steps_beside(self.runner.count_local_step())
         return loss
@@ -486,14 +509,25 @@ class LocalSGD(torch.optim.Optimizer):
         """Returns how far local steps have moved the parameters from the anchor, (d,) float32."""
         return flat.difference(anchor, self.worker.params)
 
-    def _local_step(self, closure: Closure | None) -> Any:
+    def _begin_step(self, call: str) -> None:
+        self._agreed.check_hidden(call)
+        self.runner.group.before_step(self.worker)
         self.runner.notice_changes()
-        self._inner_traffic.before_step(closure)
+        self.runner.compare_start()
+
+    def _local_step(self, closure: Closure | None) -> Any:
+        self.traffic.before_step(closure)
         loss = self._inner_step(closure)
-        self._inner_traffic.after_step()
+        self._after_inner_step()
         # Learning-rate schedulers wrap only `step`, and read this flag to see that it was called.
         self._opt_called = True
         return loss
+
+    def _after_inner_step(self) -> None:
+        self.traffic.after_step()
+        if self.traffic.heavy:
+            # Ranks that average their gradients have identical updates from different batches.
+            self.runner.group.skip_first_checksum()
 
     def _inner_step(self, closure: Closure | None) -> Any:
         scale, found = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
@@ -541,11 +575,24 @@ def only_makes_state(inner: torch.optim.Optimizer) -> bool:
 def _adopt_anew(shown: ref[LocalSGD], _inner: torch.optim.Optimizer) -> None:
     if (optimizer := shown()) is not None:
         optimizer._adopt_inner()
+        optimizer.runner.resume_from_mark(optimizer._to_lose_less)
         optimizer._agreed.inner_loaded(optimizer.inner)
 
 
 _NEWEST: WeakKeyDictionary[torch.optim.Optimizer, ref[LocalSGD]] = WeakKeyDictionary()
 """The last LocalSGD that was made for each inner optimizer."""
+
+
+def rounds_of(inner: torch.optim.Optimizer) -> LocalSGD | None:
+    """Returns the `LocalSGD` that takes its local steps with an optimizer, if one does."""
+    found = _NEWEST[inner]() if inner in _NEWEST else None
+    return None if found is None or found.worker.reads_own else found
+
+
+def trained_with_rounds() -> set[int]:
+    """Returns the identities of all tensors of this process that some rounds share or watch."""
+    workers = [found.worker for inner in list(_NEWEST) if (found := rounds_of(inner)) is not None]
+    return {id(t) for worker in workers for _, t in (*worker.named, *worker.frozen)}
 
 
 def _stepped(shown: ref[LocalSGD], inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:

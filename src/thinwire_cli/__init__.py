@@ -1,4 +1,4 @@
-"""The command line: demo, train, report, simulate, plan, hub, ... No algorithm lives here.
+"""The command line: run, demo, train, report, simulate, plan, hub, ... No algorithm lives here.
 
 Each program has a file, or a folder whose `__init__.py` holds its command: a function of that name,
 which imports what is heavy inside itself, so that help answers at once. To add one: write the file,
@@ -23,6 +23,7 @@ from thinwire_cli.bucket import bucket_status
 from thinwire_cli.export import export
 from thinwire_cli.hub.demo import demo_hub
 from thinwire_cli.key import key
+from thinwire_cli.run import PARSING, run
 from thinwire_cli.signals import Interrupted, interruptible
 
 FAILED = 2
@@ -49,6 +50,7 @@ def options(
         raise typer.Exit
 
 
+app.command(context_settings=PARSING)(run)
 app.command()(demo.demo)
 app.add_typer(train.app, name="train")
 app.command()(report.report)

@@ -26,6 +26,7 @@ ROOMS = (
     ("optimizer", "presets"),
     ("simulate",),
     ("hub", "runs", "snapshots", "elastic", "bucket", "trainers"),
+    ("ddp",),
     ("names", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
     ("door",),
     ("cli",),

@@ -30,7 +30,7 @@ LIVE = (
     "transport.work", "transport.groups", "transport.places", "transport.waits",
     "transport.process_group",
     "transport.emulated",
-    "process.group",
+    "process.group", "ddp.ending", "ddp.prefix",
     "runtime.clock",
     "kernels.meanwhile",
 )  # fmt: skip

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from thinwire.base.busiest import ddp_link, fewer_or_more, format_times, ring_bytes, times_fewer
+from thinwire.base.busiest import fewer_or_more, format_times, ring_bytes, times_fewer
 from thinwire.base.host import Bytes
 from thinwire.base.units import format_size
 from thinwire.exchange.bound import HELD
@@ -25,7 +25,7 @@ UP = (
 )
 DOWN = (Kind.REPLY.name, Kind.MEAN.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
 LOST = "LOST"
-NOT_SUMS = ("shares", "held", "witness", "_d", "_N")
+NOT_SUMS = ("shares", "held", "witness", "_d", "_N", "_model")
 PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}
 
 
@@ -56,6 +56,10 @@ class Stats:
             missed; their bytes are "REPAIR" in the counts by kind.
         rounds: rounds done.
         gradients: bytes of a float32 gradient for each local step of these rounds.
+        spared: by how many bytes DDP's gradients would have been smaller than that, since they
+            are sparse or have 16 bits.
+        program: bytes that the program's own collectives have put on this worker's link.
+        unknown: above 0 if the program's or DDP's bytes cannot be told, so that no ratio is given.
         shares: the share with which each rank's update counted in the last round, if there is a
             bound.
         held: by rank, the rounds in a row in which its update counted less than half.
@@ -70,25 +74,49 @@ class Stats:
         self.reduced = 0
         self.lost = 0
         self.repairs = 0
-        self.rounds = self.gradients = 0
+        self.rounds = self.gradients = self.spared = self.program = self.unknown = 0
         self.shares: list[float] = []
         self.held: Counter[int] = Counter()
         self.witness: Callable[[Bytes, bool], None] | None = None
-        self._d = self._N = 0
+        self._d = self._N = self._model = 0
 
-    def count_round(self, d: int, N: int, local_steps: int) -> None:
-        """Counts a finished round of d parameters among N workers; N is 0 if it is not fixed."""
+    def count_round(
+        self, d: int, N: int, local_steps: int, dense: tuple[int, int] | None = None
+    ) -> None:
+        """Counts a finished round.
+
+        Args:
+            d: parameters.
+            N: workers; 0 if their number is not fixed.
+            local_steps: of the round.
+            dense: the bytes of the model and of a gradient, as DDP would send them; None for 4 d.
+        """
         self.rounds += 1
         self.gradients += 4 * d * local_steps
+        self._model, gradient = (min(n, 4 * d) for n in dense or (4 * d, 4 * d))
+        self.spared += (4 * d - gradient) * local_steps
         self._d, self._N = d, N
+
+    def count_program(self, size: int) -> None:
+        """Counts bytes that the program itself has put on the link."""
+        self.program += size
+
+    def add_start(self, start: Stats) -> None:
+        """Adds the frames that the worker has exchanged before these counters were made."""
+        self.sent.update(start.sent)
+        self.received.update(start.received)
+
+    def claim_nothing(self) -> None:
+        """Notes that this run cannot be compared with DDP."""
+        self.unknown = 1
 
     @property
     def link(self) -> int:
         """Bytes on this worker's link: those sent or those received, whichever are more.
 
-        Start-up is included. The engine's all-reduce counts as a ring's.
+        Start-up and the program's own collectives are included. An all-reduce counts as a ring's.
         """
-        return max(self._both_ways())
+        return max(self._both_ways()) + self.program
 
     def _both_ways(self) -> tuple[int, int]:
         ring = ring_bytes(self.reduced, self._N)
@@ -101,12 +129,14 @@ class Stats:
         It is 0 until this process has finished a round, and if the number of workers is not fixed:
         with a hub, a bucket or a quorum.
         """
-        return ddp_link(self._d, self._N, self.gradients / (4 * self._d)) if self._d else 0
+        if self._N < 2:
+            return 0
+        return self._model + ring_bytes(self.gradients - self.spared, self._N)
 
     @property
     def fewer_than_ddp(self) -> float | None:
         """`ddp_link` / `link`: how many times fewer bytes this link carried; None if unknown."""
-        return times_fewer(self.link, self.ddp_link)
+        return None if self.unknown else times_fewer(self.link, self.ddp_link)
 
     @property
     def uplink(self) -> int:
@@ -164,10 +194,15 @@ class Stats:
     def __repr__(self) -> str:
         sent, received = map(format_size, self._both_ways())
         text = f"{self.rounds} round{'s' * (self.rounds != 1)}: sent {sent}, received {received}"
+        own = f" The program's own collectives added {format_size(self.program)}." * bool(
+            self.program
+        )
+        if self.unknown:
+            return f"{text}.{own} What this saves against DDP is not known"
         if (times := self.fewer_than_ddp) is not None:
             return (
-                f"{text}, start-up included. This worker's link carried {fewer_or_more(times)} "
-                f"({format_size(self.ddp_link)} each way)"
+                f"{text}, start-up included.{own} This worker's link carried "
+                f"{fewer_or_more(times)} ({format_size(self.ddp_link)} each way)"
             )
         return (
             f"{text}. This worker's own updates were {format_size(self.uplink + self.reduced)}: "

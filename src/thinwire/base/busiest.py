@@ -14,6 +14,10 @@ model only if the workers' models differ, whereas DDP by default sends it even i
 That raises the figure by at most one part in `steps`: 4 % in three rounds of 8 steps. DDP's
 broadcast counts as one copy, the least that any way of broadcasting puts on a link.
 
+A live run (`Stats`) also counts the program's own collectives on its link, and not on DDP's, so
+that it claims no saving which they undo. Where DDP would send gradients sparse or in 16 bits, its
+link is that much smaller.
+
 The papers count something else: each worker's own updates, once, against a float32 gradient at
 every step. That "uplink figure" (`Stats.fewer`) leaves out copies, replies and start-up. It is
 shown only under that name.

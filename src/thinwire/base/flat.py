@@ -375,6 +375,17 @@ def _subtract_there(anchor: Tensor, vector: Tensor, each: Sequence[Triple]) -> N
             block.append(triple)
 
 
+def sparse_bytes(tensor: Tensor) -> int:
+    """Returns the bytes of a sparse tensor's indices and values.
+
+    Example:
+        >>> sparse_bytes(torch.eye(3).to_sparse())
+        60
+    """
+    merged = tensor.coalesce()
+    return merged.indices().nbytes + merged.values().nbytes
+
+
 def unwrapped_name(name: str) -> str:
     """Returns a tensor's name without the prefixes of wrappers."""
     for wrapper in WRAPPERS:

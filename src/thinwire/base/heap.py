@@ -9,13 +9,16 @@ from typing import TypeVar
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from thinwire.internals.torch import is_known
+
 T = TypeVar("T")
+KEEPS_GRADIENTS = "keeps_gradients"
+"""An attribute of a DDP wrapper whose forward pass prepares no all-reduce."""
+Wrapper = nn.parallel.DistributedDataParallel
 
 
-def gradient_senders(
-    params: Sequence[Tensor], across: Sequence[int]
-) -> list[nn.parallel.DistributedDataParallel]:
-    """Returns the DDP modules that send gradients of these parameters between the same ranks.
+def wrappers_of(params: Sequence[Tensor], across: Sequence[int]) -> list[Wrapper]:
+    """Returns the DDP modules around these parameters whose process group has other workers.
 
     Such a module may be made before or after the optimizer, and leaves no mark on the parameters.
     So this looks once through all objects of the program.
@@ -24,13 +27,25 @@ def gradient_senders(
         params: the model's parameters.
         across: the ranks that exchange rounds, as numbered among all processes.
     """
-    ours, ranks, found = {id(p) for p in params}, set(across), []
-    for held in objects_of(nn.parallel.DistributedDataParallel, next(iter(params), None)):
-        theirs = set(dist.get_process_group_ranks(held.process_group))
-        shares = len(ranks & theirs) > 1 and any(id(p) in ours for p in held.parameters())
-        if shares and held.require_backward_grad_sync:
-            found.append(held)
-    return found
+    found = objects_of(Wrapper, next(iter(params), None)) if len(across) > 1 else []
+    return [held for held in found if wraps(held, held, params, across)]
+
+
+def wraps(
+    wrapper: Wrapper, module: nn.Module, params: Sequence[Tensor], across: Sequence[int]
+) -> bool:
+    """Returns whether a wrapper of that module would share one of the parameters among workers."""
+    group, ours = getattr(wrapper, "process_group", None), {id(p) for p in params}
+    if group is None or not is_known(group):
+        return False
+    shares = len({*across} & {*dist.get_process_group_ranks(group)}) > 1
+    return shares and any(id(p) in ours for p in module.parameters())
+
+
+def gradient_senders(params: Sequence[Tensor], across: Sequence[int]) -> list[Wrapper]:
+    """Returns those of `wrappers_of` that send gradients."""
+    found = wrappers_of(params, across)
+    return [w for w in found if w.require_backward_grad_sync and not hasattr(w, KEEPS_GRADIENTS)]
 
 
 def objects_of(kind: type[T], made_after: object) -> list[T]:

@@ -81,16 +81,17 @@ class Watch(Value):
             sends 16 bytes a tensor. Before a snapshot they are always compared.
         deadline: when a round is late.
         frozen: "raise" ends the run with an error if a program writes to frozen weights in a way
-            that makes them differ between workers; "ignore" lets each worker have its own.
+            that makes them differ between workers; "ignore" lets each worker have its own; "warn"
+            does so, too, and names the first such tensor.
     """
 
     nonfinite: Literal["raise", "skip", "drop"] = "raise"
     compare: int = 100
     deadline: Deadline = field(default_factory=Deadline)
-    frozen: Literal["raise", "ignore"] = "raise"
+    frozen: Literal["raise", "warn", "ignore"] = "raise"
 
     def __post_init__(self) -> None:
         one_of(self, "nonfinite", self.nonfinite, ("raise", "skip", "drop"))
         whole(self, "compare", self.compare, 0, 1 << 40)
-        one_of(self, "frozen", self.frozen, ("raise", "ignore"))
+        one_of(self, "frozen", self.frozen, ("raise", "warn", "ignore"))
         of_kind(self, "deadline", self.deadline, Deadline)

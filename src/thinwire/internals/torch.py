@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar, cast
+from weakref import ref
 
 import torch
 import torch.distributed as dist
@@ -19,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from thinwire.internals import Library, reads
 
+F = TypeVar("F", bound=Callable[..., Any])
 TORCH = Library("torch", "2.13.0")
 COMPILED = "_orig_mod"
 """The name under which `torch.compile` holds a module."""
@@ -120,8 +122,90 @@ def hook_state_dict(
 ) -> None:
     """Registers hooks for a module's `state_dict` and `load_state_dict`; both get the module."""
     purpose = "make state_dict() return the agreed model"
-    TORCH.need(module, "_register_state_dict_hook", purpose)(after_save)
-    TORCH.need(module, "_register_load_state_dict_pre_hook", purpose)(before_load, with_module=True)
+    # Those of the base class: a scripted module's own refuse, although the hooks work.
+    TORCH.need(nn.Module, "_register_state_dict_hook", purpose)(module, after_save)
+    register = TORCH.need(nn.Module, "_register_load_state_dict_pre_hook", purpose)
+    register(module, before_load, with_module=True)
+
+
+class BeforeCall:
+    """Calls a function before each call of a module, between `start` and `stop`.
+
+    A forward hook would do the same, but `torch.jit.script` refuses a module that has one, and
+    `torch.compile` traces it. This takes the place that `Module.compile` uses, which copies and
+    pickles of the module leave out.
+
+    Args:
+        module: the module.
+        notify: gets the module that is called; give it to `never_compiled` first.
+    """
+
+    PLACE = "_compiled_call_impl"
+
+    def __init__(self, module: nn.Module, notify: Callable[[nn.Module], None]) -> None:
+        if not reads(nn.Module, self.PLACE):
+            TORCH.warn(f"Module.{self.PLACE}", "thinwire does not notice when a model is evaluated")
+        if may_compile():
+            # The compiler skips this frame, and compiles the module's own as usual.
+            getattr(import_module(f"{COMPILER}.eval_frame"), "skip_code", id)(
+                self.__call__.__code__
+            )
+        self._module, self._notify = ref(module), notify
+        self._next: Callable[..., Any] | None = None
+
+    def start(self) -> None:
+        """Begins to call the function."""
+        if (module := self._module()) is not None and vars(module).get(self.PLACE) is not self:
+            self._next, vars(module)[self.PLACE] = vars(module).get(self.PLACE), self
+
+    def stop(self) -> None:
+        """Stops calling it."""
+        if (module := self._module()) is not None and vars(module).get(self.PLACE) is self:
+            vars(module)[self.PLACE] = self._next
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Calls the function, and then the module."""
+        # DataParallel's replicas have the attributes of the original, so the caller is asked.
+        module: Any = self._module()
+        if not torch.compiler.is_compiling():
+            caller = sys._getframe(1).f_locals.get("self")
+            module = caller if isinstance(caller, nn.Module) else module
+            self._notify(module)
+        return (self._next or module._call_impl)(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Recurrent layers copy and pickle all their attributes.
+        return type(None), ()
+
+
+def to_device(inputs: Any, kwargs: Any, device: torch.device) -> tuple[Any, Any]:
+    """Moves the arguments of a forward pass to a device, as DDP does with `device_ids`."""
+    move = TORCH.need(import_module("torch.distributed.utils"), "_to_kwargs", "move a batch")
+    moved, named = move(inputs, kwargs, device, True)
+    return (moved[0], named[0]) if moved else (inputs, kwargs)
+
+
+class WithoutReducer:
+    """The private methods that libraries call on DDP, for a wrapper that has no reducer."""
+
+    static_graph = False
+
+    def _set_static_graph(self) -> None:
+        self.static_graph = True
+
+    def _get_ddp_logging_data(self) -> dict[str, Any]:
+        return {}
+
+    def _set_ddp_runtime_logging_sample_rate(self, sample_rate: int) -> None:
+        """Does nothing, since there is no all-reduce to measure."""
+
+    def _sync_buffers(self) -> None:
+        """Does nothing, since rounds share the buffers."""
+
+
+def comm_hooks(wrapper: nn.Module) -> list[Any]:
+    """Returns the communication hooks that were registered on a DDP wrapper."""
+    return [hook for hook, _ in getattr(wrapper, "_comm_hooks", ())]
 
 
 def ignored_by_ddp(module: nn.Module) -> Sequence[str]:
@@ -149,6 +233,14 @@ def set_handles_scaling(optimizer: torch.optim.Optimizer, handles: bool) -> bool
     return before
 
 
+def allow_hooks(optimizer: torch.optim.Optimizer) -> None:
+    """Lets hooks be registered on an optimizer that has not called `Optimizer.__init__`."""
+    for what in ("step", "state_dict", "load_state_dict"):
+        for when in ("pre", "post"):
+            if not hasattr(optimizer, name := f"_optimizer_{what}_{when}_hooks"):
+                setattr(optimizer, name, OrderedDict())
+
+
 COMPILER = "torch._dynamo"
 """The module that torch imports with any optimizer. A program that prevents this starts 2 seconds
 sooner, and then can compile nothing."""
@@ -157,6 +249,11 @@ sooner, and then can compile nothing."""
 def may_compile() -> bool:
     """Returns whether this process may use `torch.compile`; True if that cannot be told."""
     return COMPILER in sys.modules or not _exists(COMPILER)
+
+
+def never_compiled(function: F) -> F:
+    """Returns a function that `torch.compile` leaves alone, with all that it calls."""
+    return cast(F, torch.compiler.disable(function)) if may_compile() else function  # type: ignore[no-untyped-call]
 
 
 @functools.cache
@@ -209,6 +306,56 @@ def collectives() -> int:
     with suppress(RuntimeError):
         return int(getattr(world, name, int)())
     return 0
+
+
+SENDING = (
+    "allreduce", "allreduce_coalesced", "broadcast", "reduce", "barrier", "send", "recv",
+    "recv_anysource", "gather", "scatter", "allgather", "allgather_coalesced", "_allgather_base",
+    "all_gather_single", "all_gather_single_coalesced", "allgather_into_tensor_coalesced",
+    "reduce_scatter", "_reduce_scatter_base", "reduce_scatter_single",
+    "reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced", "alltoall",
+    "alltoall_base", "all_to_all_single",
+)  # fmt: skip
+"""The methods of `ProcessGroup` that send; each version of torch has some of them."""
+
+
+def watch_collectives(called: Callable[[Any, str, Sequence[Any]], None]) -> None:
+    """Makes every process group call `called(group, method's name, arguments)` before it sends.
+
+    The functions of `torch.distributed` all end in these methods, under whatever name a program
+    has imported them.
+    """
+
+    def watched(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        def send(group: Any, *arguments: Any, **named: Any) -> Any:
+            called(group, name, arguments)
+            return method(group, *arguments, **named)
+
+        return never_compiled(send)
+
+    for name in SENDING:
+        if (method := getattr(dist.ProcessGroup, name, None)) is not None:
+            setattr(dist.ProcessGroup, name, watched(name, method))
+
+
+def before_destroy(call: Callable[[], None]) -> None:
+    """Makes `destroy_process_group` of the default group call a function, while it still exists.
+
+    The public function cannot be replaced, since programs have imported it by name before.
+    """
+    c10d, name = dist.distributed_c10d, "_update_default_pg"
+    if (update := getattr(c10d, name, None)) is None:
+        TORCH.warn(name, "destroy_process_group() runs no last round")
+        return
+
+    def updated(group: Any) -> None:
+        try:
+            if group is None:
+                call()
+        finally:
+            update(group)
+
+    setattr(c10d, name, updated)
 
 
 def loading_checkpoint(caller: FrameType) -> tuple[Any, str] | None:

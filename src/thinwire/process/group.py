@@ -191,8 +191,8 @@ class ProcessGroup(Group):
                 if members.site.size == 1
                 else "Give it only the ranks of one site: process_group=mesh['gpus'].get_group()"
             )
-            if worker.summary is not None:
-                worker.summary.sends_gradients = True
+            worker.stats.claim_nothing()
+            self.skip_first_checksum()
             warn(
                 "DistributedDataParallel wraps this model over the same ranks: it sends whole "
                 f"gradients at every step, so LocalSGD saves nothing. {way_out}"
@@ -231,7 +231,9 @@ class ProcessGroup(Group):
             worker.members.run = crc32(starts, worker.members.run)
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
-        if not (worker.settings.in_step and worker.has_others):
+        if not worker.has_others:
+            return super().keep_written(worker, written)
+        if not worker.settings.in_step:
             return False
         return worker.run_coroutine(take_written(worker, written, worker.members.place))
 

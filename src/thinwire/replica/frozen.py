@@ -56,12 +56,12 @@ class FrozenWatch:
 
     Args:
         frozen: those of the model.
-        inner: what it may train at some time is not watched.
+        inner: what it has trained at some time is not watched.
     """
 
     def __init__(self, frozen: Named, inner: torch.optim.Optimizer) -> None:
         self._frozen = [(name, t) for name, t in frozen if isinstance(t, nn.Parameter)]
-        self._inner = inner
+        self._inner, self._trained = inner, set[int]()
         self._beside: list[tuple[str, Tensor]] = []
         self._seen = self.samples()
 
@@ -75,9 +75,18 @@ class FrozenWatch:
         self._beside += [(n, t) for n, t in plain if id(t) not in known and not t.is_meta]
         self._seen = self.samples()
 
+    def note_trained(self) -> set[int]:
+        """Returns the identities of the tensors that the inner optimizer has ever trained.
+
+        It may also hold weights that it never trains, such as a teacher's in `model.parameters()`.
+        """
+        held = (p for group in self._inner.param_groups for p in group["params"])
+        self._trained.update(id(p) for p in held if p.requires_grad)
+        return self._trained
+
     def samples(self) -> dict[str, Tensor]:
         """Returns some entries of each watched tensor, always the same ones, on the host."""
-        trained = {id(p) for group in self._inner.param_groups for p in group["params"]}
+        trained = self.note_trained()
         own = [(name, t) for name, t in self._frozen if not t.requires_grad]
         watched = [(name, t) for name, t in (*own, *self._beside) if id(t) not in trained]
         taken = {name: _sample(local(t).detach()) for name, t in watched if not t.is_meta}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -14,9 +14,63 @@ from thinwire.base import piecewise
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import objects_of
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import COMPILED, own_modules
 from thinwire.replica.site import Named, Site, is_sharded, local
 
 Given = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]]
+
+
+class Part(nn.Module):
+    """The tensors of some modules that one optimizer's rounds share, as DDP would share them.
+
+    What else the optimizer steps belongs to this rank alone.
+
+    Args:
+        modules: the modules.
+        ignored: identities of their tensors that belong to this rank alone, too.
+        inner: the optimizer.
+        first: whether it also has the modules' buffers, and the frozen weights that it does not
+            hold; with several optimizers, one has.
+    """
+
+    def __init__(
+        self,
+        modules: Sequence[nn.Module],
+        ignored: Container[int],
+        inner: torch.optim.Optimizer,
+        first: bool,
+    ) -> None:
+        super().__init__()
+        # Workers compare names without a wrapper's "module.".
+        self.module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
+        self.wrapped = tuple(modules)
+        self._ignored, self._inner, self._first = ignored, inner, first
+
+    def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
+        """Yields the parameters of this part."""
+        held = {id(p) for group in self._inner.param_groups for p in group["params"]}
+        for name, p in super().named_parameters(*args, **kwargs):
+            ours = id(p) in held or (self._first and not p.requires_grad)
+            if ours and id(p) not in self._ignored:
+                yield name, p
+
+    def named_buffers(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, Tensor]]:
+        """Yields the buffers of this part."""
+        named = super().named_buffers(*args, **kwargs) if self._first else ()
+        yield from ((name, b) for name, b in named if id(b) not in self._ignored)
+
+
+def unwrapped_module(module: nn.Module) -> nn.Module:
+    """Returns the module inside DDP, `torch.compile` and a `Part`; of several the first."""
+    while True:
+        inside = dict(own_modules(module).items()).get(COMPILED)
+        if isinstance(module, Part):
+            inside = module.wrapped[0]
+        elif isinstance(module, nn.parallel.DistributedDataParallel):
+            inside = module.module
+        if inside is None:
+            return module
+        module = inside
 
 
 def tensors_of(given: Given) -> Named:
@@ -57,7 +111,7 @@ def trained_parameters(
     stepped = {id(p) for p in groups}
     named = [(name, p) for name, p in tensors_of(given) if id(p) in stepped]
     known = {id(p) for _, p in named}
-    added = [p for p in groups if id(p) not in known]
+    added = [] if isinstance(given, Part) else [p for p in groups if id(p) not in known]
     return [*named, *((f"added{number}", p) for number, p in enumerate(added))]
 
 
@@ -89,8 +143,14 @@ def named_frozen(given: Given, buffers: bool) -> Named:
     return [(name, t) for name, t in frozen if buffers or isinstance(t, nn.Parameter)]
 
 
-def check_same(named: Named, inner: torch.optim.Optimizer) -> None:
-    """Raises a ConfigError unless the inner optimizer steps exactly these parameters."""
+def check_same(named: Named, inner: torch.optim.Optimizer, part: bool = False) -> None:
+    """Raises a ConfigError unless the inner optimizer steps exactly these parameters.
+
+    Args:
+        named: the parameters.
+        inner: the optimizer.
+        part: whether they are a `Part`, beside which it may step others.
+    """
     given = {id(p) for _, p in named}
     stepped = {id(p) for g in inner.param_groups for p in g["params"] if p.requires_grad}
     missing = [name for name, p in named if id(p) not in stepped]
@@ -103,18 +163,23 @@ def check_same(named: Named, inner: torch.optim.Optimizer) -> None:
     if missing:
         raise ConfigError(
             f"the inner optimizer does not step {', '.join(missing[:5])}: give it the same "
-            "parameters as LocalSGD, or freeze those with requires_grad_(False)"
+            "parameters as LocalSGD, or freeze those with requires_grad_(False). If another "
+            "optimizer steps them, give each optimizer a LocalSGD with its own parameters"
         )
-    if stepped - given:
+    if stepped - given and not part:
         raise ConfigError(
             f"the inner optimizer steps {len(stepped - given)} tensors that LocalSGD was not "
-            "given: they would become different on each rank; give both the same parameters"
+            "given: they would become different on each rank; give both the same parameters. If "
+            "each rank is to have its own, give these an optimizer of their own"
+        )
+    if not named:
+        raise ConfigError(
+            "LocalSGD averages floating-point parameters, but got none that requires a gradient: "
+            "call requires_grad_(True) on those that will train, before LocalSGD is made"
         )
     bad = [f"{name} ({p.dtype})" for name, p in named if not p.is_floating_point()]
-    if bad or not named:
-        raise ConfigError(
-            f"LocalSGD averages floating-point parameters, but got {', '.join(bad) or 'none'}"
-        )
+    if bad:
+        raise ConfigError(f"LocalSGD averages floating-point parameters, but got {', '.join(bad)}")
 
 
 def check_model(named: Named) -> None:

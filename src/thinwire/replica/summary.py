@@ -114,15 +114,11 @@ class Summary:
 
     Args:
         run: of this worker, before its first round.
-
-    Attributes:
-        sends_gradients: whether the program also sends whole gradients at every step.
     """
 
     def __init__(self, run: Summarized) -> None:
         self._start: Tensor | None = sampled(run.anchor)
         self._problem: str | None = None
-        self.sends_gradients = False
 
     def forget_start(self) -> None:
         """Stops judging: after a checkpoint was loaded, how far the model has moved is unknown."""
@@ -139,8 +135,7 @@ class Summary:
         """Logs what a run has sent, and whether that was too little."""
         if not stats.rounds or process != os.getpid():
             return
-        more = ", gradients that DistributedDataParallel sent not counted"
-        LOG.info("training ended after %r%s", stats, more if self.sends_gradients else "")
+        LOG.info("training ended after %r", stats)
         if self._problem is not None:
             LOG.warning(self._problem)
 

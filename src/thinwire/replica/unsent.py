@@ -14,6 +14,8 @@ from torch import nn
 from thinwire.base.log import warn
 
 LOG = logging.getLogger("thinwire")
+MATTERS = 0.01
+"""A last save that lacks more than this share of a run's steps gets a warning, not just a line."""
 
 
 @dataclass(eq=False)
@@ -26,6 +28,9 @@ class Unsent:
         exported: whether the model has been saved since, and the optimizer's state has not.
         warned: whether the program was warned of that.
         reads_agreed: whether `model.state_dict()` now returns the model that all agree on.
+        lacks: how many of the last local steps that model lacks, and how many the run has.
+        lacked: what `lacks` returned when the model was last read, if no step has followed.
+        closed: whether a closing round has run since then.
         process: the one that made the optimizer; a forked child does not count.
     """
 
@@ -34,17 +39,20 @@ class Unsent:
     exported: bool = False
     warned: bool = False
     reads_agreed: Callable[[], bool] = bool
+    lacks: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    lacked: tuple[int, int] = (0, 0)
+    closed: bool = False
     process: int = field(default_factory=os.getpid)
 
     def stepped(self) -> None:
         """Counts a local step; warns if the model was saved just before it."""
         self.warn_of_export()
-        self.steps, self.saved = self.steps + 1, False
+        self.steps, self.saved, self.lacked = self.steps + 1, False, (0, 0)
 
     def sent(self) -> None:
         """Resets the count after a round has sent the steps."""
         self.warn_of_export()
-        self.steps, self.saved = 0, False
+        self.steps, self.saved, self.closed = 0, False, True
 
     def state_saved(self) -> None:
         """Notes that the optimizer's state, which holds these steps, was saved."""
@@ -56,6 +64,7 @@ class Unsent:
         Args:
             pickled: whether the module itself was pickled, with this rank's own parameters.
         """
+        self.lacked, self.closed = self.lacks() if self.steps and not pickled else (0, 0), False
         if self.steps and not self.saved and os.getpid() == self.process:
             self.exported = pickled or not self.reads_agreed()
 
@@ -73,12 +82,22 @@ class Unsent:
     def ended(self) -> None:
         """Warns, when the optimizer is gone, that local steps are lost with it."""
         failed = hasattr(sys, "last_value") or sys.exc_info()[0] is not None
-        if not self.steps or self.saved or failed or os.getpid() != self.process:
+        if failed or os.getpid() != self.process:
             return
-        LOG.warning(
-            "the optimizer ended with %d local steps that no round has sent: the ranks' models "
-            "differ by them. Call optimizer.sync() on all ranks after the last step", self.steps,
-        )  # fmt: skip
+        if self.steps and not self.saved:
+            LOG.warning(
+                "the optimizer ended with %d local steps that no round has sent: the ranks' models "
+                "differ by them. Call optimizer.finish() on all ranks after the last step",
+                self.steps,
+            )
+        lacked, steps = self.lacked
+        if lacked and self.closed:
+            LOG.log(
+                logging.WARNING if lacked > MATTERS * steps else logging.INFO,
+                "the model was last saved before the closing round, and lacks the last %d of %d "
+                "steps. To keep them, train for a multiple of H steps, or save after finish()",
+                lacked, steps,
+            )  # fmt: skip
 
 
 class SaveHook:

@@ -14,7 +14,8 @@ from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
-from thinwire.base.flat import Spans
+from thinwire.base.flat import Spans, unwrapped_name
+from thinwire.base.log import warn
 from thinwire.base.rng import Key
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
@@ -26,6 +27,7 @@ from thinwire.replica.frozen import FrozenWatch, quantized_sums
 from thinwire.replica.membership import Membership, Place
 from thinwire.replica.parameters import (
     Given,
+    Part,
     check_finite,
     check_same,
     described,
@@ -85,6 +87,8 @@ class Worker:
         self.change: Change | None = None
         self.ahead, self.refused, self.reads_own = False, 0, False
         self.state = RoundState(host.empty(0), {}, {}, 0)
+        self._named_frozen, self._widest = False, 4
+        self._sparse: dict[int, int] = {}
         self.start(members)
 
     def start(self, members: Membership) -> None:
@@ -96,7 +100,7 @@ class Worker:
         if isinstance(given, nn.Module):
             self.settings = settings = replace(settings, outer=settings.outer.for_model(given))
         named, buffers = named_parameters(given), named_buffers(given, settings.buffers)
-        check_same(named, self.inner)
+        check_same(named, self.inner, isinstance(given, Part))
         check_finite(named)
         # A worker that joins a run later has buffers that have seen other data.
         alone = members.fixed and not members.has_peers
@@ -208,10 +212,12 @@ class Worker:
     def note_change(self, change: Change) -> None:
         """Keeps a change by the program, which the next round reports to the other workers."""
         self.change = change
+        self.frozen_watch.note_trained()
 
     def take_change(self, change: Change) -> None:
         """Makes the rounds continue with the tensors that the program trains now."""
         state = carried(self.state, self.named, change)
+        self.frozen_watch.note_trained()
         self.lay_out(change.named)
         self.state, self.change = state, None
         if self.summary is not None:
@@ -225,11 +231,21 @@ class Worker:
             agreed: whether the model has held the agreed weights since the last call. What a
                 program computes from them is equal on all workers.
         """
-        if not self.frozen_watch or self.settings.watch.frozen == "ignore":
+        if not self.frozen_watch or self.settings.watch.frozen == "ignore" or self._named_frozen:
             return
         if agreed and self.members.fixed:
             self.frozen_watch.accept()
-        elif (name := self.frozen_watch.written()) is not None:
+        elif (name := self.frozen_watch.written()) is None:
+            return
+        elif self.settings.watch.frozen == "warn":
+            self._named_frozen = True
+            if self.members.is_first:
+                warn(
+                    f"the frozen tensor {unwrapped_name(name)!r} is written to while the model "
+                    "holds local steps, as a teacher that follows the student is. So each rank "
+                    "has its own, and a saved model has that of the rank that saves it"
+                )
+        else:
             why = (
                 "while the model held local steps of this worker, so it now differs between "
                 "workers. Merge or copy weights right after a round, after optimizer.sync(), or "
@@ -254,14 +270,17 @@ class Worker:
         self.write(anchor)
         # This frees the old state before the new one is made.
         self.state = RoundState(anchor, {}, {}, 0)
+        self.state = self.first_state(anchor)
+
+    def first_state(self, anchor: Tensor) -> RoundState:
+        """Returns the state of a run that starts from these parameters."""
         exchange, outer, ctx = self.settings.exchange, self.settings.outer, self.ctx()
         if not self.settings.state_in_parts:
-            self.state = RoundState(anchor, exchange.init(ctx), outer.init(anchor), 0)
-            return
+            return RoundState(anchor, exchange.init(ctx), outer.init(anchor), 0)
         dtypes = {"residual": getattr(torch, self.settings.residual)}
         held = joined(self.parts, lambda p: exchange.init(replace(ctx, spans=p.spans)), dtypes)
         outer_state = joined(self.parts, lambda p: outer.init(anchor[p.entries]), {})
-        self.state = RoundState(anchor, held, outer_state, 0)
+        return RoundState(anchor, held, outer_state, 0)
 
     def write(self, anchor: Tensor) -> None:
         """Writes a vector into the parameters."""
@@ -287,6 +306,21 @@ class Worker:
     def learning_rate(self) -> float:
         """Returns the highest learning rate of the inner optimizer's groups."""
         return max((float(g["lr"]) for g in self.inner.param_groups if "lr" in g), default=0.0)
+
+    def dense_bytes(self) -> tuple[int, int]:
+        """Returns the bytes of this rank's part of the model, and of a gradient, as DDP sends."""
+        for _, p in self.named:
+            if p.grad is not None and p.grad.is_sparse:
+                self._sparse[id(p)] = flat.sparse_bytes(p.grad)
+        each = [(p, n) for (_, p), n in zip(self.named, self.spans.sizes, strict=True)]
+        gradient = (
+            self._sparse.get(id(p), n * min(p.element_size(), self._widest)) for p, n in each
+        )
+        return sum(n * p.element_size() for p, n in each), sum(gradient)
+
+    def compare_with_half_precision(self) -> None:
+        """Notes that DDP would send this model's gradients in 16 bits."""
+        self._widest = 2
 
     def state_of(self, model: nn.Module) -> dict[str, Any]:
         """Returns a model's state as this worker holds it, with its local steps."""

@@ -7,6 +7,9 @@ exported without another round:
     with optimizer.agreed_model():    the parameters are the agreed ones, then this worker's again
     model.state_dict()                between rounds: copies of the agreed tensors
 
+Weights that the program itself has put into the model since the last step, such as an average, are
+what it means to save: `state_dict` returns these as they are.
+
 What this worker has learned since is saved in its own state (`LocalSGD.state_dict`). A trainer
 loads one model and one optimizer for all ranks, before that state or after it; `AgreedModel` then
 puts back what belongs to this worker.
@@ -20,7 +23,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from typing import Any
-from weakref import WeakValueDictionary, ref
+from weakref import WeakValueDictionary, finalize, ref
 
 import torch
 from torch import Tensor, nn
@@ -28,16 +31,45 @@ from torch import Tensor, nn
 from thinwire.base import flat, host, piecewise
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import objects_of
+from thinwire.base.log import warn
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import hook_state_dict, own_buffers, own_parameters, version_of
-from thinwire.replica.parameters import Given
+from thinwire.internals.torch import (
+    BeforeCall,
+    hook_state_dict,
+    never_compiled,
+    own_buffers,
+    own_parameters,
+    version_of,
+)
+from thinwire.replica.parameters import Given, unwrapped_module
 from thinwire.replica.site import Named, held_as, local
+from thinwire.replica.writes import Samples, Writes
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.runtime.modes import Modes
 from thinwire.runtime.runner import RoundRunner
+from thinwire.runtime.state_dict import MARK
 
 LEARNED = "learned"
 """The key in a worker's state that holds what its model has learned since the last round."""
+OWN_SCORE = (
+    "the model is evaluated between two rounds: each rank scores its own local steps, whereas "
+    "state_dict() gives the model that all ranks agree on. To score what you save, evaluate inside "
+    "`with optimizer.agreed_model():`"
+)
+OWN_SAVED = (
+    "the model has run without gradients on this rank's own weights, as a part of training, and "
+    "state_dict() now gives the model that all ranks agree on. If that was an evaluation, call "
+    "model.eval() before it, and evaluate right after a step"
+)
+LOST_WRITE = (
+    "the program has written to a tensor of state_dict(). Between two rounds that is a copy of the "
+    "agreed model, so the write has not reached the model. Write to the parameter itself, under "
+    "torch.no_grad(), or call load_state_dict()"
+)
+NO_OVERLAP = (
+    "state_dict() is read after every step, and waits each time for the late round on its way: so "
+    "late= overlaps nothing. For a moving average read model.parameters(), or leave out late="
+)
 
 
 @dataclass
@@ -50,6 +82,8 @@ class Aside:
         versions: the parameters' version counters, summed, after `shown` was written.
         changed: whether the program had written to the parameters since the last step.
         common: whether all workers see the same model.
+        seen: the watched entries of the parameters, as the last step left them.
+        kept: identities of the parameters that the program had written to, and that stay.
     """
 
     own: list[Tensor]
@@ -57,6 +91,8 @@ class Aside:
     versions: int
     changed: bool
     common: bool
+    seen: Samples
+    kept: set[int]
 
 
 @dataclass
@@ -68,10 +104,13 @@ class Own:
     Args:
         inner: the state of its inner optimizer, if it was loaded from a checkpoint.
         held: its own value of each tensor, by the tensor's identity.
+        went_back: whether the program has loaded an earlier model of this run to end with it, for
+            all that is known: not to resume, and not to undo a swap.
     """
 
     inner: dict[str, Any] | None = None
     held: dict[int, Tensor] = field(default_factory=dict)
+    went_back: bool = False
 
 
 class AgreedModel:
@@ -81,6 +120,11 @@ class AgreedModel:
         runner: the worker's runner.
         given: what `LocalSGD` was given; `state_dict` of its modules returns agreed tensors.
         modes: the train and eval modes of the inner optimizer.
+
+    Attributes:
+        was_loaded: whether the program has loaded a state into the model since the last step.
+        scored_own: whether it has since run the model without gradients, on this worker's own
+            weights, although it does not know of `agreed_model()`.
     """
 
     def __init__(self, runner: RoundRunner, given: Given, modes: Modes) -> None:
@@ -90,6 +134,10 @@ class AgreedModel:
         self._aside: Aside | None = None
         self._own: Own | None = None
         self._versions_at_step: int | None = None
+        self._writes, self.was_loaded, self.scored_own = Writes(), False, False
+        self._handed: list[tuple[Tensor, int]] = []
+        self._reads_in_a_row, self._read = 0, False
+        self._warned: set[str] = set()
         self._laid_out: tuple[Named, dict[int, slice], bool] = ([], {}, True)
         self._module = given if isinstance(given, nn.Module) else None
         self._hooked = worker.members.is_simulated
@@ -104,9 +152,44 @@ class AgreedModel:
         hooks = StateHook(self), BeforeLoadHook(self), AfterLoadHook(self)
         for module in modules:
             hook_state_dict(module, hooks[0], hooks[1])
-            module.register_load_state_dict_post_hook(hooks[2])  # type: ignore[no-untyped-call]
+            # The method of a scripted module refuses, although the hook works.
+            nn.Module.register_load_state_dict_post_hook(module, hooks[2])  # type: ignore[no-untyped-call]
         self_ = ref(self)
         self._worker.unsent.reads_agreed = lambda: (me := self_()) is not None and me.in_states
+        self._worker.unsent.lacks = lambda: (0, 0) if (me := self_()) is None else me._lacks()
+
+    def _lacks(self) -> tuple[int, int]:
+        """Returns how many of the last steps `state_dict` now lacks, and the steps of the run."""
+        lacks = self.in_states and not self.holds_other_weights()
+        return min(self._runner.local, self._worker.unsent.steps) * lacks, self._runner.position
+
+    def _warn(self, text: str, of_all: bool = True) -> None:
+        """Warns once; of what all ranks do alike, on the first rank alone."""
+        if text not in self._warned and (self._worker.members.is_first or not of_all):
+            self._warned.add(text)
+            warn(text)
+
+    def watch_scores(self) -> None:
+        """Warns once if the model is evaluated while it holds this worker's own local steps."""
+        worker, self_ = self._worker, ref(self)
+        if self._module is None or not worker.has_others or worker.members.is_simulated:
+            return
+
+        def called(module: nn.Module) -> None:
+            if not (module.training or torch.is_grad_enabled() or (me := self_()) is None):
+                me._scored()
+
+        # Programs call a wrapper or the module in it, and compiled code does not report its calls.
+        for module in {self._module, unwrapped_module(self._module)}:
+            watching = BeforeCall(module, never_compiled(called))
+            watching.start()
+            finalize(self, watching.stop)
+
+    def _scored(self) -> None:
+        own = self._worker.ahead and not (self._depth or self._worker.reads_own)
+        due = own and self._worker.members.is_first and OWN_SCORE not in self._warned
+        if due and not self.holds_other_weights():
+            self._warn(OWN_SCORE)
 
     def _hook_owners(self, even_alone: bool = False) -> None:
         """Finds the modules of parameters that were given alone, as to one of two optimizers."""
@@ -119,19 +202,25 @@ class AgreedModel:
     # In the parameters themselves.
 
     @contextmanager
-    def shown(self, mean: bool) -> Iterator[None]:
-        """Puts the agreed model into the parameters; see `LocalSGD.agreed_model`."""
+    def shown(self, mean: bool = False, as_saved: bool = False) -> Iterator[None]:
+        """Puts the agreed model into the parameters; see `LocalSGD.agreed_model`.
+
+        Args:
+            mean: as there.
+            as_saved: shows what `state_dict` returns, so the program's own weights stay. This is
+                for a program that does not know of the block.
+        """
         worker = self._worker
         if self._depth == 0:
             worker.check_frozen(agreed=not worker.ahead)
-            self._show(mean)
+            self._show(mean, self.written() if as_saved else set())
         self._depth += 1
         try:
             yield
         finally:
             self._depth -= 1
             if self._depth == 0:
-                self._hide()
+                self._hide(unseen=as_saved)
                 if worker.members.fixed:
                     worker.check_frozen(agreed=True)
 
@@ -143,11 +232,11 @@ class AgreedModel:
                 "agree on, without this one's local steps since: leave the `with` block first"
             )
 
-    def _show(self, mean: bool) -> None:
+    def _show(self, mean: bool, kept: set[int]) -> None:
         runner, worker = self._runner, self._worker
         runner.finish_begun()
         apart = mean and not worker.settings.exchange.replicates
-        if not (worker.ahead or apart):
+        if not (worker.ahead or apart) or len(kept) == len(worker.named):
             return
         agreed = runner.run_coroutine(agreed_by_all(worker)) if apart else worker.agreed
         # If the host keeps the anchor, the device has no room for a second model.
@@ -158,33 +247,63 @@ class AgreedModel:
         worker.shared.write(worker.shared.agreed)
         if not self._each_once:
             runner.run_coroutine(worker.broadcast_in_site())
+        with torch.no_grad():
+            for (_, p), held in zip(worker.named, own, strict=False):
+                if id(p) in kept:
+                    local(p).copy_(held)
         worker.tracked.written()
-        self._aside = Aside(
-            own, agreed, self._versions(), changed, apart or worker.settings.in_step
-        )
+        common = apart or worker.settings.in_step
+        self._aside = Aside(own, agreed, self._versions(), changed, common, self._writes.seen, kept)
+        self._writes.note(worker.named)
 
-    def _hide(self) -> None:
+    def _hide(self, unseen: bool) -> None:
         aside, self._aside = self._aside, None
         if aside is None or not self._still_shown(aside):
             # The program has loaded other weights meanwhile: training continues from them.
             return
         with torch.no_grad():
             for tensor, own in zip(self._tensors(), aside.own, strict=True):
-                flat.once_each(tensor).copy_(flat.once_each(own, like=tensor))
+                # A penalty on the weights may be in autograd's graph already, and would be refused
+                # after a write that torch counts.
+                place = tensor.data if unseen else tensor
+                flat.once_each(place).copy_(flat.once_each(own, like=tensor))
         self._worker.tracked.written()
         self._modes.restored()
+        self._writes.seen = aside.seen
         if not aside.changed:
             self._versions_at_step = self._versions()
 
     def _still_shown(self, aside: Aside) -> bool:
+        if self.written():
+            return False
         if self._versions() == aside.versions:
             return True
         # A program may have swapped averages in and out again, which also raises the versions.
-        pieces = self._worker.site.pieces(self._worker.named)
+        named = self._worker.named
+        pieces = self._worker.site.pieces(named)
         parts = torch.split(aside.shown, [p.numel() for p in pieces])
         return all(
-            piecewise.equal(part.view(p.shape), p) for part, p in zip(parts, pieces, strict=True)
+            id(p) in aside.kept or piecewise.equal(part.view(piece.shape), piece)
+            for (_, p), part, piece in zip(named, parts, pieces, strict=True)
         )
+
+    def written(self) -> set[int]:
+        """Returns the identities of the parameters that the program has given other values.
+
+        Inside `shown` these are the writes since the block began, else those since the last step.
+        """
+        return self._writes.found(self._worker.named)
+
+    def holds_other_weights(self) -> bool:
+        """Returns whether the program has put a whole other model into the parameters."""
+        return len(self.written()) == len(self._worker.named)
+
+    def keep_saved(self) -> None:
+        """Gives up the local steps since the last round, and keeps what `state_dict` gives."""
+        self._runner.finish_begun()
+        self._show(False, self.written())
+        self._aside = None
+        self._runner.drop_local_steps()
 
     def _tensors(self) -> list[Tensor]:
         """Returns this rank's local tensors of the parameters, and the shared buffers."""
@@ -214,6 +333,29 @@ class AgreedModel:
         own_models = not worker.settings.in_step and worker.members.fixed
         return own_models or (worker.ahead and not self.in_states)
 
+    def state_is_read(self) -> set[int] | None:
+        """Returns the parameters that `state_dict` returns as they are; None for all tensors."""
+        written = self.written()
+        if len(written) == len(self._worker.named):
+            return None
+        if self._aside is not None:
+            # Copies, since the model gets this worker's own tensors back.
+            return set()
+        if self.scored_own:
+            self._warn(OWN_SAVED, of_all=False)
+        if self._reads_in_a_row > 1 and self._runner.is_exchanging:
+            self._warn(NO_OVERLAP, of_all=False)
+        self._read = True
+        return written
+
+    def hand_out(self, copied: Tensor) -> None:
+        """Notes a copy that `state_dict` returns, to find out later whether it was written to."""
+        if type(copied) is Tensor and not copied.is_inference() and LOST_WRITE not in self._warned:
+            # This shares the copy's version, and none of its memory.
+            alias = copied.detach()
+            alias.data = copied.new_empty(0)
+            self._handed.append((alias, version_of(alias)))
+
     def of(self, tensor: Tensor) -> Tensor | None:
         """Returns a copy of a tensor as all workers agree on it, or None if no round moves it."""
         if (entries := self._layout[0].get(id(tensor))) is None:
@@ -241,8 +383,12 @@ class AgreedModel:
 
     # In the state that a worker saves, and the checkpoints that a program loads beside it.
 
-    def learned(self) -> dict[str, Any]:
-        """Returns what this worker's model holds apart from the agreed one, for its own state."""
+    def learned(self, copies: bool = True) -> dict[str, Any]:
+        """Returns what this worker's model holds apart from the agreed one, for its own state.
+
+        Args:
+            copies: False returns the model's own tensors, which its next step overwrites.
+        """
         worker = self._worker
         if not worker.members.fixed:
             # Workers that do not wait for this one will have continued by the time it returns.
@@ -258,17 +404,28 @@ class AgreedModel:
             "buffers": [b for _, b in self._own_buffers()],
         }
         names = {"buffer_names": [name for name, _ in self._own_buffers()]}
-        copies = {part: [t.detach().clone() for t in each] for part, each in parts.items()}
-        return {LEARNED: {**copies, **names}}
+        kept = Tensor.clone if copies else Tensor.detach
+        taken = {part: [kept(t.detach()) for t in each] for part, each in parts.items()}
+        return {LEARNED: {**taken, **names}}
 
-    def restore(self, state: dict[str, Any]) -> None:
-        """Restores in the model what this worker had learned when it saved this state."""
+    def restore(self, state: dict[str, Any], own: bool = True) -> None:
+        """Restores in the model what this worker had learned when it saved this state.
+
+        Args:
+            state: a `state_dict` that the runner has loaded.
+            own: False if another rank has saved it.
+        """
         self._hook_owners(even_alone=LEARNED in state)
         self._aside = None
-        self._own = Own(state["inner"])
+        self._own = Own(state["inner"], went_back=self._versions_at_step is not None)
+        self._restore_learned(state.get(LEARNED) if own else None)
+        self._writes.note(self._worker.named)
+
+    def _restore_learned(self, learned: dict[str, Any] | None) -> None:
+        assert self._own is not None
         if not self._worker.members.fixed and not self._each_once:
             self._own.held = {id(p): local(p).detach().clone() for _, p in self._worker.named}
-        if (learned := state.get(LEARNED)) is None:
+        if learned is None:
             return
         worker, buffers = self._worker, dict(self._own_buffers())
         saved = dict(zip(learned["buffer_names"], learned["buffers"], strict=True))
@@ -283,11 +440,36 @@ class AgreedModel:
     @property
     def program_wrote(self) -> bool:
         """Whether the program has written to the parameters since the last step or round."""
-        return self._versions_at_step not in (None, self._versions())
+        if self._versions_at_step is None:
+            return False
+        return self._versions_at_step != self._versions() or bool(self.written())
+
+    def ends_written(self) -> bool:
+        """Returns whether training ends with weights that the program has put into the model.
+
+        If it has loaded a checkpoint of this run, the model holds this worker's local steps of
+        then, for training to continue. They are taken out again: the checkpoint's model is agreed.
+        """
+        worker, own = self._worker, self._own
+        if own is None or not own.went_back or not worker.members.fixed or self.written():
+            return self.program_wrote
+        if not worker.settings.in_step or not self._each_once:
+            return self.program_wrote
+        self._runner.finish_begun()
+        worker.write(worker.agreed)
+        worker.shared.write(worker.shared.agreed)
+        return True
 
     def stepped(self) -> None:
         """Notes a local step or a round: weights loaded later are the program's own choice."""
         self._own, self._versions_at_step = None, self._versions()
+        self.was_loaded = self.scored_own = False
+        if not self._worker.members.is_simulated:
+            self._writes.note(self._worker.named)
+        self._reads_in_a_row, self._read = (self._reads_in_a_row + 1) * self._read, False
+        handed, self._handed = self._handed, []
+        if any(version_of(alias) != version for alias, version in handed):
+            self._warn(LOST_WRITE, of_all=False)
         self._hook_owners()
 
     def model_is_loaded(self, module: nn.Module) -> None:
@@ -295,8 +477,9 @@ class AgreedModel:
 
         Programs load averages to evaluate them, and then load what `state_dict` had returned.
         """
+        self.was_loaded = True
         if self._own is None and self.in_states and self._aside is None:
-            self._own = Own()
+            self._own = Own(went_back=True)
         if self._own is not None and self._own.inner is None:
             for p in own_parameters(module).values():
                 if p is not None and id(p) in self._layout[0] and id(p) not in self._own.held:
@@ -318,6 +501,7 @@ class AgreedModel:
                 agreed = self.of(p)
                 if agreed is not None and not torch.equal(local(agreed), local(p).detach()):
                     # These are other weights, which the program wants to continue from.
+                    self._own.went_back = False
                     return
         self._put_back([*own, *(b for b in own_buffers(module).values() if b is not None)])
 
@@ -375,7 +559,10 @@ def same_moment(one: dict[str, Any], other: dict[str, Any]) -> bool:
 
 
 def _counters(state: dict[str, Any]) -> Any:
-    groups = [{n: _plain(v) for n, v in g.items() if n != "params"} for g in state["param_groups"]]
+    left_out = "params", MARK
+    groups = [
+        {n: _plain(v) for n, v in g.items() if n not in left_out} for g in state["param_groups"]
+    ]
     held = [
         {n: _plain(v) for n, v in own.items() if not isinstance(v, Tensor) or v.dim() == 0}
         for own in state["state"].values()
@@ -413,6 +600,7 @@ class StateHook(_OfThisModel):
     def __init__(self, agreed: AgreedModel) -> None:
         super().__init__(agreed)
         self._into: Any = None
+        self._live: set[int] | None = None
         self._made: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 
     def __call__(self, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
@@ -422,14 +610,17 @@ class StateHook(_OfThisModel):
         if self._into is None or self._into() is not state:
             # Tied weights stay one tensor in the state, too.
             self._into, self._made = ref(state), WeakValueDictionary()
+            self._live = agreed.state_is_read()
+        if self._live is None:
+            return
         for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
             held = state.get(prefix + name)
-            if tensor is None or held is None or held is tensor:
+            if tensor is None or held is None or held is tensor or id(tensor) in self._live:
                 # With keep_vars=True the program asks for the parameters themselves.
                 continue
             copied = self._made.get(id(tensor))
-            if copied is None:
-                copied = agreed.of(tensor)
+            if copied is None and (copied := agreed.of(tensor)) is not None:
+                agreed.hand_out(copied)
             if copied is not None:
                 state[prefix + name] = self._made[id(tensor)] = copied
 
@@ -450,12 +641,3 @@ class AfterLoadHook(_OfThisModel):
         """Passes it on."""
         if (agreed := self._agreed()) is not None:
             agreed.model_loaded(module)
-
-
-# Optimizers with two modes, such as schedule-free ones, which evaluate with other weights.  Their
-# `eval()` puts an average into the model. Their `train()` restores the training weights, except for
-# the last bits, which would then differ between ranks. `Modes` restores them exactly.
-
-
-# How training ends: with one model on all ranks, even if the program has put it there.
-#

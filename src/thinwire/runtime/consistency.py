@@ -102,7 +102,7 @@ def compare_replicas(worker: Worker, place: Place | None = None) -> CommCoroutin
     if shared:
         # Once local steps are done, each rank's own buffers differ, as they should.
         held["shared buffers"] = (shared.agreed if worker.ahead else shared.read(), shared.spans)
-    if worker.frozen_watch and worker.settings.watch.frozen != "ignore":
+    if worker.frozen_watch and worker.settings.watch.frozen == "raise":
         samples = [(n, t.view(torch.uint8)) for n, t in worker.frozen_watch.samples().items()]
         if samples:
             held["frozen weights"] = torch.cat([t for _, t in samples]), Spans.of_tensors(samples)

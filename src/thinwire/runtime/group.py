@@ -24,7 +24,7 @@ from thinwire.exchange.bound import FEWEST
 from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup
 from thinwire.replica.membership import Membership
-from thinwire.replica.parameters import Given, gathers_weights, tensors_of
+from thinwire.replica.parameters import Given, gathers_weights, tensors_of, unwrapped_module
 from thinwire.replica.settings import Settings
 from thinwire.replica.unsent import SaveHook
 from thinwire.replica.worker import Worker
@@ -174,7 +174,8 @@ class Group(ABC):
             self.check(worker)
         self._join_or_refuse(members, None if members.problem else worker)
         if isinstance(given, nn.Module) and not members.is_simulated:
-            given.register_state_dict_pre_hook(SaveHook(worker.unsent))  # type: ignore[no-untyped-call]
+            # Programs save a wrapper, or the module in it. The method of a scripted module refuses.
+            nn.Module.register_state_dict_pre_hook(unwrapped_module(given), SaveHook(worker.unsent))  # type: ignore[no-untyped-call]
         finalize(worker, worker.unsent.ended)
         self._entered, self._sent_first = ref(worker), False
         return self, worker
@@ -210,6 +211,10 @@ class Group(ABC):
     def release(self) -> None:
         """Lets another optimizer use this group."""
         self._entered = None
+
+    def skip_first_checksum(self) -> None:
+        """Keeps workers from being warned of identical updates, which have another cause."""
+        self._sent_first = True
 
     def first_checksum(self, round: Round) -> int | None:
         """Returns a checksum of the first update that this worker sends; None for later ones."""

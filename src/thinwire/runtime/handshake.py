@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Sequence
 from typing import Any
 
+import torch
 from isal.isal_zlib import crc32
-from torch import nn
+from torch import Tensor, nn
 
+from thinwire.base import flat, host
+from thinwire.base.units import format_size
 from thinwire.errors import ConfigError
 from thinwire.exchange.chain import adopt, broadcast
 from thinwire.exchange.consensus import agree, digest, hello
@@ -21,6 +25,8 @@ from thinwire.version import __version__
 from thinwire.wire.frame import Address
 
 LOG = logging.getLogger("thinwire")
+TOGETHER = 1 << 25
+"""The most bytes of tensors that are copied into one vector to be sent."""
 
 
 def join(worker: Worker) -> CommCoroutine[None]:
@@ -31,8 +37,8 @@ def join(worker: Worker) -> CommCoroutine[None]:
     members.run, equal, apart = yield from worker.fail_together(
         agree(handshake(worker), *worker.place)
     )
-    for number in apart:
-        yield from adopt(local(worker.frozen[number][1]), members.run, *worker.place)
+    differing = [local(worker.frozen[number][1]) for number in apart]
+    yield from adopt_all(differing, members.run, *worker.place)
     if apart:
         worker.shared.begin()
         worker.frozen_watch.accept()
@@ -42,12 +48,40 @@ def join(worker: Worker) -> CommCoroutine[None]:
             "%d frozen tensors differ between ranks, first %r: all have received rank 0's",
             len(frozen), frozen[0],
         )  # fmt: skip
+    if not equal and members.is_first and not members.is_simulated:
+        LOG.warning(
+            "the ranks began with different weights, and all now receive rank 0's (%s). A copy "
+            "made before, such as a teacher or an average, still differs between ranks. To send "
+            "nothing, build the model from one seed on all ranks",
+            format_size(worker.anchor.nbytes),
+        )  # fmt: skip
     if not equal:
         worker.restart((yield from broadcast(worker.state.anchor, members.run, 0, *worker.place)))
     yield from worker.broadcast_in_site()
     if members.is_first:
         for note in worker.notes:
             LOG.info(note)
+
+
+def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCoroutine[None]:
+    """Overwrites tensors with rank 0's; small ones travel together, since each trip takes time."""
+    batches: list[list[Tensor]] = []
+    size = 0
+    for tensor in tensors:
+        if not batches or size + tensor.nbytes > TOGETHER:
+            batches, size = [*batches, []], 0
+        batches[-1].append(tensor.detach())
+        size += tensor.nbytes
+    for batch in batches:
+        if len(batch) == 1:
+            yield from adopt(batch[0], run, rank, N)
+            continue
+        raw = [host.to_cpu(t.contiguous().view(-1).view(torch.uint8)) for t in batch]
+        yield from adopt(joined := torch.cat(raw), run, rank, N)
+        for tensor, own in zip(batch, joined.split([len(each) for each in raw]), strict=True):  # type: ignore[no-untyped-call]
+            # A copy, since its place in the bytes may not be aligned for its dtype.
+            values = own.clone().view(tensor.dtype).view(tensor.shape)
+            flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
 
 
 def join_site(worker: Worker) -> CommCoroutine[None]:

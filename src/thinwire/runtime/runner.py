@@ -12,12 +12,14 @@ them out.
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import Any, TypeVar
 
-from thinwire.algorithm.stats import RoundReport
+from thinwire.algorithm.stats import RoundReport, Stats
+from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at, Timed
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import Info
@@ -26,8 +28,17 @@ from thinwire.runtime.clock import RoundClock
 from thinwire.runtime.consistency import decide_together
 from thinwire.runtime.group import Group
 from thinwire.runtime.position import Position, steps_of
+from thinwire.runtime.resume import Loaded, compare_loaded, keep_what_fits
 from thinwire.runtime.round import Round
-from thinwire.runtime.state_dict import load, save
+from thinwire.runtime.state_dict import (
+    MARK,
+    is_of_another_shard,
+    is_plain,
+    load,
+    load_inner,
+    save,
+    take_mark,
+)
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Await, Begin, Work, WorkCoroutine, WorkThread, inline
 
@@ -50,8 +61,10 @@ class RoundRunner:
 
     Attributes:
         before_round: called before each round.
+        on_begin: called then, too; `before_round` belongs to the program.
         local: local steps since the last round began.
         clock: measures the time since then, for `Timed`.
+        loaded: what this rank has loaded, until the ranks have compared that.
     """
 
     def __init__(
@@ -59,12 +72,15 @@ class RoundRunner:
     ) -> None:
         self.worker, self.group, self.on_round = worker, group, on_round
         self.before_round: Callable[[], None] | None = None
+        self.on_begin: list[Callable[[], None]] = []
         self.local, self.clock = 0, RoundClock()
         self._on_way: deque[Round] = deque()
         self._position = Position()
         # For late="auto": the local steps this rank's last rounds needed, and what all agreed on.
         self._needed: deque[int] = deque([1], maxlen=LOOKS_BACK)
         self._agreed_late, self._loaded = 1, False
+        self.loaded: Loaded | None = None
+        self._compared = False
         # Neither function refers to this object: else it, and its connections, would not be freed
         # at once.
         self._thread = WorkThread(worker.run_coroutine, worker.abort)
@@ -98,6 +114,44 @@ class RoundRunner:
             # Else a program that catches the error would send its change as an update.
             worker.tracked.look_again()
             raise
+
+    def compare_start(self) -> None:
+        """Compares with all ranks from where they continue: at the start, and after a load.
+
+        Raises:
+            ConfigError: they have loaded different checkpoints; on every rank.
+        """
+        worker = self.worker
+        # A rank that has loaded nothing cannot know whether the others have.
+        due = self.loaded is not None or (not self._compared and worker.has_others)
+        if due and worker.members.fixed:
+            # Not counted, so that a resumed run has the counts of one that never stopped.
+            worker.members.run_coroutine(self.compare_coroutine(), Stats())
+        self.loaded, self._compared = None, True
+
+    def compare_coroutine(self) -> CommCoroutine[None]:
+        """Like `compare_start`, as a coroutine; it always compares."""
+        worker = self.worker
+        verdict = yield from compare_loaded(worker, self.loaded, self.begun, self.local)
+        loaded, self.loaded, self._compared = self.loaded, None, True
+        if "lost" not in verdict:
+            return
+        if verdict["inner"] or worker.site.size > 1 or not worker.settings.in_step:
+            # Not all ranks can keep local steps, so none does.
+            self.drop_local_steps()
+            if loaded is not None and loaded.kind != "inner" and worker.settings.in_step:
+                worker.write_anchor()
+            yield from worker.broadcast_in_site()
+        keep_what_fits(worker)
+        if not worker.settings.in_step:
+            self.local, self._position = 0, Position(0, self.position)
+
+    def drop_local_steps(self) -> None:
+        """Forgets that the model holds local steps, after other weights have replaced them."""
+        self._thread.finish()
+        self._on_way.clear()
+        self.worker.all_sent()
+        self.worker.tracked.look_again()
 
     def count_local_step(self) -> bool:
         """Counts a local step; returns whether a round is due."""
@@ -181,6 +235,11 @@ class RoundRunner:
         if self.worker.summary is not None:
             self.worker.summary.forget_start()
 
+    @property
+    def is_exchanging(self) -> bool:
+        """Whether a late round is still on the wire."""
+        return any(not round.work.is_completed() for round in self._on_way)
+
     def finish_begun(self) -> None:
         """Waits for the rounds on their way to end; later local steps apply them as usual."""
         self._thread.finish()
@@ -242,8 +301,8 @@ class RoundRunner:
         self._position.count(self.local, called)
         self.local = 0
         self._on_way.append(round)
-        if self.before_round is not None:
-            self.before_round()
+        for call in filter(None, (*self.on_begin, self.before_round)):
+            call()
         if round.is_late:
             self.clock.restart()
             yield Begin(round.work)
@@ -319,7 +378,7 @@ class RoundRunner:
         """Reports a round to the log and to `on_round`, once it is applied."""
         worker = self.worker
         N = worker.members.N if worker.members.fixed else 0
-        worker.stats.count_round(worker.spans.d, N, report.local_steps)
+        worker.stats.count_round(worker.spans.d, N, report.local_steps, worker.dense_bytes())
         if worker.site.rank == 0:
             report.log(worker.members.rank)
         if self.on_round is not None:
@@ -353,27 +412,66 @@ class RoundRunner:
         ]
         return {**saved, "ahead": self.worker.ahead, "on_way": on_way}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: dict[str, Any]) -> Loaded | None:
         """Restores this rank, with the rounds that were on their way; load the model's, too.
 
+        Returns:
+            What it has restored; None if the state knows of no rounds.
+
         Raises:
-            ConfigError: it was saved under other settings, for other tensors or by another rank;
-                nothing is changed.
+            ConfigError: it was saved under other settings or for other tensors; nothing is changed.
         """
         self._thread.finish()
-        local = load(self.worker, self.group, state_dict)
-        if local is None:
-            return
-        self.local, self._loaded = local, True
+        worker = self.worker
+        if is_plain(state_dict) or is_of_another_shard(worker, state_dict):
+            plain = {name: state_dict[name] for name in ("state", "param_groups")}
+            has_mark = any(MARK in group for group in plain["param_groups"])
+            load_inner(worker.inner, copy.deepcopy(plain))
+            self.resume_from_mark()
+            self.explain_loss("")
+            if not has_mark and worker.members.is_first:
+                LOG.warning(
+                    "this state holds the inner optimizer alone: the rounds restart, and updates "
+                    "that were not sent yet are lost. To keep them, save each rank's "
+                    "LocalSGD.state_dict(), or use thinwire.Snapshots"
+                )
+            return None
+        self.loaded = loaded = load(worker, self.group, state_dict)
+        take_mark(worker.inner)
+        self.local, self._loaded = loaded.local, True
         self._position = Position(*state_dict.get("position", ()))
         self._on_way.clear()
         # A worker that the others do not wait for resumes from the agreed model, which has them.
-        for saved in state_dict.get("on_way", ()) if self.worker.members.fixed else ():
+        own = loaded.kind == "own" and worker.members.fixed
+        for saved in state_dict.get("on_way", ()) if own else ():
             numbers = {name: saved[name] for name in SAVED}
             begun, whole = ([t.clone() for t in saved[name]] for name in ("begun", "whole"))
             round = Round(self.worker, saved["round"], begun=begun, whole=whole, **numbers)
             round.work = Work.ended(saved["report"] and RoundReport(**saved["report"]))
             self._on_way.append(round)
+        return loaded
+
+    def explain_loss(self, why: str) -> None:
+        """Sets the reason that the log gives, if only the inner optimizer's state was loaded."""
+        if self.loaded is not None:
+            self.loaded = replace(self.loaded, why=why)
+
+    def resume_from_mark(self, why: str = "") -> None:
+        """Starts at the round of a state that only the inner optimizer has loaded.
+
+        Args:
+            why: for the log: why the rest of the state was not loaded, and the way out.
+        """
+        worker, mark = self.worker, take_mark(self.worker.inner)
+        # A run that has taken steps, or loaded a whole state, knows its round.
+        begun = self._compared or (self.loaded is not None and self.loaded.kind != "inner")
+        if mark is None or begun or not worker.members.fixed:
+            return
+        round, self.local = mark
+        round = round if worker.settings.in_step else 0
+        worker.store(replace(worker.first_state(worker.anchor), round=round))
+        self._position, self._loaded = Position(), True
+        self.loaded = Loaded("inner", self.local, why)
 
 
 def most_needed(infos: list[Info]) -> Info:

@@ -17,8 +17,10 @@ from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.consensus import mismatch_with_saved, newer_defaults, show, without_memory
 from thinwire.replica.parameters import unwrapped
+from thinwire.replica.site import is_sharded
 from thinwire.replica.worker import Worker
 from thinwire.runtime.group import GROUP, Group
+from thinwire.runtime.resume import Loaded
 
 LOG = logging.getLogger("thinwire")
 FORMAT = 1
@@ -26,6 +28,9 @@ OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "stats"}
 """Keys that a state may lack. Without "buffers" the model's own values count; "state" and
 "param_groups" are in "inner", too. States of older versions count bytes from 0, and lack what was
 learned since the last round, which the model's own state holds."""
+MARK = "thinwire_round"
+"""A key of the first parameter group in a saved state: the rounds begun, and the local steps since.
+A plain optimizer that loads the state keeps this, and drops all else that the rounds have saved."""
 
 
 def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[str, Any]:
@@ -64,30 +69,48 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
     return {**saved["inner"], **saved}
 
 
-def load(worker: Worker, group: Group, saved: dict[str, Any]) -> int | None:
-    """Restores a worker from what `save` returned; load the model's own state as well.
+def marked(state: dict[str, Any], round: int, local: int) -> dict[str, Any]:
+    """Returns an optimizer's state with `MARK`; without it before the first step.
 
-    Returns:
-        The local steps since the last round; None if only the inner optimizer was restored.
+    `torch.distributed.checkpoint` loads the keys that a new optimizer has, and older checkpoints
+    lack this one.
+    """
+    if not (round or local) or not state.get("param_groups"):
+        return state
+    first, *others = state["param_groups"]
+    return {**state, "param_groups": [{**first, MARK: [round, local]}, *others]}
+
+
+def take_mark(inner: torch.optim.Optimizer) -> tuple[int, int] | None:
+    """Removes `MARK` from an optimizer that has loaded a state, and returns it."""
+    mark = inner.param_groups[0].pop(MARK, None) if inner.param_groups else None
+    return None if mark is None else (int(mark[0]), int(mark[1]))
+
+
+def is_plain(saved: object) -> bool:
+    """Returns whether a state is that of a torch optimizer, and not one of `LocalSGD`."""
+    return (
+        isinstance(saved, dict) and "format" not in saved and {"state", "param_groups"} <= {*saved}
+    )
+
+
+def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
+    """Restores a worker from what `save` returned, on any rank; load the model's own state as well.
+
+    Of another rank's state it takes what all ranks share, and the inner optimizer's.
 
     Raises:
-        ConfigError: it was saved under other settings, for other tensors or by another rank;
-            nothing is changed.
+        ConfigError: it was saved under other settings or for other tensors; nothing is changed.
     """
     fixed = worker.members.fixed
-    if isinstance(saved, dict) and saved.keys() == {"state", "param_groups"}:
-        load_inner(worker.inner, copy.deepcopy(saved))
-        LOG.warning(
-            "rank %d: this state holds the inner optimizer alone: the rounds restart, and updates "
-            "that were not sent yet are lost. To keep them, save each rank's "
-            "LocalSGD.state_dict(), or use thinwire.Snapshots", worker.members.rank,
-        )  # fmt: skip
-        return None
     with _laid_out_as(worker, saved):
         own = save(worker, group, 0, copies=False)
         if not fixed and isinstance(saved, dict):
             # The group knows whose state this is, and what of it still counts.
             own["rank"] = saved.get("rank")
+        other = fixed and _is_of_another_rank(saved, own)
+        if other:
+            saved = _as_own(saved, own, worker)
         check(saved, own, worker.settings.exchange)
         load_inner(worker.inner, copy.deepcopy(saved["inner"]))
     settings = own["settings"]
@@ -110,12 +133,51 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> int | None:
         worker.stats.load_state_dict(saved["stats"])
     if worker.shared and "buffers" in saved and state.anchor is kept.anchor:
         worker.shared.keep(saved["buffers"].to(worker.device, copy=True))
+    if other:
+        worker.write(state.anchor)
+        worker.shared.write(worker.shared.agreed)
     worker.write_anchor()
     if not fixed:
         # The model that the program loaded may be older than the group's.
         worker.shared.write(worker.shared.agreed)
         worker.run_coroutine(worker.broadcast_in_site())
-    return local
+    return Loaded("other" if other else "own", local)
+
+
+def _is_of_another_rank(saved: dict[str, Any], own: dict[str, Any]) -> bool:
+    """Returns whether a state was saved by another rank, or by another number of ranks."""
+    whole = isinstance(saved, dict) and not own.keys() - saved.keys() - OPTIONAL
+    if not whole or not all(isinstance(saved[name], dict) for name in ("settings", "mem")):
+        return False
+    return bool((saved["rank"], saved["settings"].get("N")) != (own["rank"], own["settings"]["N"]))
+
+
+def _as_own(saved: dict[str, Any], own: dict[str, Any], worker: Worker) -> dict[str, Any]:
+    """Returns another rank's state as this rank's: without its residual, steps and counts."""
+    exchange, N = worker.settings.exchange, own["settings"]["N"]
+    held = worker.first_state(own["anchor"]).exchange_state
+    shared = [name for name in held if exchange.state_field(name).on_resize == "keep"]
+    held |= {name: saved["mem"][name] for name in shared if name in saved["mem"]}
+    ahead = saved.get("ahead", saved["local"] > 0) and saved["settings"].get("N") == N
+    return {
+        **{name: value for name, value in saved.items() if name != "stats"},
+        "rank": own["rank"],
+        "settings": {**saved["settings"], "N": N},
+        "anchor": exchange.agreed(saved["anchor"], saved["mem"]),
+        "mem": held,
+        # As on the rank that saved it, so that `finish()` runs a round on all ranks or on none.
+        "ahead": ahead,
+    }
+
+
+def is_of_another_shard(worker: Worker, saved: dict[str, Any]) -> bool:
+    """Returns whether a state holds the same tensors, but another part of them than this rank's."""
+    tensors = saved.get("tensors") if isinstance(saved, dict) else None
+    if not worker.members.fixed or not isinstance(tensors, list) or "inner" not in saved:
+        return False
+    theirs, ours = unwrapped(tensors), unwrapped(worker.tensors)
+    whole = not any(is_sharded(p) for _, p in worker.named)
+    return whole and theirs != ours and [t[:4] for t in theirs] == [t[:4] for t in ours]
 
 
 def load_inner(inner: torch.optim.Optimizer, state: dict[str, Any]) -> None:
@@ -196,8 +258,8 @@ def _difference(name: str, saved: Any, own: Any) -> str | None:
         saved, own = unwrapped(saved), unwrapped(own)
     if name == "settings" and isinstance(saved, dict) and saved.get("N") != own["N"]:
         return (
-            f"{saved.get('N')} ranks, but this run has {own['N']}. Start as many, or use "
-            "thinwire.Snapshots, which divides updates that were not sent yet among other ranks"
+            f"{saved.get('N')} ranks, but this run has {own['N']}: it is of another kind of group. "
+            "Load only its part 'inner' into the inner optimizer"
         )
     if name == "settings":
         saved, own = without_memory(saved), without_memory(own)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from thinwire.algorithm.stats import Stats
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
 from thinwire.transport import CommCoroutine
@@ -55,13 +56,24 @@ class LockStep:
 
     def step(self, closures: Sequence[Callable[[], Any]] | None = None) -> list[Any]:
         """Steps every worker once, and runs the round when it is due; returns their losses."""
+        self._compare_loaded()
         each = [None] * len(self.workers) if closures is None else closures
         talks = [w.steps(closure) for w, closure in zip(self.workers, each, strict=True)]
         return self.run(talks)
 
     def sync(self) -> None:
         """Runs a round now, however few local steps were taken."""
+        self._compare_loaded()
         self.run([worker.runner.sync_coroutine() for worker in self.workers])
+
+    def _compare_loaded(self) -> None:
+        runners = [worker.runner for worker in self.workers]
+        if any(runner.loaded is not None for runner in runners):
+            for runner in runners:
+                runner.notice_changes()
+            # As in a real run, these bytes are not counted.
+            talks = [runner.compare_coroutine() for runner in runners]
+            Network(talks, [Stats() for _ in runners], self._shards).run()
 
     def run(self, talks: Sequence[CommCoroutine[R]]) -> list[R]:
         """Runs one coroutine of each worker, in rank order, and returns what they return."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from math import inf
 from pathlib import Path
@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch.utils.data import RandomSampler
 
-from thinwire.base.heap import gradient_senders, objects_of
+from thinwire.base.heap import objects_of
 from thinwire.base.log import warn
 from thinwire.errors import ConfigError
 from thinwire.internals.accelerate import (
@@ -47,25 +47,30 @@ from thinwire.trainers.start import broadcasts, unequal
 
 
 def hooks_of_accelerator(
-    rounds: LocalSGD, reorders: bool, after_step: list[Callable[[], None]] | None
+    rounds: LocalSGD,
+    accelerator: Any,
+    number: int,
+    sent: int,
+    reorders: bool,
+    after_step: list[Callable[[], None]] | None,
 ) -> list[Any]:
     """Makes the Accelerator that prepared an optimizer save and load its rounds, too.
 
     Args:
         rounds: attached to the optimizer.
+        accelerator: has prepared it.
+        number: the optimizer's number among those that it has prepared.
+        sent: the bytes of the model that it has sent to all ranks.
         reorders: whether a worker without a process group gets its own order of the data.
         after_step: gets what must be called after each step for the schedulers to follow the run;
             None if they are not to.
 
     Returns:
-        The hooks; call `remove()` of each when the rounds end. Empty if there is no Accelerator.
+        The hooks; call `remove()` of each when the rounds end.
 
     Raises:
         ConfigError: the Accelerator does not know of the other ranks, so it gives each all data.
     """
-    accelerator, number = _accelerator_of(rounds.inner)
-    if accelerator is None:
-        return []
     ranks, in_group = global_place()[1], rounds.worker.members.fixed
     if in_group and ranks > 1 and accelerator.num_processes == 1 and loaders(accelerator):
         raise ConfigError(
@@ -74,7 +79,7 @@ def hooks_of_accelerator(
             "TrainingArguments, or cpu=True to Accelerator"
         )
     if after_step is not None and 1 < ranks == len(rounds.runner.group.global_ranks):
-        _warn_of_start(accelerator, rounds)
+        _warn_of_start(accelerator, rounds, sent)
     if reorders and (share := rounds.runner.group.share()) is not None:
         _reorder_training_data(accelerator, rounds, share)
     schedules, hooks = None, []
@@ -92,7 +97,18 @@ def hooks_of_accelerator(
     ]
 
 
-def _warn_of_start(accelerator: Any, rounds: LocalSGD) -> None:
+def sent_model(accelerator: Any, wrappers: Sequence[torch.nn.Module]) -> int:
+    """Returns the bytes that DDP wrappers have broadcast when they were made.
+
+    Args:
+        accelerator: the one that has made them, or None.
+        wrappers: the wrappers.
+    """
+    sent = accelerator is None or broadcasts(accelerator.ddp_handler)
+    return sum(p.nbytes for wrapper in wrappers for p in wrapper.parameters()) if sent else 0
+
+
+def _warn_of_start(accelerator: Any, rounds: LocalSGD, sent: int) -> None:
     """Warns if `prepare` has sent the model, or the ranks' loaders have unequal lengths."""
     try:
         batches = len(loaders(accelerator)[0])
@@ -103,12 +119,9 @@ def _warn_of_start(accelerator: Any, rounds: LocalSGD) -> None:
         return
     if difference:
         warn(f"{difference}: all ranks must take the same number of steps, or one waits forever")
-    trained = [p for _, p in rounds.worker.named]
-    wrapped = gradient_senders(trained, rounds.runner.group.global_ranks)
-    if wrapped and broadcasts(accelerator.ddp_handler):
-        size = sum(p.nbytes for p in wrapped[0].parameters())
+    if sent:
         warn(
-            f"accelerator.prepare() has sent rank 0's whole model, {size / 1e6:,.1f} MB, to all "
+            f"accelerator.prepare() has sent rank 0's whole model, {sent / 1e6:,.1f} MB, to all "
             "ranks. To send only what differs, call "
             "thinwire.accelerate.skip_broadcast(accelerator) before it"
         )
@@ -231,7 +244,7 @@ class _Kept:
             remove_own_state(file, self._draws)
 
 
-def _accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
+def accelerator_of(inner: torch.optim.Optimizer) -> tuple[Any, int]:
     """Returns the Accelerator that has prepared an optimizer, and its number among those it has.
 
     An optimizer does not refer to its Accelerator, so this looks through all objects of the

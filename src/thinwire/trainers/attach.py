@@ -6,26 +6,44 @@ schedulers and its scaler hold.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from typing import Any
+from weakref import finalize, ref
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_module_registration_hook
 
-from thinwire.base.heap import gradient_senders
+from thinwire.base.flat import unwrapped_name
+from thinwire.base.heap import KEEPS_GRADIENTS, Wrapper, wrappers_of, wraps
+from thinwire.base.log import warn
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import set_handles_scaling
+from thinwire.internals.torch import comm_hooks, never_compiled, set_handles_scaling
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.parameters import Given
 from thinwire.replica.summary import LOG
-from thinwire.trainers.accelerate import hooks_of_accelerator
+from thinwire.runtime.state_dict import marked
+from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
+from thinwire.trainers.wrapper import in_place_of, tell_joined_ranks
+
+HALF_HOOKS = ("fp16_compress_hook", "bf16_compress_hook")
+"""DDP's communication hooks that send gradients in 16 bits."""
 
 
 class Attached(LocalSGD):
     """A `LocalSGD` that follows its inner optimizer: each step of that is a local step.
 
     `attach` makes it. `sync`, `round`, `stats`, `state_dict` and the others work as in `LocalSGD`.
+
+    Attributes:
+        before_step, after_step: functions that are called around each local step.
+        is_stepping: whether the inner optimizer is in its step.
     """
+
+    _in_users_loop = True
+    _to_lose_less = "To keep it, also save and load state_dict() of what attach() returned"
 
     def __init__(
         self,
@@ -41,22 +59,98 @@ class Attached(LocalSGD):
                 "this optimizer is a LocalSGD, which runs rounds already. Use a plain optimizer, "
                 "and name the group here, such as group=tw.HubGroup(address)"
             )
+        optimizer = innermost(optimizer)
         super().__init__(given, optimizer, **settings)
+        self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
-        accelerated = hooks_of_accelerator(self, reorder, self.after_step if follow else None)
-        self._keep_gradients_home()
-        self._steps_inner = True
-        self._makes_state = False
+        self._steps_inner = self._first_step = True
+        self._makes_state = self.is_stepping = self._idle = False
         self._left_out: list[tuple[Tensor, Tensor]] = []
+        self._wrappers: list[ref[nn.Module]] = []
+        self._undo = ExitStack()
+        # The hooks keep this object alive: if the program drops it, rounds continue.
+        self._hooks: list[Any] = [
+            optimizer.register_step_pre_hook(never_compiled(self._before_step)),
+            optimizer.register_step_post_hook(never_compiled(self._after_step)),
+        ]
+        try:
+            self._meet_trainer(reorder, follow)
+        except BaseException:
+            for hook in self._hooks:
+                hook.remove()
+            raise
         # A scaler would leave out a step whose gradients overflow on one rank alone, and the
         # ranks' rounds would be out of step. So it must call each step, and pass on what it found.
         self._scales_itself = set_handles_scaling(optimizer, True)
-        # The hooks keep this object alive: if the program drops it, rounds continue.
-        self._hooks = [
-            optimizer.register_step_pre_hook(self._before_step),
-            optimizer.register_step_post_hook(self._after_step),
-            *accelerated,
-        ]
+
+    def _meet_trainer(self, reorder: bool, follow: bool) -> None:
+        """Finds the Accelerator and the DDP wrappers of this optimizer, if it has any."""
+        accelerator, number = accelerator_of(self.inner)
+        across = self.runner.group.global_ranks
+        wrappers = wrappers_of(self._params(), across)
+        senders = [each for each in wrappers if not hasattr(each, KEEPS_GRADIENTS)]
+        sent = sent_model(accelerator, senders)
+        self.stats.count_program(sent)
+        if accelerator is not None:
+            after_step = self.after_step if follow else None
+            self._hooks += hooks_of_accelerator(
+                self, accelerator, number, sent, reorder, after_step
+            )
+        elif self._in_users_loop:
+            self._hooks.append(self.inner.register_state_dict_post_hook(self._mark))
+        for wrapper in wrappers:
+            self._take_place_of(wrapper)
+        if self._in_users_loop and wrappers and self.worker.members.is_first:
+            _name_unwrapped(self, wrappers)
+        if len(across) > 1:
+            later = register_module_module_registration_hook(partial(_wrapped_later, ref(self)))
+            self._hooks.append(later)
+            finalize(self, later.remove)
+
+    def _params(self) -> list[Tensor]:
+        return [p for held in self.inner.param_groups for p in held["params"]]
+
+    def _take_place_of(self, wrapper: nn.Module) -> None:
+        """Stops a DDP wrapper from sending gradients between workers."""
+        self._undo.enter_context(in_place_of(wrapper, ref(self)))
+        if not self._wrappers and self.worker.members.fixed:
+            self.runner.on_begin.append(self._tell_joined_ranks)
+        self._wrappers.append(ref(wrapper))
+
+    def _tell_joined_ranks(self) -> None:
+        for wrapper in () if self._idle else filter(None, (each() for each in self._wrappers)):
+            tell_joined_ranks(wrapper)
+
+    def idle_round(self) -> None:
+        """Takes part in the next round without further steps, for ranks that still take some."""
+        for call in self.before_step:
+            call()
+        begun, self._idle = self.runner.begun, True
+        try:
+            while self.runner.begun == begun:
+                self.runner.local_step_done()
+        finally:
+            self._idle = False
+        self._agreed.stepped()
+
+    def compare_with(self, hooks: Sequence[Any]) -> None:
+        """Makes `stats` compare with a DDP that has these communication hooks."""
+        for name in (getattr(hook, "__name__", "") for hook in hooks):
+            if name in HALF_HOOKS:
+                self.worker.compare_with_half_precision()
+            elif name != "allreduce_hook":
+                self.stats.claim_nothing()
+
+    def saved_model(self) -> AbstractContextManager[None]:
+        """Like `agreed_model`, but weights that the program has put into the model stay."""
+        return self._agreed.shown(as_saved=True)
+
+    def note_own_score(self) -> None:
+        """Notes that the model runs without gradients on this rank's own weights."""
+        self._agreed.scored_own = True
+
+    def _mark(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+        return marked(state, self.runner.begun, self.runner.local)
 
     def step(self, closure: Any = None) -> Any:
         """Always raises an error, since the program steps the inner optimizer.
@@ -66,20 +160,14 @@ class Attached(LocalSGD):
         """
         raise ConfigError(
             "this object only follows your optimizer. Call step() on your own optimizer. After the "
-            "last step, call sync() on this object"
+            "last step, call finish() on this object"
         )
-
-    def _keep_gradients_home(self) -> None:
-        """Stops a trainer's DistributedDataParallel from sending gradients between workers."""
-        params = [p for held in self.inner.param_groups for p in held["params"]]
-        for wrapper in gradient_senders(params, self.runner.group.global_ranks):
-            # As its own no_sync() does, but permanently.
-            wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
 
     def detach(self) -> None:
         """Detaches from the inner optimizer: its steps no longer count as local steps."""
         for hook in self._hooks:
             hook.remove()
+        self._undo.close()
         set_handles_scaling(self.inner, self._scales_itself)
         self._modes.detach()
         self.worker.detach()
@@ -89,13 +177,14 @@ class Attached(LocalSGD):
         self._makes_state = only_makes_state(self.inner)
         if self._makes_state:
             return
-        self._agreed.check_hidden("the optimizer's step()")
-        self.runner.group.before_step(self.worker)
-        self.runner.notice_changes()
+        for call in self.before_step:
+            call()
+        self._begin_step("the optimizer's step()")
+        self.is_stepping = True
         if not self._scales_itself:
             self._unscale(inner)
         # The first argument is the optimizer itself.
-        self._inner_traffic.before_step(args[1] if len(args) > 1 else kwargs.get("closure"))
+        self.traffic.before_step(args[1] if len(args) > 1 else kwargs.get("closure"))
 
     def _unscale(self, inner: torch.optim.Optimizer) -> None:
         """Does what a gradient scaler leaves to the optimizer."""
@@ -116,13 +205,66 @@ class Attached(LocalSGD):
     def _after_step(self, inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
         for p, grad in self._left_out:
             p.grad = grad
-        self._left_out = []
+        self._left_out, self.is_stepping = [], False
         if not self._makes_state:
-            self._inner_traffic.after_step()
+            self._after_inner_step()
+            # Programs register hooks right after the DDP line, which may come after `attach`.
+            if self._first_step:
+                self._first_step = False
+                for wrapper in filter(None, (each() for each in self._wrappers)):
+                    self.compare_with(comm_hooks(wrapper))
             self.runner.local_step_done()
             self._agreed.stepped()
             for call in self.after_step:
                 call()
+
+
+class PluggedIn(Attached):
+    """Rounds inside a trainer or a script that knows nothing of them.
+
+    Whoever makes them shows the agreed model to evaluations, and saves their state.
+    """
+
+    _warns_of_scores = _in_users_loop = False
+
+
+def innermost(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Returns the optimizer inside wrappers such as Accelerate's and Lookahead.
+
+    Their steps run no hooks, and Accelerate's leaves some steps out.
+    """
+    inside = getattr(optimizer, "optimizer", None)
+    if not isinstance(inside, torch.optim.Optimizer) and not hasattr(optimizer.step, "hooked"):
+        held = (
+            each for each in vars(optimizer).values() if isinstance(each, torch.optim.Optimizer)
+        )
+        inside = next((e for e in held if e.param_groups is optimizer.param_groups), None)
+    return innermost(inside) if isinstance(inside, torch.optim.Optimizer) else optimizer
+
+
+def _wrapped_later(rounds: ref[Attached], holder: nn.Module, name: str, module: Any) -> None:
+    """Finds a DDP wrapper that is made after `attach`, while it takes its module."""
+    if not isinstance(holder, Wrapper) or name != "module" or (found := rounds()) is None:
+        return
+    if wraps(holder, module, found._params(), found.runner.group.global_ranks):
+        found._take_place_of(holder)
+        found.stats.count_program(sum(p.nbytes for p in module.parameters()))
+
+
+def _name_unwrapped(rounds: Attached, wrappers: Sequence[Wrapper]) -> None:
+    """Warns of tensors that the rounds share, although DDP would leave each rank its own."""
+    wrapped = {
+        id(p)
+        for each in wrappers
+        for name, p in each.module.named_parameters()
+        if name not in each.parameters_to_ignore
+    }
+    if outside := [name for name, p in rounds.worker.named if id(p) not in wrapped]:
+        warn(
+            f"DDP leaves {unwrapped_name(outside[0])!r} to each rank, but attach() shares all that "
+            "it is given, starting from rank 0's. If each rank is to have its own, use "
+            "thinwire.DistributedDataParallel in place of DDP and attach()"
+        )
 
 
 def check_trainer(rounds: Attached) -> None:
@@ -162,8 +304,8 @@ def attach(
     For loops that own their optimizer: they continue to step, save and schedule it.
 
     Args:
-        model_or_params: as `LocalSGD` takes it. If a trainer has wrapped it in
-            `DistributedDataParallel`, the wrapper no longer sends gradients between workers.
+        model_or_params: as `LocalSGD` takes it. A `DistributedDataParallel` around it, made before
+            or after this call, no longer sends gradients between workers.
         optimizer: any of `torch.optim`, over exactly those parameters, or Accelerate's wrapper of
             one.
         reorder: with Accelerate in a bucket, a quorum or a hub, whether this worker reads the
@@ -173,7 +315,7 @@ def attach(
         settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...
 
     Returns:
-        The rounds: call their `sync()` after the last step; `round` and `stats` count them.
+        The rounds: call their `finish()` after the last step; `round` and `stats` count them.
 
     Example:
         >>> import thinwire as tw
@@ -187,7 +329,4 @@ def attach(
         >>> rounds.round
         2
     """
-    while isinstance(inside := getattr(optimizer, "optimizer", None), torch.optim.Optimizer):
-        # Accelerate's wrapper leaves some steps out, so this follows the optimizer inside.
-        optimizer = inside
     return Attached(model_or_params, optimizer, reorder=reorder, follow=follow, **settings)

@@ -8,17 +8,28 @@ from __future__ import annotations
 
 import copy
 import inspect
+import os
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import nn
 
-from thinwire.base import piecewise
+from thinwire.algorithm.stats import Stats
 from thinwire.errors import ConfigError
+from thinwire.exchange.consensus import HELLO_BOUND, Info, decide, mismatch, strict
 from thinwire.internals.torch import ignored_by_ddp
+from thinwire.replica.connect import Ranks, transport_of
+from thinwire.replica.frozen import is_quantized
+from thinwire.replica.membership import ON_SEAT
+from thinwire.replica.parameters import summed
+from thinwire.replica.site import Named, local
+from thinwire.runtime.handshake import adopt_all
+from thinwire.runtime.resume import SAME_FILE
 from thinwire.trainers.rank_state import global_place
+from thinwire.transport import CommCoroutine
+from thinwire.transport.run import run_coroutine
 from thinwire.transport.waits import waiting
+from thinwire.wire.frame import Address
 
 
 def skip_broadcast(accelerator: Any) -> None:
@@ -88,15 +99,58 @@ def with_other_parameters(model: nn.Module, optimizer: Any) -> nn.Module:
 
 def broadcast_differing(module: nn.Module) -> None:
     """Gives all ranks those of rank 0's parameters and buffers that differ on any of them."""
-    if global_place()[1] == 1:
-        return
-    ignored = ignored_by_ddp(module)
-    named = [*module.named_parameters(), *module.named_buffers()]
-    tensors = [t.detach() for name, t in named if name not in ignored]
-    sums: list[list[int]] = [[]] * dist.get_world_size()
-    dist.all_gather_object(sums, [piecewise.checksum(t) for t in tensors])
-    with torch.no_grad():
-        for tensor, *theirs in zip(tensors, *sums, strict=True):
-            if len(set(theirs)) > 1:
-                dist.broadcast(whole := tensor.contiguous(), 0)
-                tensor.copy_(whole)
+    if global_place()[1] > 1:
+        ignored = ignored_by_ddp(module)
+        named = [*module.named_parameters(), *module.named_buffers()]
+        share_start([(name, t) for name, t in named if name not in ignored], None, Stats())
+
+
+def share_start(named: Named, group: Ranks, stats: Stats, loaded: int = 0) -> str:
+    """Gives all ranks of a group those of rank 0's tensors that differ on any of them.
+
+    It has connections of its own, so that it is encrypted as the rounds are. And a rank that runs
+    torch's DDP instead is waited for by name, whereas a collective would abort the process.
+
+    Args:
+        named: the tensors.
+        group: as `LocalSGD` takes it.
+        stats: counts the bytes.
+        loaded: how many optimizers of these tensors have loaded a checkpoint.
+
+    Returns:
+        A new name, the same on all ranks.
+
+    Raises:
+        ConfigError: the ranks have different tensors, or only some have loaded; on every rank.
+    """
+    transport = transport_of(group, None)
+    if transport is None:
+        raise ConfigError(ON_SEAT)
+    plain = [(name, t) for name, t in named if not is_quantized(t) and not t.is_meta]
+    shared = _share(plain, loaded, transport.rank, transport.size)
+    return run_coroutine(shared, transport, stats)
+
+
+def _share(named: Named, loaded: int, rank: int, N: int) -> CommCoroutine[str]:
+    own = {"tensors": summed(named), "loaded": loaded}
+    verdict = yield from decide(own, strict(_judge_start), Address(0, 0, rank), N, HELLO_BOUND)
+    if "error" in verdict:
+        raise ConfigError(verdict["error"])
+    yield from adopt_all([local(named[number][1]) for number in verdict["apart"]], 0, rank, N)
+    return str(verdict["name"])
+
+
+def _judge_start(infos: list[Info]) -> Info:
+    for rank, info in enumerate(infos):
+        # Without their checksums.
+        ours, theirs = ({"tensors": [t[:3] for t in i["tensors"]]} for i in (infos[0], info))
+        if (found := mismatch(ours, theirs)) is not None:
+            both = f"rank {rank} has {found.theirs}, and rank 0 has {found.mine}"
+            return {"error": f"the ranks' models differ in {found.name}: {both}"}
+        if info["loaded"] != infos[0]["loaded"]:
+            has, lacks = (0, rank) if infos[0]["loaded"] > info["loaded"] else (rank, 0)
+            both = f"rank {has} has loaded a checkpoint, but rank {lacks} has not"
+            return {"error": f"{both}. {SAME_FILE}"}
+    sums = zip(*([t[-1] for t in info["tensors"]] for info in infos), strict=True)
+    apart = [number for number, each in enumerate(sums) if len(set(each)) > 1]
+    return {"apart": apart, "name": os.urandom(8).hex()}

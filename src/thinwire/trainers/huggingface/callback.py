@@ -37,10 +37,11 @@ from thinwire.internals.transformers import (
     resumed_checkpoint,
     savers_on_rank_0_alone,
 )
-from thinwire.trainers.attach import Attached, attach, check_trainer
+from thinwire.optimizer import LocalSGD
+from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
+from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.follow import follower_of
 from thinwire.trainers.huggingface.checkpoints import OwnFiles
-from thinwire.trainers.huggingface.evaluation import Evaluation
 from thinwire.trainers.huggingface.pace import Pace
 from thinwire.trainers.huggingface.traffic import (
     LocalSteps,
@@ -96,9 +97,12 @@ class ThinwireCallback:
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Keeps rank 0 from sending its model, and every batch of a stream, to all ranks."""
-        trainer = calling_trainer(self)
+        self.prepare(calling_trainer(self))
+
+    def prepare(self, trainer: Any) -> None:
+        """Does what `on_init_end` does, for a trainer that gets this callback later."""
         # A search of hyperparameters creates new accelerators from the arguments.
-        for loading in (trainer.accelerator.dataloader_config, args.accelerator_config):
+        for loading in (trainer.accelerator.dataloader_config, trainer.args.accelerator_config):
             if loading.dispatch_batches is None:
                 loading.dispatch_batches = False
         if self._settings.get("site") is None:
@@ -125,10 +129,6 @@ class ThinwireCallback:
         # Both before the first message to other workers.
         checkpoint = resumed_checkpoint(self) if state.global_step else None
         check_saving(trainer)
-        for name in ("require_backward_grad_sync", "require_forward_param_sync"):
-            # If training continues without this callback, gradients must be averaged again.
-            if (before := getattr(trainer.model_wrapped, name, None)) is not None:
-                self._to_undo.callback(setattr, trainer.model_wrapped, name, before)
         share = share_of(self._settings.get("group"))
         if share is not None and args.should_save and args.save_strategy != "no":
             self._to_undo.enter_context(own_folder(args.output_dir, share.name, "output_dir"))
@@ -137,7 +137,7 @@ class ThinwireCallback:
             check_same_steps("batches in an epoch", _length(given.get("train_dataloader")))
         trained = with_other_parameters(given["model"], given["optimizer"])
         # Both are done below: this callback knows the training data and the scheduler.
-        self.rounds = attach(
+        self.rounds = PluggedIn(
             trained, given["optimizer"], reorder=False, follow=False, **self._settings
         )
         self._to_undo.callback(self.rounds.detach)
@@ -163,11 +163,6 @@ class ThinwireCallback:
         if self.rounds.worker.members.is_first and args.world_size > 1:
             for traffic in what_remains(trainer, self.rounds):
                 warn(traffic)
-
-    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Puts back this rank's own weights, if the agreed ones were evaluated before this step."""
-        assert self._evaluation is not None
-        self._evaluation.put_back()
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Skips the steps of the rounds that this worker has missed."""
@@ -208,8 +203,13 @@ class ThinwireCallback:
     def _wrap_methods(self, trainer: Any) -> None:
         """Makes the trainer evaluate and save the agreed model, and log rounds, until it ends."""
         assert self.rounds is not None
-        self._evaluation = Evaluation(self.rounds, trainer.model)
-        self._to_undo.callback(self._evaluation.rest)
+        self._evaluation = Evaluation()
+        self._evaluation.add(self.rounds, [trainer.model])
+        self._to_undo.callback(self._evaluation.remove, self.rounds)
+        self.rounds.traffic.way_out = (
+            f"Look for gather, gather_for_metrics or all_reduce in {type(trainer).__name__}'s "
+            "compute_loss and training_step, and leave out what the loss does not need"
+        )
         if getattr(trainer.args, AVERAGES_TOKENS, False):
             # The trainer would count the tokens of all ranks at every step, and scale its loss for
             # gradients that are then averaged. Those of local steps are not.
@@ -222,7 +222,7 @@ class ThinwireCallback:
         if trainer.args.world_size > 1:
             self._to_undo.enter_context(name_waits(trainer))
         self._wrap(trainer, "compute_loss", steps.compute_loss)
-        self._wrap(trainer, "training_step", partial(self._train, steps))
+        self._wrap(trainer, "training_step", self._train)
         if hasattr(trainer, COUNT_TOKENS):
             self._wrap(trainer, COUNT_TOKENS, steps.count_tokens)
         for name in ("evaluate", "predict"):
@@ -236,13 +236,11 @@ class ThinwireCallback:
         wrapped = wraps(method)(partial(around, method))
         self._to_undo.enter_context(replaced(trainer, name, wrapped))
 
-    def _train(
-        self, steps: LocalSteps, training_step: Callable[[], Any], *args: Any, **kwargs: Any
-    ) -> Any:
+    def _train(self, training_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         assert self._evaluation is not None
         self._evaluation.rest()
         try:
-            return steps.watched(partial(training_step, *args, **kwargs))
+            return training_step(*args, **kwargs)
         finally:
             self._evaluation.watch()
 
@@ -254,7 +252,7 @@ class ThinwireCallback:
     def _save(self, trainer: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         assert self.rounds is not None
         assert self._files is not None
-        with self.rounds.agreed_model(), ExitStack() as each_node:
+        with self.rounds.saved_model(), ExitStack() as each_node:
             for model in savers_on_rank_0_alone(trainer):
                 each_node.enter_context(replaced(model, SAVES_HERE, lambda asked: asked))
             saved = save(*args, **kwargs)
@@ -274,6 +272,16 @@ class ThinwireCallback:
             logs["link_megabytes"] = round(stats.link / 1e6, 3)
             if stats.fewer_than_ddp is not None:
                 logs["fewer_than_ddp"] = round(stats.fewer_than_ddp, 2)
+
+
+def plug_into(trainer: Any, settings: dict[str, Any]) -> None:
+    """Gives a trainer that would use DDP a `ThinwireCallback`, unless it runs rounds already."""
+    sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
+    has_one = any(isinstance(one, ThinwireCallback) for one in trainer.callback_handler.callbacks)
+    has_rounds = has_one or isinstance(trainer.optimizer, LocalSGD)
+    if trainer.args.world_size > 1 and not (sharded or has_rounds):
+        trainer.add_callback(callback := ThinwireCallback(**settings))
+        callback.prepare(trainer)
 
 
 def _length(loader: Any) -> int | None:

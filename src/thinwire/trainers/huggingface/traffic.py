@@ -10,8 +10,7 @@ from typing import Any
 
 from torch import nn
 
-from thinwire.base.log import warn
-from thinwire.internals.torch import collectives
+from thinwire.base.heap import KEEPS_GRADIENTS
 from thinwire.internals.transformers import COUNT_TOKENS, around_wrap_model, waiting_calls
 from thinwire.internals.trl import ONLY_FOR_LOGS
 from thinwire.replica.summary import LOG
@@ -69,7 +68,7 @@ class LocalSteps:
         self._name, self._accelerator = type(trainer).__name__, trainer.accelerator
         self._logs = any(kind.__module__ in ONLY_FOR_LOGS for kind in type(trainer).__mro__)
         self._warns = rounds.worker.members.is_first and global_place()[1] > 1
-        self._steps_to_watch, self._warned_of_logs = 3, False
+        self._warned_of_logs = False
 
     def compute_loss(
         self, compute: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any
@@ -101,23 +100,6 @@ class LocalSteps:
         with replaced(self._accelerator, "gather", lambda tokens: tokens.expand(ranks)):
             return count(*args)
 
-    def watched(self, training_step: Callable[[], Any]) -> Any:
-        """Runs a step; if one of the first few sends something between ranks, warns once."""
-        if not self._warns or not self._steps_to_watch:
-            return training_step()
-        self._steps_to_watch -= 1
-        before = collectives()
-        result = training_step()
-        if collectives() != before:
-            self._steps_to_watch = 0
-            warn(
-                f"{self._name} sends something between ranks in each of its steps, so every local "
-                "step waits for the link; its loss is unchanged. Look for gather, "
-                "gather_for_metrics or all_reduce in its compute_loss and training_step, and leave "
-                "out what the loss does not need"
-            )
-        return result
-
 
 def what_remains(trainer: Any, rounds: Attached) -> list[str]:
     """Returns warnings about what the trainer itself still sends, each with a way to stop it.
@@ -127,7 +109,9 @@ def what_remains(trainer: Any, rounds: Attached) -> list[str]:
         rounds: attached to its optimizer.
     """
     args, found = trainer.args, []
+    # thinwire's own wrapper sends only what differs.
     wrapped = isinstance(trainer.model_wrapped, nn.parallel.DistributedDataParallel)
+    wrapped = wrapped and not hasattr(type(trainer.model_wrapped), KEEPS_GRADIENTS)
     if wrapped and rounds.worker.site.size == 1 and broadcasts(trainer.accelerator.ddp_handler):
         found.append(
             "the trainer has sent rank 0's whole model to all ranks. To send only what differs, "
@@ -147,6 +131,8 @@ def what_remains(trainer: Any, rounds: Attached) -> list[str]:
         )
     steps, H = trainer.state.logging_steps, rounds.H
     if args.logging_strategy == "steps" and isinstance(H, int) and steps < H:
+        # At every step the rounds would name the same line a second time.
+        rounds.traffic.named |= steps == 1
         found.append(
             f"logging_steps={steps} collects the loss of all ranks more often than there are "
             f"rounds (H={H}), and ranks wait for each other each time. {H} or a multiple of it "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import sys
-from typing import Any
+from typing import Any, cast
 
 from thinwire.errors import ConfigError
 from thinwire.trainers.lightning.strategy import Strategy
@@ -24,7 +24,25 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     # Two packages have the same content, and a trainer accepts only strategies of its own package.
     old = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
-    package = "pytorch_lightning" if old else "lightning.pytorch"
+    return _strategy_of("pytorch_lightning" if old else "lightning.pytorch")
+
+
+def plug_into(trainer: Any, settings: dict[str, Any]) -> None:
+    """Turns a trainer's `DDPStrategy` into a `ThinwireStrategy`; it keeps its launcher and timeout.
+
+    A subclass is left alone, and gets thinwire's wrapper in place of DDP.
+    """
+    strategy = trainer.strategy
+    package, _, module = type(strategy).__module__.partition(".strategies.")
+    if module == "ddp" and strategy.num_processes * strategy.num_nodes > 1:
+        strategy.__class__ = _strategy_of(package)
+        strategy.configure_rounds(settings)
+
+
+def _strategy_of(package: str) -> type:
+    name = "ThinwireStrategy"
+    if getattr(globals().get(name), "package", None) == package:
+        return cast(type, globals()[name])
     try:
         base = importlib.import_module(f"{package}.strategies").DDPStrategy
     except ModuleNotFoundError as error:

@@ -31,18 +31,6 @@ def agreed_tensors(all_rounds: Iterable[LocalSGD]) -> dict[int, Tensor]:
     return found
 
 
-def was_written(rounds: LocalSGD) -> bool:
-    """Returns whether the program has written other weights since a round, and taken no step.
-
-    Callbacks that write an average by `p.data.copy_` leave no other trace.
-    """
-    agreed = agreed_tensors([rounds])
-    pieces = rounds.worker.site.pieces(rounds.worker.named)
-    return not rounds.worker.ahead and not all(
-        torch.equal(agreed[id(p)], p.detach()) for p in pieces
-    )
-
-
 def leave_agreed(rounds: LocalSGD) -> None:
     """Writes the agreed parameters into the model for good, after training was interrupted."""
     agreed = agreed_tensors([rounds])

@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader
 from thinwire.errors import ConfigError
 from thinwire.internals.lightning import SYNC_MODULE, backend_and_timeout, check_sync_module
 from thinwire.runtime.group import Group
-from thinwire.trainers.attach import Attached, attach, check_trainer
+from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.follow import follower_of
 from thinwire.trainers.lightning import own_files
-from thinwire.trainers.lightning.averages import Averages, leave_agreed, was_written
+from thinwire.trainers.lightning.averages import Averages, leave_agreed
 from thinwire.trainers.lightning.checks import (
     check_apart,
     check_one_optimizer,
@@ -27,7 +27,6 @@ from thinwire.trainers.lightning.checks import (
 )
 from thinwire.trainers.lightning.pace import Pace, is_last_step, last_step, only_looks
 from thinwire.trainers.lightning.stop import Stop
-from thinwire.trainers.lightning.waits import Waits
 from thinwire.trainers.order import reorder, reseed, share_of
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.rank_state import own_folder, state_of
@@ -36,6 +35,10 @@ from thinwire.transport.groups import init_process_group
 from thinwire.transport.waits import waiting
 
 WAY_OUT = "To restart the rounds from this checkpoint, delete its files .thinwire-*"
+FEWER_WAITS = (
+    "Values logged with sync_dist=True do so: log them with on_step=False and on_epoch=True. So do "
+    "Timer() and ModelCheckpoint(train_time_interval=...): let them follow steps or epochs"
+)
 _DDPStrategy: Any = object
 """A placeholder: `ThinwireStrategy` adds Lightning's class, whose import takes seconds."""
 
@@ -77,6 +80,12 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         **settings: Any,
     ) -> None:
         super().__init__(process_group_backend=process_group_backend)
+        self.configure_rounds(settings, reorder, follow)
+
+    def configure_rounds(
+        self, settings: dict[str, Any], reorder: bool = True, follow: bool = True
+    ) -> None:
+        """Sets all that this class adds to a `DDPStrategy`."""
         self._settings, self._reorders, self._follows = settings, reorder, follow
         self._share = share_of(settings.get("group"))
         self._pace: Pace | None = None
@@ -88,7 +97,6 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         self._removed: list[str] = []
         self._shown: ExitStack | None = None
         self._averages = Averages()
-        self._waits = Waits()
         self._stop: Stop | None = None
         self.rounds: list[Attached] = []
 
@@ -143,7 +151,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         for optimizer in self.optimizers:
             module = self.lightning_module
             given = with_other_parameters(module, optimizer) if whole else params_of(optimizer)
-            self.rounds.append(attach(given, optimizer, **self._settings))
+            self.rounds.append(PluggedIn(given, optimizer, **self._settings))
+            self.rounds[-1].traffic.way_out = FEWER_WAITS
             check_trainer(self.rounds[-1])
         callback = importlib.import_module(f"{self.package}.callbacks").Callback
         trainer.callbacks.insert(0, type("AgreedModelFirst", (First, callback), {})(self))
@@ -179,7 +188,6 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Checks before each step whether training must stop."""
-        self._waits.step()
         if self._stop is not None:
             self._stop.look(sum(rounds.round for rounds in self.rounds))
         if batch_idx == 0 and only_looks(self._trainer):
@@ -249,7 +257,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         """Runs the last rounds, so that all ranks hold the same model; see `LocalSGD.finish`."""
         # A worker that has left its group can no longer ask the others.
         for rounds in () if self._left else self.rounds:
-            rounds.finish(written=was_written(rounds))
+            rounds.finish()
 
     def finish_if_last(self) -> None:
         """Runs the last round if no further step will follow.
@@ -366,29 +374,22 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     # Methods in which all ranks wait for each other.
 
     def reduce(self, *args: Any, **kwargs: Any) -> Any:
-        """Does the same as in `DDPStrategy`; warns once if it is called at every step."""
-        self._note_wait("reduce")
+        """Does the same as in `DDPStrategy`; a long wait shows in the log."""
         with self._waiting("reduce"):
             return super().reduce(*args, **kwargs)
 
     def broadcast(self, *args: Any, **kwargs: Any) -> Any:
-        """Does the same as in `DDPStrategy`; warns once if it is called at every step."""
-        self._note_wait("broadcast")
+        """Does the same as in `DDPStrategy`; a long wait shows in the log."""
         with self._waiting("broadcast"):
             return super().broadcast(*args, **kwargs)
 
     def all_gather(self, *args: Any, **kwargs: Any) -> Any:
-        """Does the same as in `DDPStrategy`; warns once if it is called at every step."""
-        self._note_wait("all_gather")
+        """Does the same as in `DDPStrategy`; a long wait shows in the log."""
         with self._waiting("all_gather"):
             return super().all_gather(*args, **kwargs)
 
     def _waiting(self, method: str) -> AbstractContextManager[None]:
         return waiting(f"in Lightning's {method}()") if self.world_size > 1 else nullcontext()
-
-    def _note_wait(self, method: str) -> None:
-        if self._trains and self.world_size > 1 and self.is_global_zero and self._trainer.training:
-            self._waits.note(method)
 
 
 class First:

@@ -1,0 +1,60 @@
+"""The settings of a wrapper's rounds, checked at its own line and not at the first step."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+import torch.distributed as dist
+
+from thinwire.base.arguments import close_to
+from thinwire.base.watch import Watch
+from thinwire.ddp import prefix
+from thinwire.errors import ConfigError
+from thinwire.optimizer import LocalSGD
+from thinwire.presets import qsparse_local_sgd
+from thinwire.process.group import as_group
+from thinwire.runtime.group import Group
+
+
+def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) -> dict[str, Any]:
+    """Returns the arguments of `LocalSGD` for a wrapper, and checks them before any step.
+
+    Raises:
+        ConfigError: one is unknown or wrong, or there is no process group.
+    """
+    for name in given.keys() - _defaults().keys():
+        guess = f"; did you mean {near}?" if (near := close_to(name, list(_defaults()))) else ""
+        raise ConfigError(f"DistributedDataParallel has no argument {name!r}{guess}")
+    if given.get("site") is not None:
+        raise ConfigError(
+            "DistributedDataParallel takes no site=. Wrap the model in torch's own class with "
+            "process_group= of the site, and call thinwire.attach(..., site=, group=)"
+        )
+    # A teacher inside the model follows local weights. A script cannot choose, so it is only told.
+    options = {**(prefix.options() or qsparse_local_sgd()), "watch": Watch(frozen="warn"), **given}
+    if options.get("group") is None:
+        options["group"] = process_group
+    if not isinstance(options["group"], Group):
+        if process_group is None:
+            raise ConfigError(
+                "DistributedDataParallel needs a process group: call "
+                "torch.distributed.init_process_group() first, or give group= a Bucket, a Quorum "
+                "or a HubGroup"
+            )
+        check_options(options)
+    return options
+
+
+def check_options(options: Mapping[str, Any]) -> None:
+    """Raises a ConfigError if these arguments of `LocalSGD` are wrong for a process group."""
+    given = {**_defaults(), **options}
+    group = as_group(given.pop("group"))
+    del given["site"], given["on_round"]
+    group.settings_for(given).check()
+
+
+def _defaults() -> dict[str, Any]:
+    known = inspect.signature(LocalSGD.__init__).parameters.values()
+    return {each.name: each.default for each in known if each.kind is each.KEYWORD_ONLY}

@@ -1,0 +1,299 @@
+"""Follows a script that was written for DDP: its wrappers, and the optimizers that step them.
+
+A wrapper is never given its optimizer, which may be made before or after it. So a hook on all
+optimizers waits for the first step of each, and attaches rounds to those that train a wrapped
+module.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from thinwire.algorithm.stats import Stats
+from thinwire.base.log import LOG, show_log, warn
+from thinwire.ddp import loads, prefix
+from thinwire.ddp.ending import all_can_finish
+from thinwire.ddp.rounds import Rounds
+from thinwire.errors import ConfigError, ThinwireError
+from thinwire.internals.torch import before_destroy, never_compiled
+from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
+from thinwire.replica.parameters import Part
+from thinwire.replica.writes import Writes
+from thinwire.runtime.group import Group
+from thinwire.trainers.attach import innermost
+from thinwire.trainers.evaluation import Evaluation
+from thinwire.trainers.start import share_start
+from thinwire.trainers.wrapper import tell_joined_ranks
+
+AT_DESTROY, AT_EXIT = 30.0, 5.0
+"""Seconds that a rank which has ended waits for the others to run a last round. DDP would not wait
+at all, and a rank that exits may have failed."""
+
+
+class Wrapped:
+    """A module that the script has wrapped.
+
+    Args:
+        wrapper: its wrapper.
+        options: the arguments of `LocalSGD`.
+
+    Attributes:
+        rounds: those of each optimizer that has stepped it.
+        ignored: identities of its tensors that belong to this rank alone.
+        hooks: the communication hooks that the script has registered.
+        start: the bytes that the ranks have exchanged to start from the same weights.
+        name: tells this wrapping from all others in the store; "" if there are no other ranks.
+    """
+
+    def __init__(self, wrapper: Any, options: dict[str, Any]) -> None:
+        self.wrapper, self.module, self.options = ref(wrapper), wrapper.module, options
+        self.process_group = wrapper.process_group
+        self.rounds: list[Rounds] = []
+        self.hooks: list[Any] = []
+        self.start, self.name = Stats(), ""
+        named = [*self.module.named_parameters(), *self.module.named_buffers()]
+        self.ignored = {id(t) for name, t in named if name in wrapper.parameters_to_ignore}
+        if not wrapper.broadcast_buffers:
+            # The statistics of a norm belong to the weights, whatever DDP would do with them.
+            plain = (m for m in self.module.modules() if not hasattr(m, "running_mean"))
+            self.ignored |= {id(b) for m in plain for b in m.buffers(recurse=False)}
+        self._writes, self._written = Writes(), set[int]()
+        self._forwards, self._named = 0, False
+        self.before_forward = never_compiled(self._before_forward)
+
+    @property
+    def has_others(self) -> bool:
+        """Whether other workers train this module, too."""
+        return isinstance(self.options["group"], Group) or self.process_group.size() > 1
+
+    def params(self) -> set[int]:
+        """Returns the identities of the parameters that all ranks share."""
+        return {id(p) for p in self.module.parameters()} - self.ignored
+
+    def _before_forward(self) -> None:
+        whole = script()
+        if self not in whole.wrapped:
+            return
+        # Until it has rounds, nobody knows whether this module trains in eval mode.
+        trains = whole.evaluation.trains(self.module) or (
+            torch.is_grad_enabled() and not self.rounds
+        )
+        if trains:
+            whole.take_loaded()
+        if self.rounds:
+            whole.evaluation.called(self.module)
+        if trains or (whole.rounds and not self.rounds):
+            self._forwards += 1
+            if not (self._named or self._forwards & (self._forwards - 1)):
+                self._check_unshared(trains)
+
+    def _check_unshared(self, trains: bool) -> None:
+        """Names weights that keep changing although no rounds share them; at powers of two."""
+        unshared = self.params() - trained_with_rounds()
+        named = [(name, p) for name, p in self.module.named_parameters() if id(p) in unshared]
+        before, self._written = self._written, self._writes.found(named)
+        self._writes.note(named)
+        # Once may be weights that were loaded, or set from the first batch.
+        moving = [(name, p) for name, p in named if id(p) in before & self._written]
+        if not moving:
+            return
+        learning = [name for name, p in moving if p.requires_grad]
+        if (
+            trains
+            and not self.rounds
+            and 2 * len(learning) > sum(p.requires_grad for _, p in named)
+        ):
+            raise ConfigError(
+                f"{learning[0]!r} and the model's other weights change, but no torch.optim "
+                "optimizer steps them, so each rank would train alone. Step them with a subclass "
+                "of torch.optim.Optimizer that holds the parameters themselves, not copies"
+            )
+        self._named = True
+        if self.process_group is None or self.process_group.rank() == 0:
+            warn(
+                f"{moving[0][0]!r} of the wrapped {type(self.module).__name__} changes, but no "
+                "optimizer steps it, as in a teacher that follows the student. So each rank has "
+                "its own, and a saved model has that of the rank that saves it"
+            )
+
+
+class Script:
+    """The wrappers and rounds of this process.
+
+    Attributes:
+        wrapped: the modules that are wrapped, and have other workers.
+        rounds: the rounds that run now.
+        evaluation: shows the agreed model while the script evaluates.
+    """
+
+    def __init__(self) -> None:
+        self.wrapped: list[Wrapped] = []
+        self.rounds: list[Rounds] = []
+        self.evaluation = Evaluation()
+        self._process = os.getpid()
+        # Optimizers that train no wrapped module, with the number of their parameter groups.
+        self._unrelated: WeakKeyDictionary[torch.optim.Optimizer, int] = WeakKeyDictionary()
+        self._replaced: WeakSet[torch.optim.Optimizer] = WeakSet()
+        meet = never_compiled(self._meet)
+        register_optimizer_step_pre_hook(lambda optimizer, *_: meet(optimizer))
+        _before_scaler_step(meet)
+        loads.watch(torch.optim.Optimizer)
+        before_destroy(functools.partial(self.end, AT_DESTROY))
+        atexit.register(self.end, AT_EXIT)
+
+    def add(self, wrapper: Any, options: dict[str, Any], sends_start: bool) -> Wrapped:
+        """Follows a new wrapper; all ranks then hold rank 0's weights, if `sends_start`."""
+        prefix.found_something()
+        wrapped = Wrapped(wrapper, options)
+        show_log()
+        if not wrapped.has_others:
+            LOG.info("the process group has one rank, so the model trains without rounds")
+            return wrapped
+        params = wrapped.params()
+        for old in list(self.wrapped):
+            if old.params() & params:
+                self._release(old, finish=True)
+            elif old.wrapper() is None:
+                self._release(old, finish=False)
+        if not isinstance(group := wrapped.options["group"], Group):
+            named = [*wrapped.module.named_parameters(), *wrapped.module.named_buffers()]
+            shared = [(name, t) for name, t in named if id(t) not in wrapped.ignored]
+            loaded = sum(bool(params & _held_by(optimizer)) for optimizer in loads.LOADED)
+            wrapped.name = share_start(shared if sends_start else [], group, wrapped.start, loaded)
+        self.wrapped.append(wrapped)
+        self._unrelated.clear()
+        return wrapped
+
+    def take_loaded(self) -> None:
+        """Resumes from what the script has loaded; call it before a training forward pass."""
+        if loads.LOADED or any(rounds.was_loaded for rounds in self.rounds):
+            self.evaluation.put_back()
+        for optimizer in list(loads.LOADED):
+            # Now, and not at its first step: the forward pass needs this rank's own weights.
+            self._meet(optimizer)
+            if isinstance(rounds := rounds_of(optimizer), Rounds):
+                rounds.resume(loads.LOADED.pop(optimizer))
+        for rounds in self.rounds:
+            rounds.continue_from_loaded_weights()
+
+    def _meet(self, optimizer: torch.optim.Optimizer) -> None:
+        """Attaches rounds to an optimizer that is about to step, if it trains a wrapped module."""
+        if not self.wrapped or os.getpid() != self._process or isinstance(optimizer, LocalSGD):
+            return
+        optimizer = innermost(optimizer)
+        if (rounds := rounds_of(optimizer)) is not None:
+            own = [each for each in self.wrapped if rounds in each.rounds]
+            # The script has unwrapped its model, and trains on without the other ranks.
+            for each in own if all(each.wrapper() is None for each in own) else ():
+                self._release(each, finish=False)
+            return
+        groups = len(optimizer.param_groups)
+        if self._unrelated.get(optimizer) == groups:
+            return
+        held = _held_by(optimizer)
+        own = [w for w in self.wrapped if w.wrapper() is not None and w.params() & held]
+        if not own:
+            self._unrelated[optimizer] = groups
+        elif optimizer in loads.LOADED or not only_makes_state(optimizer):
+            self._attach(optimizer, own)
+
+    def _attach(self, optimizer: torch.optim.Optimizer, own: list[Wrapped]) -> None:
+        if len({id(each.process_group) for each in own}) > 1:
+            raise ConfigError(
+                f"one {type(optimizer).__name__} steps modules that are wrapped over different "
+                "process groups: give each of them an optimizer of its own"
+            )
+        self.evaluation.put_back()
+        held = _held_by(optimizer)
+        for old in [r for r in self.rounds if any(id(p) in held for _, p in r.worker.named)]:
+            if old.is_stepping:
+                # That optimizer steps this one, as ZeroRedundancyOptimizer does.
+                self._unrelated[optimizer] = len(optimizer.param_groups)
+                return
+            if optimizer in self._replaced:
+                raise ConfigError(
+                    f"{type(optimizer).__name__} and {type(old.inner).__name__} take turns on the "
+                    "same parameters, and the rounds of each would undo the other's. Give each "
+                    "parameter to one optimizer"
+                )
+            # A new stage of training has made a new optimizer.
+            self._replaced.add(old.inner)
+            old.finish()
+            self._detach(old)
+        wrappers = [wrapper for each in own if (wrapper := each.wrapper()) is not None]
+        tell_joined_ranks(wrappers[0])
+        first = not any(rounds in self.rounds for each in own for rounds in each.rounds)
+        ignored = set[int]().union(*(each.ignored for each in own))
+        part = Part([each.module for each in own], ignored, optimizer, first)
+        rounds = Rounds(part, optimizer, wrappers, self.evaluation, **own[0].options)
+        rounds.compare_with([hook for each in own for hook in each.hooks])
+        for each in own:
+            each.rounds = [*(old for old in each.rounds if old in self.rounds), rounds]
+            rounds.stats.add_start(each.start)
+            each.start = Stats()
+        self.rounds.append(rounds)
+
+    def _detach(self, rounds: Rounds) -> None:
+        self.rounds.remove(rounds)
+        rounds.detach()
+
+    def _release(self, wrapped: Wrapped, finish: bool) -> None:
+        """Ends a wrapper's rounds: with a last one, or with the agreed model of the one before."""
+        self.wrapped.remove(wrapped)
+        for rounds in [each for each in wrapped.rounds if each in self.rounds]:
+            try:
+                if finish:
+                    rounds.finish()
+                else:
+                    rounds.keep_saved_model()
+                if not rounds.worker.members.fixed:
+                    rounds.leave()
+            finally:
+                self._detach(rounds)
+
+    def end(self, patience: float) -> None:
+        """Ends all rounds, with a last one if all ranks come within so many seconds."""
+        if os.getpid() != self._process:
+            return
+        while self.wrapped:
+            wrapped = self.wrapped[0]
+            running = [rounds for rounds in wrapped.rounds if rounds in self.rounds]
+            try:
+                self.evaluation.put_back()
+                finish = all_can_finish(running, wrapped.process_group, wrapped.name, patience)
+                self._release(wrapped, finish)
+            except (ThinwireError, RuntimeError) as error:
+                # The script has done its work, and under DDP it would end well.
+                LOG.warning("the last round did not run: %s", error)
+                self.wrapped = [each for each in self.wrapped if each is not wrapped]
+
+
+@functools.cache
+def script() -> Script:
+    """Returns this process's `Script`; the first call installs its hooks."""
+    return Script()
+
+
+def _held_by(optimizer: torch.optim.Optimizer) -> set[int]:
+    params: list[Tensor] = [p for group in optimizer.param_groups for p in group["params"]]
+    return {id(p) for p in params}
+
+
+def _before_scaler_step(meet: Any) -> None:
+    """Makes a `GradScaler` show its optimizer: it leaves out a first step that overflows."""
+    step = torch.amp.GradScaler.step  # type: ignore[attr-defined, unused-ignore]
+
+    @functools.wraps(step)
+    def met(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        meet(optimizer)
+        return step(scaler, optimizer, *args, **kwargs)
+
+    torch.amp.GradScaler.step = met  # type: ignore[attr-defined, method-assign, assignment, unused-ignore]

@@ -1,0 +1,123 @@
+"""`thinwire run`: starts a command, in which scripts for DDP train with rounds."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+import signal
+from pathlib import Path
+from typing import Annotated, Any, NoReturn
+
+import typer
+
+from thinwire.base.text import brief
+from thinwire.ddp import prefix
+from thinwire.errors import ConfigError
+
+DEFAULT = "qsparse_local_sgd"
+SETTINGS = (
+    "late",
+    "fragments",
+    "outer_on",
+    "residual",
+    "buffers",
+    "clear_residual_at_drop",
+    "seed",
+)
+"""The arguments of `LocalSGD` that `--set` takes, beside the preset's own."""
+PARSING = {"allow_interspersed_args": False}
+"""Everything after the command's name belongs to the command."""
+
+
+def run(
+    command: Annotated[
+        list[str],
+        typer.Argument(metavar="COMMAND...", help="What you run for DDP, with its arguments."),
+    ],
+    preset: Annotated[
+        str, typer.Option(help="The method. isoloco suits transformers trained from scratch.")
+    ] = DEFAULT,
+    H: Annotated[
+        int | None,
+        typer.Option("--H", min=1, help="Local steps in a round. By default the preset's: 8."),
+    ] = None,
+    values: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="NAME=VALUE",
+            help="Another argument of the preset, such as density=0.02, or one of "
+            f"{', '.join(SETTINGS)}. May be repeated.",
+        ),
+    ] = None,
+    key: Annotated[
+        Path | None,
+        typer.Option(help="A file from `thinwire key`, with which the rounds are encrypted."),
+    ] = None,
+) -> None:
+    """Run a script that was written for DDP, with compressed rounds.
+
+    Put it before the command on each machine, as in
+    thinwire run torchrun --nnodes 2 ... train.py
+
+    DDP wrappers in the command's processes train with rounds, and the
+    trainers of Hugging Face and Lightning get their plug-in. Exit code,
+    signals and output are the command's own.
+    """
+    given = dict(map(_named_value, values or ())) | ({} if H is None else {"H": H})
+    settings = {name: given.pop(name) for name in SETTINGS if name in given}
+    file = None if key is None else str(key.resolve())
+    chosen = {"preset": preset, "arguments": given, "settings": settings, "key": file}
+    # The check imports torch, which takes seconds.
+    if preset != DEFAULT or values or key:
+        _check(chosen)
+    _start(command, chosen)
+
+
+def _named_value(text: str) -> tuple[str, Any]:
+    """Returns name and value of a `--set`.
+
+    Example:
+        >>> _named_value("density=0.02"), _named_value("outer-on=cpu")
+        (('density', 0.02), ('outer_on', 'cpu'))
+    """
+    name, equals, value = text.partition("=")
+    if not (name and equals):
+        raise ConfigError(f"--set {brief(text)}: write NAME=VALUE, such as --set late=2")
+    try:
+        return name.replace("-", "_"), json.loads(value)
+    except ValueError:
+        return name.replace("-", "_"), value
+
+
+def _check(chosen: dict[str, Any]) -> None:
+    """Raises a ConfigError now for what each rank would refuse once the script has loaded."""
+    from thinwire.ddp.options import check_options
+    from thinwire.presets import PRESETS
+
+    if chosen["preset"] not in PRESETS:
+        raise ConfigError(f"--preset {brief(chosen['preset'])}: choose from {', '.join(PRESETS)}")
+    takes = inspect.signature(PRESETS[chosen["preset"]]).parameters
+    if unknown := sorted(chosen["arguments"].keys() - takes.keys()):
+        raise ConfigError(
+            f"the preset {chosen['preset']} has no argument {brief(unknown[0])}; --set takes "
+            f"{', '.join(dict.fromkeys((*takes, *SETTINGS)))}"
+        )
+    check_options(prefix.options(chosen))
+
+
+def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
+    """Replaces this process by the command."""
+    startup = str(Path(prefix.__file__).with_name("startup"))
+    path = os.pathsep.join(filter(None, [startup, os.environ.get("PYTHONPATH")]))
+    # Python ignores these, and the command would inherit that.
+    for name in ("SIGPIPE", "SIGXFSZ"):
+        if hasattr(signal, name):
+            signal.signal(getattr(signal, name), signal.SIG_DFL)
+    environment = {**os.environ, prefix.VARIABLE: json.dumps(chosen), "PYTHONPATH": path}
+    try:
+        os.execvpe(command[0], command, environment)
+    except OSError as error:
+        hint = f"; write `python {command[0]}`" if command[0].endswith(".py") else ""
+        raise ConfigError(f"cannot run {brief(command[0])}: {error.strerror}{hint}") from None

@@ -1,0 +1,607 @@
+"""What scripts for DDP do around their loop, run by two ranks; nothing here knows of rounds.
+
+`idioms.py FOLDER` uses torch's wrapper. `idioms.py FOLDER line` has the one changed line.
+"""
+
+from __future__ import annotations
+
+import copy
+import gc
+import io
+import logging
+import sys
+import traceback
+import warnings
+from contextlib import nullcontext
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.join import Join
+
+if "line" in sys.argv[2:]:
+    from thinwire import DistributedDataParallel as DDP
+else:
+    from torch.nn.parallel import DistributedDataParallel as DDP
+
+IDIOMS = {}
+
+
+def idiom(function):
+    IDIOMS[function.__name__] = function
+    return function
+
+
+def net(norm=True, seed=None):
+    torch.manual_seed(dist.get_rank() if seed is None else seed)
+    middle = nn.BatchNorm1d(32) if norm else nn.Identity()
+    return nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 1))
+
+
+def adam(model):
+    return torch.optim.AdamW(model.parameters(), lr=0.01)
+
+
+def loss_of(model, seed):
+    x = torch.randn(16, 16, generator=torch.Generator().manual_seed(seed))
+    return (model(x) - x[:, :4].sum(1, keepdim=True)).square().mean()
+
+
+def train(model, optimizer, steps, after=None):
+    for step in steps:
+        model.train()
+        optimizer.zero_grad()
+        loss_of(model, 2 * step + dist.get_rank()).backward()
+        optimizer.step()
+        if after is not None:
+            after(step + 1)
+
+
+def score(model):
+    with torch.no_grad():
+        return float(loss_of(model, 999))
+
+
+def score_of(state, norm=True):
+    """The score of a saved state in a plain model."""
+    plain = net(norm)
+    plain.load_state_dict({name.removeprefix("module."): t for name, t in state.items()})
+    return score(plain.eval())
+
+
+def vector(tensors):
+    return torch.cat([t.detach().float().flatten() for t in tensors])
+
+
+def saved(model):
+    return vector(model.state_dict().values())
+
+
+def through_a_file(value):
+    torch.save(value, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+
+
+def of_rank_0(value):
+    held = [value]
+    dist.broadcast_object_list(held)
+    return through_a_file(held[0])
+
+
+def rounds(model):
+    return [each.round for each in getattr(model, "rounds", [])]
+
+
+def stats(model):
+    own = getattr(model, "rounds", None) and model.rounds[0].stats
+    return own and {n: getattr(own, n) for n in ("link", "ddp_link", "program", "fewer_than_ddp")}
+
+
+# The wrapper is there.
+
+
+@idiom
+def wrapper():
+    raw = net()
+    model = DDP(raw, None, find_unused_parameters=True, gradient_as_bucket_view=True)
+    optimizer = adam(model)
+    start = vector(model.parameters())
+    for step in range(17):
+        for part in range(2):
+            with model.no_sync() if part == 0 else nullcontext():
+                model.require_backward_grad_sync = part == 1
+                loss_of(model, 4 * step + 2 * part + dist.get_rank()).backward()
+        gradient = vector(p.grad for p in model.parameters())
+        optimizer.step()
+        optimizer.zero_grad()
+    twin = copy.deepcopy(model)
+    return {
+        "is": isinstance(model, torch.nn.parallel.DistributedDataParallel) and model.module is raw,
+        "flags": (model.find_unused_parameters, model.device_ids, model.broadcast_buffers),
+        "key": next(iter(model.state_dict())),
+        "start": start, "gradient": gradient, "rounds": rounds(model),
+        "weights": vector(t for n, t in model.state_dict().items() if "weight" in n),
+        "copy": score(twin.eval()) > 0,
+    }  # fmt: skip
+
+
+@idiom
+def static_graph():
+    model = DDP(net(norm=False), static_graph=True)
+    train(model, adam(model), range(9))
+    return {"saved": saved(model), "rounds": rounds(model)}
+
+
+@idiom
+def learns():
+    raw = net()
+    optimizer = adam(raw)  # Before the wrapper.
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 160)
+    model = DDP(raw)
+    first = score(model.eval())
+    train(model, optimizer, range(160), lambda _: schedule.step())
+    return {"first": first, "last": score(model.eval()), "stats": stats(model)}
+
+
+@idiom
+def scaler_overflows_at_first():
+    model = DDP(net(norm=False))
+    optimizer, scaler = adam(model), torch.amp.GradScaler("cpu")
+    for step in range(16):
+        optimizer.zero_grad()
+        loss = loss_of(model, 2 * step + dist.get_rank())
+        scaler.scale(loss * (torch.inf if step == 0 and dist.get_rank() == 1 else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        dist.barrier()
+    return {"saved": saved(model), "rounds": rounds(model)}
+
+
+@idiom
+def two_optimizers():
+    model = DDP(net(norm=False))
+    both = [adam(model.module[0]), torch.optim.SGD(model.module[3].parameters(), lr=0.01)]
+    for step in range(11):
+        model.zero_grad()
+        loss_of(model, 2 * step + dist.get_rank()).backward()
+        for optimizer in both:
+            optimizer.step()
+    scored = score(model.eval())
+    return {"saved": saved(model), "scores": (scored, score_of(model.state_dict(), False))}
+
+
+@idiom
+def two_wrappers_and_a_table():
+    torch.manual_seed(dist.get_rank())
+    table, low, top = nn.Embedding(10 + dist.get_rank(), 4), nn.Linear(4, 4), nn.Linear(4, 1)
+    nn.init.constant_(top.bias, 100 * dist.get_rank())
+    top = nn.Sequential(top)
+    DDP._set_params_and_buffers_to_ignore_for_model(top, ["0.bias"])
+    nn.init.constant_(table.weight, dist.get_rank())
+    low, top = DDP(low), DDP(top)
+    optimizer = torch.optim.SGD([*table.parameters(), *low.parameters(), *top.parameters()], 0.01)
+    for _ in range(11):
+        optimizer.zero_grad()
+        top(low(table(torch.randint(5, (8,))))).abs().mean().backward()
+        optimizer.step()
+    shared = vector([*low.state_dict().values(), top.state_dict()["module.0.weight"]])
+    own = float(table.weight.detach()[9, 0]), int(top.module[0].bias.detach() > 5)
+    return {"saved": shared, "own": own}
+
+
+@idiom
+def frozen_during_the_step():
+    model = DDP(net(norm=False))
+    optimizer = adam(model)
+    for step in range(17):
+        optimizer.zero_grad()
+        model.requires_grad_(True)
+        loss_of(model, 2 * step + dist.get_rank()).backward()
+        model.requires_grad_(False)
+        optimizer.step()
+    return {"saved": saved(model), "rounds": rounds(model)}
+
+
+@idiom
+def a_second_stage():
+    model = DDP(net(norm=False))
+    train(model, adam(model), range(11))
+    train(model, torch.optim.SGD(model.parameters(), lr=0.01), range(11, 22))
+    return {"saved": saved(model)}
+
+
+@idiom
+def lookahead():
+    class Lookahead(torch.optim.Optimizer):
+        def __init__(self, base):
+            self.base, self.param_groups, self.state = base, base.param_groups, base.state
+            self.slow, self.steps = [p.detach().clone() for p in base.param_groups[0]["params"]], 0
+
+        def zero_grad(self):
+            self.base.zero_grad()
+
+        def step(self):
+            self.base.step()
+            self.steps += 1
+            for slow, p in zip(self.slow, self.param_groups[0]["params"], strict=True):
+                if self.steps % 6 == 0:
+                    p.data.copy_(slow.lerp_(p.data, 0.5))
+
+    model = DDP(net(norm=False))
+    train(model, Lookahead(adam(model)), range(35))
+    return {"saved": saved(model), "rounds": rounds(model)}
+
+
+@idiom
+def scripted():
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        model = DDP(torch.jit.script(net(norm=False)))
+        train(model, adam(model), range(11))
+        scores = score(model.eval()), score_of(model.state_dict(), False)
+        plain = DDP(net(norm=False))
+        train(plain, adam(plain), range(11))
+        exported = torch.jit.script(plain.eval().module)
+    return {"saved": saved(model), "scores": scores, "exported": score(exported)}
+
+
+@idiom
+def uneven_inputs():
+    found = []
+    for enter in (lambda model: model.join(), lambda model: Join([model])):
+        model = DDP(net(norm=False))
+        optimizer = adam(model)
+        for _ in range(2):
+            with enter(model), warnings.catch_warnings():
+                train(model, optimizer, range(5 + 14 * dist.get_rank()))
+            found.append(vector(model.parameters()))
+    return {"saved": torch.cat(found)}
+
+
+# One model is scored and saved.
+
+
+def evaluated(how):
+    """Trains twice: once without a look at the model, and once with `how` on rank 0 alone."""
+    ends, pairs = [], []
+    for looks in (False, True):
+        model = DDP(net(norm=how is not without_eval))
+
+        def after(step, model=model, looks=looks):
+            if looks and step % 5 == 0 and dist.get_rank() == 0:
+                pairs.append((how(model), score_of(model.state_dict(), how is not without_eval)))
+
+        train(model, adam(model), range(24), after)
+        ends.append(vector(model.parameters()))
+    return {"pairs": pairs, "unchanged": torch.equal(*ends)}
+
+
+def by_the_module(model):
+    return score(model.module.eval())
+
+
+def by_its_parts(model):
+    return score(nn.Sequential(*model.module.eval()))
+
+
+def with_gradients(model):
+    return float(loss_of(model.module.eval(), 999).detach())
+
+
+def without_eval(model):
+    return score(model.module)
+
+
+def by_the_parameters(model):
+    model.eval().train()
+    return score_of({**dict(model.named_parameters()), **dict(model.named_buffers())})
+
+
+def in_inference_mode(model):
+    with torch.inference_mode():
+        return float(loss_of(model.module.eval(), 999))
+
+
+for _how in (
+    by_the_module, by_its_parts, with_gradients, without_eval, by_the_parameters, in_inference_mode,
+):  # fmt: skip
+    IDIOMS[f"evaluated_{_how.__name__}"] = lambda how=_how: evaluated(how)
+
+
+@idiom
+def passes_without_gradients_in_every_step():
+    """Targets from the model itself: before the forward pass, and between it and the backward."""
+    model = DDP(net(norm=False))
+    optimizer, equal = adam(model), []
+    x = torch.randn(8, 16)
+    for step in range(12):
+        optimizer.zero_grad()
+        with torch.no_grad():
+            before = model.module(x)
+        y = model(x)
+        with torch.no_grad():
+            between = model.eval().module(x)
+        model.train()
+        equal.append(torch.equal(before, y) and torch.equal(between, y))
+        (y.square().mean() + loss_of(model.module, step)).backward()
+        optimizer.step()
+    return {"equal": equal}
+
+
+@idiom
+def trains_in_eval_mode():
+    ends = []
+    for mode in (True, False):
+        model = DDP(net(norm=False)).train(mode)
+        optimizer = adam(model)
+        for step in range(16):
+            optimizer.zero_grad()
+            loss_of(model, 2 * step + dist.get_rank()).backward()
+            optimizer.step()
+        ends.append(vector(model.parameters()))
+    return {"unchanged": torch.equal(*ends)}
+
+
+@idiom
+def a_penalty_before_the_forward_pass():
+    model = DDP(net(norm=False))
+    optimizer = adam(model)
+    for step in range(10):
+        optimizer.zero_grad()
+        penalty = sum(p.square().sum() for p in model.train().parameters())
+        (1e-3 * penalty + loss_of(model, step + dist.get_rank())).backward()
+        optimizer.step()
+        score(model.eval())
+    return {"saved": saved(model)}
+
+
+@idiom
+def an_average_is_swapped_in():
+    ends, found = [], []
+    for swaps in (False, True):
+        model = DDP(net(norm=False))
+        average = [torch.full_like(p, 0.25) for p in model.parameters()]
+
+        def after(step, model=model, average=average, swaps=swaps):
+            if not swaps or step % 5 or dist.get_rank():
+                return
+            if step % 10 == 0:
+                score(model.module.eval())
+            own = [p.detach().clone() for p in model.parameters()]
+            for p, mean in zip(model.parameters(), average, strict=True):
+                p.data.copy_(mean)
+            scores = score(model.module.eval()), score_of(model.state_dict(), False)
+            found.append(bool(saved(model).eq(0.25).all()) and scores[0] == scores[1])
+            for p, before in zip(model.parameters(), own, strict=True):
+                p.data.copy_(before)
+
+        train(model, adam(model), range(24), after)
+        ends.append(vector(model.parameters()))
+    return {"found": found, "unchanged": torch.equal(*ends)}
+
+
+@idiom
+def training_continues_from_the_best():
+    model = DDP(net(norm=False))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    best = copy.deepcopy(model.state_dict())
+    train(model, optimizer, range(163))
+    model.load_state_dict(best)
+    optimizer.param_groups[0]["lr"] = 1e-9
+    train(model, optimizer, range(163, 168))
+    return {"away": float((saved(model) - vector(best.values())).abs().max())}
+
+
+@idiom
+def a_teacher_inside():
+    class Both(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.student = net(norm=False)
+            self.teacher = copy.deepcopy(self.student).requires_grad_(False)
+
+        def forward(self, x):
+            with torch.no_grad():
+                for own, p in zip(
+                    self.teacher.parameters(), self.student.parameters(), strict=True
+                ):
+                    own.lerp_(p, 0.1)
+            return self.student(x)
+
+    model = DDP(Both())
+    train(model, adam(model), range(24))
+    return {"saved": vector(model.module.student.parameters())}
+
+
+@idiom
+def a_wrapped_teacher():
+    student, teacher = DDP(net(norm=False)), DDP(net(norm=False)).requires_grad_(False)
+
+    def follow(_):
+        score(teacher)
+        for own, p in zip(teacher.parameters(), student.parameters(), strict=True):
+            own.data.lerp_(p.data, 0.1)
+
+    train(student, adam(student), range(16), follow)
+    return {"saved": saved(student)}
+
+
+# One file resumes any number of ranks.
+
+
+def checkpoint(steps=13):
+    model = DDP(net())
+    optimizer = adam(model)
+    train(model, optimizer, range(steps))
+    state = through_a_file({"model": model.module.state_dict(), "adam": optimizer.state_dict()})
+    train(model, optimizer, range(steps, 32))
+    return state, saved(model)
+
+
+def resumed(state, before_wrapping, first=13):
+    raw = net(seed=7)
+    optimizer = adam(raw)
+    model = None if before_wrapping else DDP(raw)
+    raw.load_state_dict(state["model"])
+    optimizer.load_state_dict(state["adam"])
+    model = model or DDP(raw)
+    start = score(model.eval()), score_of(state["model"])
+    train(model, optimizer, range(first, 32))
+    moments = int(optimizer.state[raw[0].weight]["step"])
+    weights = saved(model)
+    return {"start": start, "weights": weights, "moments": moments, "rounds": rounds(model)}, model
+
+
+@idiom
+def one_file_before_wrapping():
+    return resumed(of_rank_0(checkpoint()[0]), True)[0]
+
+
+@idiom
+def one_file_after_wrapping():
+    state = of_rank_0(checkpoint()[0])
+    torch.save(state, Path(sys.argv[1], f"checkpoint-{dist.get_rank()}.pt"))
+    return resumed(state, False)[0]
+
+
+@idiom
+def one_file_that_a_plain_optimizer_has_loaded():
+    # As before the changed line has run for the first time: torch drops the keys it does not know.
+    state = of_rank_0(checkpoint()[0])
+    state["adam"] = {name: state["adam"][name] for name in ("state", "param_groups")}
+    return resumed(state, True)[0]
+
+
+@idiom
+def a_file_of_plain_training():
+    plain = net(seed=3)
+    optimizer = adam(plain)
+    for step in range(13):
+        loss_of(plain, step).backward()
+        optimizer.step()
+    return resumed({"model": plain.state_dict(), "adam": optimizer.state_dict()}, True)[0]
+
+
+@idiom
+def a_file_for_each_rank():
+    same = []
+    for steps, before_wrapping in ((13, False), (16, False), (13, True)):
+        state, end = checkpoint(steps)
+        same.append(torch.equal(saved(resumed(state, before_wrapping, steps)[1]), end))
+    return {"same": same}
+
+
+# A collective costs nothing.
+
+
+@idiom
+def a_collective_in_every_step():
+    model = DDP(net(norm=False))
+
+    def gather(_):
+        dist.all_gather([torch.empty(100) for _ in range(2)], torch.zeros(100))
+
+    train(model, adam(model), range(16), gather)
+    return {"stats": stats(model)}
+
+
+@idiom
+def half_precision_hook():
+    model = DDP(net(norm=False))
+    model.register_comm_hook(None, fp16_compress_hook)
+    train(model, adam(model), range(16))
+    return {"stats": stats(model), "d": len(vector(model.parameters()))}
+
+
+@idiom
+def sparse_gradients():
+    model = DDP(nn.Embedding(10_000, 8, sparse=True))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in range(16):
+        optimizer.zero_grad()
+        model(torch.arange(4) + step + dist.get_rank()).square().sum().backward()
+        optimizer.step()
+    return {"stats": stats(model), "saved": saved(model)}
+
+
+# What cannot work is refused. DDP itself would hang or abort.
+
+
+def refused(function):
+    def run():
+        if "thinwire.ddp.prefix" not in sys.modules:
+            return None
+        try:
+            function()
+        except ValueError as error:
+            return {"error": str(error)}
+        return {"error": ""}
+
+    IDIOMS[function.__name__] = run
+
+
+@refused
+def no_optimizer():
+    model = DDP(net(norm=False))
+    for step in range(9):
+        model.zero_grad()
+        loss_of(model, step + dist.get_rank()).backward()
+        for p in model.parameters():
+            p.data.sub_(p.grad, alpha=0.01)
+
+
+@refused
+def different_models():
+    DDP(nn.Linear(4, 1 + dist.get_rank()))
+
+
+@refused
+def different_checkpoints():
+    states = [checkpoint(8)[0], checkpoint(16)[0]]
+    resumed(states[dist.get_rank()], False)
+
+
+@refused
+def a_checkpoint_on_one_machine():
+    state, raw = checkpoint()[0], net()
+    optimizer = adam(raw)
+    if dist.get_rank() == 0:
+        raw.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["adam"])
+    train(DDP(raw), optimizer, range(2))
+
+
+class Heard(logging.Handler):
+    def __init__(self):
+        super().__init__(logging.WARNING)
+        self.lines = []
+
+    def emit(self, record):
+        self.lines.append(record.getMessage())
+
+
+def main():
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo")
+    logging.getLogger("thinwire").addHandler(heard := Heard())
+    found, chosen = {}, [name for name in sys.argv[2:] if name in IDIOMS]
+    for name in chosen or IDIOMS:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            try:
+                result = IDIOMS[name]() or {}
+            except Exception:
+                result = {"failed": traceback.format_exc()}
+        # Lines about the end of an earlier idiom's rounds come when those are freed.
+        lines = [line for line in heard.lines if "closing round" not in line]
+        found[name] = {**result, "told": [str(w.message) for w in caught] + lines}
+        heard.lines.clear()
+        gc.collect(0)
+    torch.save(found, Path(sys.argv[1], f"end-{dist.get_rank()}.pt"))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

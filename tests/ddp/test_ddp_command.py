@@ -1,0 +1,114 @@
+"""`thinwire run` passes on all that is the command's, and refuses wrong options at once."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from ddp_runs import THINWIRE_RUN, command
+
+import thinwire as tw
+import thinwire_cli
+from thinwire.ddp import prefix
+
+
+def python(code: str, *options: str, **environment: str):
+    return command(*THINWIRE_RUN, *options, sys.executable, "-c", code, "--H", "x", **environment)
+
+
+def test_arguments_output_and_exit_code_are_the_commands() -> None:
+    done = python("import sys; print(sys.argv[1:]); sys.stderr.write('e'); sys.exit(7)", "--H", "4")
+    assert (done.stdout, done.stderr, done.returncode) == ("['--H', 'x']\n", "e", 7)
+
+
+@pytest.mark.parametrize("name", ["TERM", "PIPE"])
+def test_a_signal_ends_the_command_as_it_would_alone(name: str) -> None:
+    done = command(*THINWIRE_RUN, "sh", "-c", f"kill -{name} $$; echo survived")
+    assert (done.returncode, done.stdout) == (-getattr(signal, f"SIG{name}"), "")
+
+
+def test_a_process_that_does_not_train_imports_nothing(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("print('hidden, and still run')")
+    code = "import sys; print(*sorted(sys.modules))"
+    alone = command(sys.executable, "-c", code, PYTHONPATH=str(tmp_path)).stdout
+    under = python(code, PYTHONPATH=str(tmp_path)).stdout
+    assert under.startswith("hidden, and still run\n")
+    assert {*under.split()} ^ {*alone.split()} == {"thinwire_startup"}
+
+
+@pytest.mark.slow
+def test_a_script_that_replaces_pythonpath_and_trains_alone_is_reached() -> None:
+    code = (
+        "import sys, torch; x = torch.ones(1, requires_grad=True)\n"
+        "for _ in range(5): x.sum().backward()\n"
+        "print('numba' in sys.modules, 'thinwire.optimizer' in sys.modules)"
+    )
+    done = command(*THINWIRE_RUN, "env", "PYTHONPATH=", sys.executable, "-c", code)
+    assert done.stdout == "False False\n"
+    assert done.stderr.count("trains without a process group") == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "told"),
+    [
+        ("--preset isolco true", "choose from qsparse_local_sgd"),
+        (
+            "--preset topk_sgd --H 4 true",
+            "has no argument 'H'; --set takes density, k, late",
+        ),
+        ("--set late true", "write NAME=VALUE"),
+        ("--set late=9 true", "late=9 with H=8"),
+        ("--set density=much true", "density"),
+        ("--H 0 true", "--H"),
+        ("--key missing.key true", "missing.key"),
+        ("missing.py", "write `python missing.py`"),
+        ("", "COMMAND"),
+    ],
+)
+def test_a_wrong_option_is_refused_in_one_line(words: str, told: str, capsys, monkeypatch) -> None:
+    def missing(*_):
+        raise FileNotFoundError(2, "No such file or directory")
+
+    monkeypatch.setattr("os.execvpe", missing)
+    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
+    with pytest.raises(SystemExit) as ended:
+        thinwire_cli.main(["run", *words.split()])
+    (line,) = capsys.readouterr().err.splitlines()
+    assert (ended.value.code, told in line) == (2, True), line
+
+
+def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
+    def started(program, arguments, environment):
+        monkeypatch.setenv(prefix.VARIABLE, environment[prefix.VARIABLE])
+        sys.exit(0)
+
+    monkeypatch.setattr("os.execvpe", started)
+    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
+    key = tmp_path / "run.key"
+    for words in (
+        f"key {key}",
+        f"run --preset isoloco --H 4 --set lr=2 --set late=1 --key {key} x",
+    ):
+        with pytest.raises(SystemExit):
+            thinwire_cli.main(words.split())
+    options = prefix.options()
+    assert isinstance(options.pop("group"), tw.Private)
+    assert options == {**tw.isoloco(H=4, lr=2), "late": 1}
+
+
+@pytest.mark.parametrize(
+    ("given", "told"),
+    [
+        ({"lat": 2}, "no argument 'lat'; did you mean late?"),
+        ({"site": "gpus"}, "takes no site="),
+        ({"mixed_precision": object()}, "use torch.autocast"),
+        ({}, "needs a process group"),
+    ],
+)
+def test_the_wrapper_refuses_at_its_own_line(given: dict, told: str) -> None:
+    with pytest.raises(tw.ConfigError) as refused:
+        tw.DistributedDataParallel(torch.nn.Linear(2, 1), **given)
+    assert told in str(refused.value)

@@ -1,0 +1,240 @@
+"""What a script takes for granted under DDP holds under `thinwire run` and with the changed line.
+
+Each claim about models is also checked for torch's own DDP, so the scripts are known to be right.
+"""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from ddp_runs import two_ranks
+
+pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
+WAYS = ["ddp", "run", "line"]
+all_ways, with_rounds = (pytest.mark.parametrize("way", w) for w in (WAYS, WAYS[1:]))
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    return {way: tmp_path_factory.mktemp(way) for way in WAYS}
+
+
+@pytest.fixture(scope="module")
+def ran(folders: dict[str, Path]) -> Any:
+    """Returns a function that returns what both ranks found in an idiom."""
+    everything = functools.cache(lambda way: two_ranks("idioms.py", folders[way], way))
+
+    def of(way: str, idiom: str) -> list[dict[str, Any]]:
+        ranks = [rank[idiom] for rank in everything(way)]
+        assert not (failures := [rank["failed"] for rank in ranks if "failed" in rank]), failures[0]
+        return ranks
+
+    return of
+
+
+@all_ways
+def test_the_wrapper_is_there_and_ranks_start_alike(ran, way: str) -> None:
+    first, second = ran(way, "wrapper")
+    assert (first["is"], first["copy"], first["key"]) == (True, True, "module.0.weight")
+    assert first["flags"] == (True, None, True)
+    assert torch.equal(first["start"], second["start"])
+    assert torch.equal(first["start"], ran("ddp", "wrapper")[0]["start"])
+    assert torch.equal(first["weights"], second["weights"])
+
+
+@all_ways
+def test_no_flag_makes_the_wrapper_send_a_gradient(ran, way: str) -> None:
+    first, second = ran(way, "wrapper")
+    assert torch.equal(first["gradient"], second["gradient"]) == (way == "ddp")
+    assert first["rounds"] == ([] if way == "ddp" else [2])
+
+
+@with_rounds
+def test_it_learns_as_ddp_does_from_far_fewer_bytes(ran, way: str) -> None:
+    (dense, _), (first, second) = ran("ddp", "learns"), ran(way, "learns")
+    assert first["first"] == dense["first"]
+    assert first["last"] == second["last"] < 0.05 * first["first"]
+    assert first["stats"]["fewer_than_ddp"] > 20
+
+
+def test_the_prefix_and_the_changed_line_give_the_same_bits(ran) -> None:
+    for idiom in ("a_second_stage", "two_optimizers", "uneven_inputs"):
+        assert torch.equal(ran("run", idiom)[0]["saved"], ran("line", idiom)[0]["saved"])
+
+
+@all_ways
+@pytest.mark.parametrize(
+    "idiom",
+    [
+        "static_graph", "two_optimizers", "two_wrappers_and_a_table", "frozen_during_the_step",
+        "a_second_stage", "lookahead", "scripted", "uneven_inputs",
+        "a_penalty_before_the_forward_pass", "sparse_gradients",
+    ],
+)  # fmt: skip
+def test_all_ranks_save_one_model_without_a_warning(ran, way: str, idiom: str) -> None:
+    first, second = ran(way, idiom)
+    assert torch.equal(first["saved"], second["saved"])
+    assert way == "ddp" or first["told"] == second["told"] == []
+
+
+@with_rounds
+@pytest.mark.parametrize(
+    ("idiom", "rounds"),
+    [("scaler_overflows_at_first", 2), ("frozen_during_the_step", 2), ("lookahead", 4)],
+)
+def test_every_step_counts_on_every_rank(ran, way: str, idiom: str, rounds: int) -> None:
+    first, second = ran(way, idiom)
+    assert first["rounds"] == second["rounds"] == [rounds]
+    assert torch.equal(first["saved"], second["saved"])
+
+
+@all_ways
+def test_only_what_is_wrapped_is_shared(ran, way: str) -> None:
+    assert [rank["own"] for rank in ran(way, "two_wrappers_and_a_table")] == [(0, 0), (1, 1)]
+
+
+@all_ways
+@pytest.mark.parametrize(
+    "how",
+    [
+        "by_the_module", "by_its_parts", "with_gradients", "without_eval", "by_the_parameters",
+        "in_inference_mode",
+    ],
+)  # fmt: skip
+def test_one_rank_alone_scores_what_it_saves_and_changes_nothing(ran, way: str, how: str) -> None:
+    first, second = ran(way, f"evaluated_{how}")
+    assert len(first["pairs"]) == 4
+    assert [scored for scored, _ in first["pairs"]] == [saved for _, saved in first["pairs"]]
+    assert first["unchanged"]
+    assert second["unchanged"]
+    assert way == "ddp" or first["told"] == []
+
+
+@all_ways
+@pytest.mark.parametrize("idiom", ["two_optimizers", "scripted"])
+def test_other_models_score_what_they_save_too(ran, way: str, idiom: str) -> None:
+    first, second = ran(way, idiom)
+    assert (
+        len({*first["scores"], *second["scores"], first.get("exported", first["scores"][0])}) == 1
+    )
+
+
+@all_ways
+def test_what_belongs_to_training_sees_the_weights_that_train(ran, way: str) -> None:
+    for rank in ran(way, "passes_without_gradients_in_every_step"):
+        assert rank["equal"] == [True] * 12
+    assert [rank["unchanged"] for rank in ran(way, "trains_in_eval_mode")] == [True, True]
+
+
+@all_ways
+def test_what_the_script_wrote_is_what_it_scores_and_saves(ran, way: str) -> None:
+    first, second = ran(way, "an_average_is_swapped_in")
+    assert first["found"] == [True] * 4
+    assert first["unchanged"]
+    assert second["unchanged"]
+
+
+@all_ways
+def test_training_continues_from_weights_that_were_loaded_amid_a_round(ran, way: str) -> None:
+    for rank in ran(way, "training_continues_from_the_best"):
+        assert rank["away"] < 1e-6
+
+
+@with_rounds
+@pytest.mark.parametrize("idiom", ["a_teacher_inside", "a_wrapped_teacher"])
+def test_a_teacher_that_follows_local_weights_is_named_once(ran, way: str, idiom: str) -> None:
+    first, second = ran(way, idiom)
+    (told,) = first["told"]
+    assert "0.weight" in told
+    assert "teacher" in told
+    assert second["told"] == []
+    assert torch.equal(first["saved"], second["saved"])
+
+
+@all_ways
+@pytest.mark.parametrize(
+    "idiom", ["one_file_before_wrapping", "one_file_after_wrapping", "a_file_of_plain_training"]
+)
+def test_one_file_resumes_all_ranks(ran, way: str, idiom: str) -> None:
+    first, second = ran(way, idiom)
+    assert len({*first["start"], *second["start"]}) == 1
+    assert first["moments"] == second["moments"] == 32
+    # Under DDP each rank has the statistics of its own last batch.
+    assert way == "ddp" or torch.equal(first["weights"], second["weights"])
+
+
+@with_rounds
+@pytest.mark.parametrize(
+    ("how", "whose"),
+    [
+        ("before_wrapping", "rank 1"),
+        ("after_wrapping", "rank 1"),
+        ("that_a_plain_optimizer_has_loaded", "all ranks"),
+    ],
+)
+def test_the_rounds_continue_and_one_line_says_what_is_lost(ran, way: str, how, whose) -> None:
+    first, second = ran(way, f"one_file_{how}")
+    (told,) = first["told"]
+    assert f"after round 1, from the saved model. What {whose} had not sent yet is lost" in told
+    assert "last 5 local steps" in told
+    assert (first["rounds"], second["told"]) == ([4], [])
+
+
+@with_rounds
+def test_a_file_for_each_rank_is_bit_identical(ran, way: str) -> None:
+    for rank in ran(way, "a_file_for_each_rank"):
+        assert rank["same"] == [True] * 3
+
+
+def test_the_file_opens_without_thinwire_and_is_not_twice_as_large(ran, folders) -> None:
+    ran("run", "one_file_after_wrapping")
+    file = folders["run"] / "checkpoint-0.pt"
+    state = torch.load(file, weights_only=True)
+    model = torch.nn.Sequential(
+        torch.nn.Linear(16, 32), torch.nn.BatchNorm1d(32), torch.nn.Tanh(), torch.nn.Linear(32, 1)
+    )
+    model.load_state_dict(state["model"])
+    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer.load_state_dict(state["adam"])
+    model(torch.randn(4, 16)).sum().backward()
+    optimizer.step()
+    assert optimizer.state[model[0].weight]["step"] == 14
+    assert "anchor" not in state["adam"]["thinwire"]
+
+
+@with_rounds
+def test_the_scripts_collectives_are_counted_and_named_once(ran, way: str) -> None:
+    first, second = ran(way, "a_collective_in_every_step")
+    assert first["stats"]["program"] == 16 * 400
+    assert first["stats"]["link"] > first["stats"]["program"]
+    (told,) = first["told"]
+    assert "at every step, in gather (" in told
+    assert "idioms.py, line" in told
+    assert second["told"] == []
+
+
+@with_rounds
+def test_no_saving_is_claimed_against_bytes_that_ddp_would_not_send(ran, way: str) -> None:
+    half = ran(way, "half_precision_hook")[0]
+    assert half["stats"]["ddp_link"] == (4 + 16 * 2) * half["d"]
+    # The model, and in each step 4 rows of 8 values with their indices.
+    assert ran(way, "sparse_gradients")[0]["stats"]["ddp_link"] == 320_000 + 16 * 4 * (32 + 8)
+
+
+@with_rounds
+@pytest.mark.parametrize(
+    ("idiom", "words"),
+    [
+        ("no_optimizer", "no torch.optim optimizer steps them"),
+        ("different_models", "rank 1 has weight (2, 4) float32, and rank 0 has weight (1, 4)"),
+        ("different_checkpoints", "of round 1, but rank 1 has loaded a checkpoint of round 2"),
+        ("a_checkpoint_on_one_machine", "Load the same checkpoint on all ranks"),
+    ],
+)
+def test_what_cannot_work_raises_on_all_ranks(ran, way: str, idiom: str, words: str) -> None:
+    for rank in ran(way, idiom):
+        assert words in rank["error"]

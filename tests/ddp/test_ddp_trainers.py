@@ -1,0 +1,45 @@
+"""Under `thinwire run`, trainers and compiled models train with rounds."""
+
+from __future__ import annotations
+
+import importlib.util
+from typing import Any
+
+import pytest
+import torch
+from ddp_runs import two_ranks
+
+THERE = all(importlib.util.find_spec(name) for name in ("transformers", "lightning"))
+pytestmark = [
+    pytest.mark.network,
+    pytest.mark.xdist_group("ddp trainers"),
+    pytest.mark.skipif(not THERE, reason="no transformers, or no lightning"),
+]
+
+
+@pytest.fixture(scope="module", params=["ddp", "run"])
+def ran(request, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, list[dict[str, Any]]]:
+    folder = tmp_path_factory.mktemp(request.param)
+    return request.param, two_ranks("trainer_scripts.py", folder, request.param)
+
+
+@pytest.mark.parametrize("name", ["accelerate", "huggingface", "lightning", "fabric", "compiled"])
+def test_ranks_end_with_one_model_and_only_ddp_sends_gradients(ran, name: str) -> None:
+    way, (first, second) = ran
+    assert torch.equal(first[name]["saved"], second[name]["saved"])
+    assert torch.equal(first[name]["gradient"], second[name]["gradient"]) == (way == "ddp")
+    assert first[name].get("resumed", True)
+
+
+def test_trainers_get_their_plug_in(ran) -> None:
+    way, (first, _) = ran
+    found = first["huggingface"]["files"], first["lightning"]["strategy"]
+    plugged = ["thinwire-0.pt", "thinwire-1.pt"], "ThinwireStrategy"
+    assert found == (plugged if way == "run" else ([], "DDPStrategy"))
+
+
+def test_a_model_is_compiled_once_for_training_and_once_for_evaluation(ran) -> None:
+    way, (first, _) = ran
+    inside, outside = first["compiled"]["found"]
+    assert inside == (2, True)
+    assert way == "ddp" or outside == (2, True)
