@@ -23,6 +23,7 @@ from thinwire.bucket.presence import roll_of
 from thinwire.errors import FrameError
 from thinwire.exchange.base import divisor
 from thinwire.exchange.consensus import digest
+from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import StateTransfer
 
@@ -48,7 +49,7 @@ class Ending:
 
     def with_loaded(self, worker: Worker, last: RoundList | None, N: int) -> StoreCoroutine[None]:
         """Puts the mean of the workers that end now into the model, or warns that it cannot."""
-        round, own = worker.round, flat.read(worker.params)
+        round, own = worker.round, _model_of(worker)
         checksum = digest(own)
         if self._ended == (round, checksum):
             return
@@ -62,8 +63,10 @@ class Ending:
             mean, missing = yield from self._mean(folder, sums, own)
             apart |= missing
             if not missing:
-                worker.write(mean)
-                checksum = digest(flat.read(worker.params))
+                worker.write(mean[: worker.spans.d])
+                if (statistics := statistics_in(worker.shared)) is not None:
+                    statistics.write(mean[worker.spans.d :])
+                checksum = digest(_model_of(worker))
         self._ended = (round, checksum)
         if apart := apart - {self._rank}:
             LOG.warning(
@@ -143,6 +146,15 @@ class Ending:
                     )
             total += weights
         return total.div_(divisor(len(sums), total)), set()
+
+
+def _model_of(worker: Worker) -> Tensor:
+    """Returns the model's parameters and then its running statistics, as one float32 vector."""
+    if (statistics := statistics_in(worker.shared)) is None:
+        return flat.read(worker.params)
+    return flat.read(
+        [*worker.params, statistics.with_layers(statistics.changed(statistics.read()))]
+    )
 
 
 def _listed(folder: str) -> StoreCoroutine[Sums]:

@@ -3,15 +3,19 @@
     run.json              the run's settings, and a random name
     tried/2               worker 2 has tried whether the store creates objects once only
     lives/2/3.9f1c04aa    worker 2 was started for the third time, by the process of that name
-    rounds/123/2          the frame of worker 2 in round 123
+    rounds/123/2          the frame of worker 2 in round 123, then that of its statistics
     rounds/123/2.first    a checksum of its update, if this is its first one
     rounds/124/2.1.left   worker 2 has left; a later mark, 2.2.here, says that it is expected again
     lists/123             which frames of that round count; created once, never changed or removed
-    state/120             the parameters before round 120
+    state/120             the parameters before round 120, then the statistics
     settings/120          a copy of run.json, for stores that let old objects expire
     rest/123              the buffers of one worker before round 123
     frozen/tensors        frozen parameters and large buffers, as they were at the start
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
+
+A run begins in format 3 if its model has running statistics, such as BatchNorm's, and else in
+format 2, whose objects hold one frame each. Workers also add statistics to a run of an earlier
+format.
 
 Runs of format 1 have no `settings`, `frozen` or `ends`, lives without a name, goodbyes without a
 number, and lists with `ranks`, `left` and `anchor` alone.
@@ -30,7 +34,8 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 2
+FORMAT = 3
+WITHOUT_STATISTICS = 2
 SETTINGS = "run.json"
 FROZEN = "frozen/tensors"
 FOLDERS = ("lives", "rounds", "lists", "state", "settings", "rest", "frozen", "ends")

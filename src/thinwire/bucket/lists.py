@@ -34,7 +34,8 @@ from thinwire.bucket.states import States, Stored
 from thinwire.errors import ConfigError, FrameError, TransportError
 from thinwire.exchange.consensus import digest
 from thinwire.replica.worker import Worker
-from thinwire.wire.frame import Address, Kind, unseal
+from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
+from thinwire.wire.statistics import split_statistics
 
 LOG = logging.getLogger("thinwire")
 GRACE = 5.0
@@ -271,7 +272,11 @@ class Lists:
             if frame is None:
                 continue
             try:
-                unseal(frame, Address(self._terms.run, round, rank), Kind.UPDATE)
+                update, statistics = split_statistics(frame)
+                unseal(update, Address(self._terms.run, round, rank), Kind.UPDATE)
+                if statistics:
+                    at = Address(self._terms.run, round, rank, BUFFER_PART)
+                    unseal(statistics, at, Kind.VECTOR)
             except FrameError as error:
                 if (round, rank) not in self._warned:
                     LOG.warning("%s is treated as missing: %s", frame_name(round, rank), error)

@@ -18,15 +18,24 @@ from thinwire.bucket.calls import (
     StoreCoroutine,
     get,
 )
-from thinwire.bucket.layout import FOLDERS, FORMAT, SETTINGS, UNBOUND, fingerprint, numbers
+from thinwire.bucket.layout import (
+    FOLDERS,
+    FORMAT,
+    SETTINGS,
+    UNBOUND,
+    WITHOUT_STATISTICS,
+    fingerprint,
+    numbers,
+)
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import difference
+from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.handshake import handshake
 
 Run = dict[str, Any]
 """What `run.json` holds."""
-MARK = f", bucket {FORMAT}"
+MARK = f", bucket {WITHOUT_STATISTICS}"
 """Ends the version in `run.json`, so that a release that knows only format 1 refuses to join."""
 
 
@@ -97,8 +106,9 @@ def proposal(worker: Worker, N: int) -> Run:
     own = {
         **own,
         "thinwire": own["thinwire"] + MARK,
-        "format": FORMAT,
-        "settings": {**own["settings"], "N": N},
+        "format": FORMAT if statistics_in(worker.shared) else WITHOUT_STATISTICS,
+        # Workers with buffers="local" may take part: they send no statistics, and read none.
+        "settings": {**own["settings"], "N": N, "buffers": "local"},
         # Frozen tensors with their checksums: nobody sends them, so they must be equal.
         "tensors": [*own["tensors"], *own.get("still", [])],
         "name": os.urandom(16).hex(),

@@ -50,6 +50,7 @@ from thinwire.bucket.opening import (
 )
 from thinwire.bucket.presence import Life, arrive, roll_of
 from thinwire.bucket.states import States, Stored, clean_up
+from thinwire.bucket.statistics import PostedStatistics
 from thinwire.errors import ConfigError, DivergedError, TransportError
 from thinwire.exchange import Auto, Exchange, Feedback, Gather
 from thinwire.exchange.consensus import digest
@@ -104,6 +105,7 @@ class ListedRounds(Group):
         self.name, self._terms = f"rank {rank}", Terms(place, rank, N, wait, patience, every)
         self._life: Life
         self._states: States
+        self._statistics: PostedStatistics
         self._lists: Lists
         self._ending: Ending
         self._steps_began, self._alone = 0.0, 0
@@ -171,7 +173,9 @@ class ListedRounds(Group):
         own = proposal(worker, self.N)
         run = yield from self._open(own)
         terms, created = self._terms, run["name"] == own["name"]
-        self._life, self._states = Life(self.rank, terms.place, run), States(worker, run)
+        self._statistics = PostedStatistics(worker, self.rank, terms.run)
+        self._life = Life(self.rank, terms.place, run)
+        self._states = States(worker, run, self._statistics)
         self._lists = Lists(terms, self._life, self._states)
         wait = self.wait or USUAL_WAIT
         self._ending = Ending(self.rank, terms.run, wait, terms.patience, terms.closes)
@@ -205,6 +209,7 @@ class ListedRounds(Group):
         worker, began = round.worker, round.worker.round
         self._steps_took.append((yield Pause(0)) - self._steps_began)
         self._first, counted = self.first_checksum(round) if self.N > 1 else None, False
+        self._statistics.begin(round)
         while not counted:
             lost = yield from self._life.check(self._terms.patience)
             if missed := (yield from self._catch_up(round, careful=lost)):
@@ -315,9 +320,8 @@ class ListedRounds(Group):
             if decided.later is None:
                 self._compare(before, decided.listed)
             yield from ()
-            if exchange.counted or tried.entry is None:
-                return tried
-            return replace(tried, entry=unsent(tried.entry))
+            entry = tried.entry if exchange.counted else tried.entry and unsent(tried.entry)
+            return self._statistics.with_mean(replace(tried, entry=entry), round)
 
         place = Place(self.rank, 1, self.fingerprint)
         coroutine = run.attempt(place, exchange=cast(Exchange, exchange), confirm=confirm)
@@ -330,7 +334,8 @@ class ListedRounds(Group):
                 if ask.shares or ask.sends:
                     worker.stats.asked(ask, self.rank)
                     if ask.sends:
-                        posted = yield from self._post(round, own := bytes(ask.sends[0].frame))
+                        own = bytes(ask.sends[0].frame) + self._statistics.behind_update(worker)
+                        posted = yield from self._post(round, own)
                     answer = []
                     continue
                 if decided is None:
@@ -345,10 +350,7 @@ class ListedRounds(Group):
                     if not (posted if listed is None else listed.holds(self.rank, own)):
                         break
                     frames = {self.rank: own}
-                answer = [frames.get(take.source, b"") for take in ask.recvs]
-                there = [n for n, frame in enumerate(answer) if frame]
-                step = CommStep(recvs=tuple(ask.recvs[n] for n in there))
-                worker.stats.answered(step, [answer[n] for n in there], self.rank)
+                answer = self._answer(ask, frames, worker)
         except StopIteration as stop:
             done: RoundReport = stop.value
         finally:
@@ -360,6 +362,13 @@ class ListedRounds(Group):
             yield from self._applied(worker, decided.listed, posted=bool(own))
         yield from self._take(worker, run, decided.later)
         return exchange.counted
+
+    def _answer(self, ask: CommStep, objects: dict[int, bytes], worker: Worker) -> list[Bytes]:
+        """Counts and returns the updates that a round asks for; no bytes for one that is absent."""
+        updates = self._statistics.updates_in(objects, worker)
+        there = tuple(take for take in ask.recvs if updates.get(take.source))
+        worker.stats.answered(CommStep(recvs=there), [updates[t.source] for t in there], self.rank)
+        return [updates.get(take.source, b"") for take in ask.recvs]
 
     def _post(self, round: int, frame: bytes) -> StoreCoroutine[bool]:
         """Posts this worker's frame; returns False if one is there already."""
@@ -454,8 +463,11 @@ def check(worker: Worker) -> None:
             f"this worker has {worker.site.size} ranks that hold one replica together, and a "
             "bucket takes workers of one rank. Use a process group or a Quorum between such sites"
         )
-    elif settings.buffers != "local":
-        why = f"buffers={settings.buffers!r}: a bucket shares parameters alone; use buffers='local'"
+    elif settings.buffers in ("average", "broadcast"):
+        why = (
+            f"buffers={settings.buffers!r}: of all buffers a bucket shares only running "
+            "statistics, such as BatchNorm's; leave it out, or use buffers='local'"
+        )
     elif settings.fragments > 1:
         why = f"fragments={settings.fragments}: a bucket moves the whole model; leave it out"
     elif settings.watch.nonfinite != "raise":

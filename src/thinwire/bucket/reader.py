@@ -29,6 +29,7 @@ from thinwire.exchange import RoundContext
 from thinwire.exchange.partial_gather import mean_of_listed
 from thinwire.runtime.catch_up import StateTransfer
 from thinwire.snapshots.export import Exported
+from thinwire.wire.statistics import split_statistics
 
 LOG = logging.getLogger("thinwire")
 TRIES = 5
@@ -218,7 +219,8 @@ def _replayed(
             return round, anchor, f"{', '.join(lost)} is missing or damaged"
         try:
             now = replace(ctx, round=round, key=Key(own["seed"], round, 0))
-            direction = mean_of_listed(frames, now, bound)
+            updates = {rank: split_statistics(frame)[0] for rank, frame in frames.items()}
+            direction = mean_of_listed(updates, now, bound)
         except FrameError as error:
             return round, anchor, f"rounds/{round} cannot be read: {error}"
         anchor, outer_state = outer_step(outer, anchor, direction, outer_state, spans)

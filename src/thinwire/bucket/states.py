@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -14,12 +14,15 @@ from thinwire.base import host, piecewise
 from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
 from thinwire.bucket.layout import FROZEN, OF_A_ROUND, fingerprint, numbers
 from thinwire.bucket.opening import Run, write_settings
+from thinwire.bucket.statistics import PostedStatistics
 from thinwire.errors import FrameError
 from thinwire.internals.torch import saved_buffers
 from thinwire.replica.frozen import is_quantized
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import StateTransfer
 from thinwire.snapshots.beside import files_beside
+from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
+from thinwire.wire.statistics import split_statistics
 
 LOG = logging.getLogger("thinwire")
 KEPT = 2
@@ -32,24 +35,28 @@ CHEAP = 1 << 20
 
 @dataclass(frozen=True, eq=False)
 class Stored:
-    """A state from the store, and the rounds that it has done."""
+    """A state from the store, the rounds that it has done, and its frame of statistics, if any."""
 
     round: int
     state: StateTransfer
+    statistics: bytes = b""
 
 
 def read_state(number: int, like: StateTransfer, run: int) -> StoreCoroutine[Stored | None]:
     """Returns the state of that round in the shapes of `like`; None if it is lost or damaged."""
     if (frame := (yield from get(f"state/{number}"))) is None:
         return None
+    frame, statistics = split_statistics(frame)
     try:
         state = like.unseal(frame, run, 0)
+        if statistics:
+            unseal(statistics, Address(run, number, 0, BUFFER_PART), Kind.VECTOR)
         if state.history.get("round") != number:
             raise FrameError(f"it is the state of round {state.history.get('round')}")
     except FrameError as error:
         LOG.warning("state/%d is damaged, and is not used: %s", number, error)
         return None
-    return Stored(number, state)
+    return Stored(number, state, statistics)
 
 
 class States:
@@ -58,13 +65,14 @@ class States:
     Args:
         worker: joins the run.
         run: its settings.
+        statistics: writes and reads the worker's running statistics.
 
     Attributes:
         damaged: the rounds of the states that could not be read.
     """
 
-    def __init__(self, worker: Worker, run: Run) -> None:
-        self._run, self._number = run, fingerprint(run)
+    def __init__(self, worker: Worker, run: Run, statistics: PostedStatistics) -> None:
+        self._run, self._number, self._statistics = run, fingerprint(run), statistics
         self.damaged: set[int] = set()
         self._at_start = {name: _sum(t) for name, t in _untrained(worker).items()}
         self._changed: set[str] = set()
@@ -73,9 +81,12 @@ class States:
         """Returns the newest whole state that is later than a round, or None."""
         for number in numbers((yield Names("state")))[::-1]:
             if number > after and number not in self.damaged:
-                like = StateTransfer.of(worker, {})
+                like = _without_buffers(worker, {})
                 if (found := (yield from read_state(number, like, self._number))) is not None:
-                    return found
+                    values = self._statistics.of_state(found.statistics, number)
+                    if values is None:
+                        return found
+                    return replace(found, state=replace(found.state, buffers=values))
                 self.damaged.add(number)
         return None
 
@@ -87,7 +98,8 @@ class States:
         yield self._rest(worker)
         # Every release reads a history here, though a bucket has its lists for that.
         history = {"round": worker.round, "reigns": [], "stamp": 0}
-        state = StateTransfer.of(worker, history).seal(self._number, 0)
+        state = _without_buffers(worker, history).seal(self._number, 0)
+        state += self._statistics.behind_state(worker.round)
         if not (yield Create(f"state/{worker.round}", state)):
             return False
         del state
@@ -118,6 +130,10 @@ class States:
         """Returns the call that stores what an export needs beside `state` and `frozen`."""
         module, untrained = _module_of(worker), _untrained(worker)
         own = {n: t for n, t in untrained.items() if n in self._changed or not _is_frozen(t)}
+        for name, tensor in own.items():
+            # Local steps beside a late round have changed the model's own statistics since.
+            if (agreed := worker.shared.agreed_of(tensor)) is not None:
+                own[name] = agreed
         named = list(module.named_parameters(remove_duplicate=False)) if module is not None else []
         first = {id(p): name for name, p in named if name in worker.spans.names}
         rest = {
@@ -146,6 +162,11 @@ def clean_up() -> StoreCoroutine[None]:
                 own = [f"{inside}/{n}" for n in (yield Names(inside)) if OF_A_ROUND.fullmatch(n)]
                 if not (yield Remove((*own, f"{inside}/"))):
                     return
+
+
+def _without_buffers(worker: Worker, history: dict[str, Any]) -> StateTransfer:
+    """Returns what the first frame of a stored state holds."""
+    return replace(StateTransfer.of(worker, history), buffers=host.empty(0))
 
 
 def _module_of(worker: Worker) -> nn.Module | None:

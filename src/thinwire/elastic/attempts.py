@@ -184,6 +184,7 @@ class Elastic(Group):
         check_finite(worker.named)
         anchor = flat.read(worker.params, device=worker.device)
         worker.restore(replace(worker.state, anchor=anchor), worker.shared.read())
+        worker.shared.loaded()
         self._note_change("other weights were loaded before finish()")
         self._ends = True
         try:

@@ -22,6 +22,7 @@ from thinwire.hub.settings import Description
 from thinwire.transport.base import CommStep
 from thinwire.wire.body import Reader
 from thinwire.wire.frame import HEADER, Kind, address_of, kind_of
+from thinwire.wire.statistics import split_statistics
 
 SIGN = 10.0
 """The most seconds between two heartbeats, whatever the hub asks for: while a relay buffers a
@@ -47,6 +48,8 @@ class HubTransport:
         acknowledged: of those, how many the hub answered.
         rounds: of the run, as the hub last reported them; 0 from an older hub.
         model_bytes: bytes of the frame with the model that this worker received when it joined.
+        statistics_up: the frame of running statistics that follows the next update, if any.
+        statistics_down: the one that followed the model or the last reply, if any.
         reconnected: how often an update was sent again.
         on_update: is called with ("sent" or "acknowledged", sequence number).
 
@@ -69,8 +72,9 @@ class HubTransport:
         self._beat: Heartbeat | None = None
         self._asked: Iterator[Bytes] = iter(())
         self._description = json.dumps(description)
+        self.statistics_up = b""
         try:
-            self._first = self._through(self._frame)
+            self._first, self.statistics_down = split_statistics(self._through(self._frame))
             self.version = head_of(self._first).version
         except BaseException:
             self.close()
@@ -130,6 +134,7 @@ class HubTransport:
 
     def _update(self, frame: bytes) -> bytes:
         sequence, tries = address_of(frame).round, 0
+        frame, self.statistics_up = frame + self.statistics_up, b""
 
         def attempt() -> bytes:
             nonlocal tries
@@ -141,7 +146,7 @@ class HubTransport:
 
         self.sent += 1
         self.on_update("sent", sequence)
-        answer = self._through(attempt)
+        answer, self.statistics_down = split_statistics(self._through(attempt))
         self.acknowledged += 1
         self.sequence = sequence + 1
         self.on_update("acknowledged", sequence)

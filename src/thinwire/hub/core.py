@@ -41,13 +41,16 @@ from thinwire.exchange.hub import (
 )
 from thinwire.hub.downlink import ReplyBuilder, SharedDownlink
 from thinwire.hub.influence import Influence
-from thinwire.hub.journal import Joined, Left, Record, Updated, gap, read
+from thinwire.hub.journal import Averaged, Joined, LaidOut, Left, Record, Updated, gap, read
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.hub.state import HubState, MagnitudeBound, Member, Members, bucket
+from thinwire.hub.statistics import HubStatistics
 from thinwire.kernels import BodyShape, MarkedVector
 from thinwire.outer import Outer, OuterState
+from thinwire.replica.statistics import Layout as StatisticsLayout
 from thinwire.wire.body import Reader
 from thinwire.wire.frame import CHECKED, HEADER, Address, Kind, address_of, checked_head, kind_of
+from thinwire.wire.statistics import Layers, pack_layers, seal_layers, unpack_layers
 
 _LARGEST = 1 << 31
 
@@ -184,12 +187,14 @@ class UpdateRequest:
         base: the model version that the worker holds, by its own account.
         frame: its UPDATE frame.
         now: when it arrived, seconds.
+        layers: the running statistics that came with it; None if the worker wants none back.
     """
 
     name: str
     base: int
     frame: bytes
     now: float
+    layers: Layers | None = None
     check: int = field(init=False)
     """CRC-32 of the frame, from which all other checksums are made."""
     share: float | None = None
@@ -207,11 +212,13 @@ class UpdateResult:
         reply: the ANCHOR frame for its worker, in parts.
         record: what the journal must hold before the reply may leave; None where it already does.
         staleness: of the update.
+        averaged: the record of its running statistics, if any were counted.
     """
 
     reply: tuple[Bytes, ...]
     record: Record | None
     staleness: int
+    averaged: Record | None = None
 
 
 def is_awaited(request: UpdateRequest, member: Member, run: int, version: int) -> bool:
@@ -440,6 +447,18 @@ class Core:
         frame, member.stamp = self._reply_builder.whole(self.state, member)
         return frame
 
+    def lay_out(self, layout: StatisticsLayout | None) -> Record | None:
+        """Adopts a worker's layout of statistics if the hub has none; then returns its record."""
+        if layout is None or self.state.statistics.layout:
+            return None
+        self.state.statistics = HubStatistics(layout)
+        return LaidOut(layout).record()
+
+    def statistics(self, sequence: int) -> bytes:
+        """Returns the frame with the hub's running statistics, behind its reply to that update."""
+        held = self.state.statistics
+        return seal_layers(held.layers, held.sizes, self.run, sequence, HUB)
+
     def back(self, number: int) -> None:
         """Marks a returning worker as holding its own copy of the model."""
         self._reply_builder.back(number)
@@ -479,7 +498,16 @@ class Core:
         Raises:
             ConfigError: an earlier record is missing.
         """
-        event = read(record)
+        event, statistics = read(record), self.state.statistics
+        if isinstance(event, LaidOut):
+            self.lay_out(event.layout)
+            return
+        if isinstance(event, Averaged):
+            if not statistics.layout:
+                raise gap("running statistics were recorded, but their layout is not")
+            reader = Reader(event.body, "statistics in the journal")
+            statistics.add(unpack_layers(reader, statistics.sizes), event.most)
+            return
         name = self.members.names.get(event.number)
         if isinstance(event, Joined):
             if name is None and event.number > len(self.members.names) + 1:
@@ -572,7 +600,7 @@ class Core:
         sequence = validate(request, member, self.run, s.version)
         if sequence < member.sequence:
             self._reply_builder.forget(member.number)  # The worker did not receive the last reply.
-            return UpdateResult(self._reply(member, sequence, request.base), None, 0)
+            return UpdateResult(self._reply(member, sequence, request), None, 0)
         staleness = s.applied - s.stamp_of(member, request.base)
         divisor = self._divisor(member, staleness)
         if self.influence is not None and divisor < inf:
@@ -582,8 +610,13 @@ class Core:
         return self._result(request, member, update)
 
     def _result(self, request: UpdateRequest, member: Member, update: Updated) -> UpdateResult:
-        reply = self._reply(member, update.sequence, request.base)
-        return UpdateResult(reply, update.record(), update.staleness)
+        statistics, averaged = self.state.statistics, None
+        if request.layers and update.divisor < inf:
+            most = max(1.0, update.divisor)
+            statistics.add(request.layers, most)
+            averaged = Averaged(most, pack_layers(request.layers, statistics.sizes)).record()
+        reply = self._reply(member, update.sequence, request)
+        return UpdateResult(reply, update.record(), update.staleness, averaged)
 
     def _divisor(self, member: Member, staleness: int) -> float:
         """Returns what an update is divided by; infinite if it is refused as too stale."""
@@ -641,9 +674,10 @@ class Core:
         if self._shared.is_due(s.unsent, self.live):
             self._shared.push_frame(s)
 
-    def _reply(self, member: Member, sequence: int, base: int) -> tuple[Bytes, ...]:
+    def _reply(self, member: Member, sequence: int, request: UpdateRequest) -> tuple[Bytes, ...]:
         member.stamp = self.state.stamp
-        return self._reply_builder.reply(self.state, member, sequence, base)
+        reply = self._reply_builder.reply(self.state, member, sequence, request.base)
+        return reply if request.layers is None else (*reply, self.statistics(sequence))
 
     def _step(self, member: Member, index: Tensor | None, step: Tensor) -> Tensor | None:
         """Applies an update; returns the entries that may have changed, None for all."""

@@ -242,7 +242,8 @@ class CoreExecutor:
                     upto += 1
                 taken = self.core.updates(asks[at:upto])  # type: ignore[arg-type]
                 answers += taken
-                items += [t.record for t in taken if isinstance(t, UpdateResult) and t.record]
+                results = (t for t in taken if isinstance(t, UpdateResult))
+                items += [record for t in results for record in (t.record, t.averaged) if record]
             else:
                 try:
                     answer, more = ask()

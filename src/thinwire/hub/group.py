@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.arguments import of_kind
-from thinwire.base.log import show_log
+from thinwire.base.log import show_log, warn
 from thinwire.base.schedules import Timed, check_schedule, schedule_json
 from thinwire.compress import SPARSE, Compressor, compressor_of
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto, Gather, Hub
-from thinwire.exchange.hub import check_weight
+from thinwire.exchange.hub import HUB, check_weight
 from thinwire.hub import needs_grpc
 from thinwire.hub.settings import Description, HubSettings
 from thinwire.outer import Adopt, Average
@@ -39,13 +39,16 @@ from thinwire.replica.parameters import (
     unwrapped,
 )
 from thinwire.replica.settings import LeftOut, Settings
+from thinwire.replica.statistics import Layout, Statistics, layers_of, layout_of, statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import resumed
 from thinwire.runtime.group import Group, Options, listed
-from thinwire.runtime.round import Round
+from thinwire.runtime.round import PendingRound, Round
 from thinwire.snapshots.beside import files_beside
 from thinwire.transport import CommCoroutine
+from thinwire.transport.base import CommStep, Recv, Send
 from thinwire.wire.body import Reader
+from thinwire.wire.statistics import seal_layers, unseal_layers
 
 if TYPE_CHECKING:
     from thinwire.hub.client import HubTransport
@@ -112,7 +115,10 @@ class HubGroup(Group):
         self._claimed: Description = {}
         self._transport: HubTransport | None = None
         self._warned_of_change = False
+        self._hub_takes_statistics = self._has_statistics = False
+        # What a site tells of its model, since its speaker has only the parameters.
         self.files: dict[str, str] = {}
+        self.layout: Layout = []
 
     def __repr__(self) -> str:
         return f"HubGroup({self._line.endpoint.address!r}, worker={self.name!r})"
@@ -182,8 +188,11 @@ class HubGroup(Group):
         from thinwire.hub.client import HubTransport
 
         tensors = described(named_parameters(given), "parameter")
-        about = {"settings": self._claimed, "tensors": tensors, "frozen": _frozen(given)}
+        about: dict[str, Any] = {"settings": self._claimed, "tensors": tensors}
+        about["frozen"] = _frozen(given)
         about["files"] = files_beside(given) if isinstance(given, nn.Module) else self.files
+        if settings.buffers == "auto" and (layout := layout_of(layers_of(given)) or self.layout):
+            about["statistics"] = layout
         self._transport = hub = HubTransport(self._line, self.name, self._weight, about)
         return Membership(hub, hub.rank, N=0, size=0, fixed=False, run=hub.run)
 
@@ -194,9 +203,63 @@ class HubGroup(Group):
         reader.end()
         worker.stats.received["VECTOR"] += hub.model_bytes
         worker.fast_forward(hub.sequence, {"version": host.ints([hub.version])})
+        if (statistics := statistics_in(worker.shared)) is not None:
+            statistics.write(self.first_statistics(worker, statistics))
+
+    def first_statistics(self, worker: Worker, statistics: Statistics) -> Tensor:
+        """Returns the running statistics that came with the hub's model; else the model's own."""
+        self._hub_takes_statistics = bool(self.transport.statistics_down)
+        self._has_statistics = False
+        if self._hub_takes_statistics:
+            return self._received(worker, statistics, 0)
+        warn(
+            f"worker {self.name!r} keeps its own BatchNorm statistics: the hub holds those of a "
+            "model with other normalization layers, or is of an older version. Build the same "
+            "model on all workers, or give buffers='local'"
+        )
+        return statistics.agreed
+
+    def _received(self, worker: Worker, statistics: Statistics, sequence: int) -> Tensor:
+        """Counts the hub's last frame of statistics; returns the agreed values with its layers."""
+        frame, hub = self.transport.statistics_down, self.transport
+        worker.stats.answered(CommStep(recvs=(Recv(HUB, len(frame)),)), [frame], hub.rank)
+        layers = unseal_layers(frame, statistics.sizes, hub.run, sequence, HUB)
+        self._has_statistics |= bool(layers)
+        return statistics.with_layers(layers)
 
     def run(self, round: Round) -> CommCoroutine[None]:
-        yield from round.attempt()
+        yield from self.attempt(round, statistics_in(round.worker.shared), round.shared)
+
+    def attempt(
+        self, round: Round, statistics: Statistics | None, values: Tensor | None
+    ) -> CommCoroutine[None]:
+        """Runs a round, and keeps the hub's running statistics as the agreed ones.
+
+        Args:
+            round: of the worker that has joined.
+            statistics: of its model, if it has any.
+            values: their values when the round began.
+        """
+        worker, hub, sequence = round.worker, self.transport, round.worker.round
+        layers = {} if statistics is None else statistics.changed(values)
+        # As long as no worker's statistics change, as in eval mode, none are sent or asked for.
+        wanted = layers or self._has_statistics or (statistics and statistics.in_training)
+        if statistics is None or not (wanted and self._hub_takes_statistics):
+            hub.statistics_up = b""
+            yield from round.attempt()
+            if statistics is not None:
+                statistics.keep(statistics.with_layers(layers))
+            return
+        frame = seal_layers(layers, statistics.sizes, hub.run, sequence, hub.rank)
+        hub.statistics_up = frame
+
+        def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
+            yield from ()
+            worker.stats.asked(CommStep((Send(HUB, frame, len(frame)),)), hub.rank)
+            statistics.keep(self._received(worker, statistics, sequence))
+            return replace(tried, shared=statistics.agreed) if round.statistics else tried
+
+        yield from round.attempt(confirm=confirm)
 
     def rounds_ahead(self, worker: Worker) -> int:
         """Returns the rounds that faster or earlier workers have had beyond this one's own."""

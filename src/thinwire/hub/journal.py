@@ -11,6 +11,7 @@ that was never acknowledged, and recovery cuts it off. Anything else broken is d
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import struct
@@ -18,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from isal.isal_zlib import crc32, crc32_combine
 
@@ -318,10 +319,11 @@ def number_of(file: Path) -> int:
     return int(file.stem.partition("-")[2])
 
 
-JOIN, UPDATE, LEAVE = 1, 2, 3
+JOIN, UPDATE, LEAVE, LAYOUT, STATISTICS = 1, 2, 3, 4, 5
 _JOIN = struct.Struct("<BHd")
 _UPDATE = struct.Struct("<BHQQd")
 _LEAVE = struct.Struct("<BH")
+_STATISTICS = struct.Struct("<Bd")
 
 
 @dataclass(frozen=True)
@@ -386,8 +388,44 @@ class Updated:
         return Record(check, (head, self.frame))
 
 
-def read(record: bytes) -> Joined | Left | Updated:
+@dataclass(frozen=True)
+class LaidOut:
+    """The first worker with running statistics joined.
+
+    Args:
+        layout: of its statistics.
+    """
+
+    layout: Any
+
+    def record(self) -> Record:
+        """Returns it for the journal."""
+        return Record.of(bytes([LAYOUT]) + json.dumps(self.layout).encode())
+
+
+@dataclass(frozen=True)
+class Averaged:
+    """The running statistics that came with an update were counted.
+
+    Args:
+        most: they counted as one of at most so many.
+        body: of their frame.
+    """
+
+    most: float
+    body: bytes
+
+    def record(self) -> Record:
+        """Returns it for the journal."""
+        return Record.of(_STATISTICS.pack(STATISTICS, self.most) + self.body)
+
+
+def read(record: bytes) -> Joined | Left | Updated | LaidOut | Averaged:
     """Returns the event in a record of the journal."""
+    if record[0] == LAYOUT:
+        return LaidOut(json.loads(record[1:]))
+    if record[0] == STATISTICS:
+        return Averaged(_STATISTICS.unpack_from(record)[1], record[_STATISTICS.size :])
     if record[0] == JOIN:
         _, number, weight = _JOIN.unpack_from(record)
         return Joined(number, weight, record[_JOIN.size :].decode())

@@ -27,7 +27,7 @@ def is_hub_state(folder: Path) -> bool:
 
 
 def hub_model(folder: Path) -> tuple[int, Exported]:
-    """Returns how many updates a hub has applied, and its model: the parameters that train.
+    """Returns how many updates a hub has applied, and its trained parameters and statistics.
 
     Raises:
         ConfigError: the folder is damaged, or changes faster than it can be copied.
@@ -67,4 +67,5 @@ def _replayed(copy: Path, folder: Path) -> tuple[int, Exported]:
         unwrapped_name(name): piece.view(shape).to(getattr(torch, dtype), copy=True)
         for (name, _, dtype, *_), shape, piece in each
     }
+    model = core.state.statistics.by_name() | model
     return core.state.applied, Exported(model, files_in(folder), whole=False)

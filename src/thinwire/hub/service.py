@@ -16,6 +16,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from thinwire.base.host import Bytes
+from thinwire.errors import FrameError
 from thinwire.hub import protocol
 from thinwire.hub.access import AccessControl
 from thinwire.hub.alike import Alike
@@ -37,7 +38,10 @@ from thinwire.hub.metrics import HubMetrics
 from thinwire.hub.protocol import RejectCode, Rejected, one_line
 from thinwire.hub.settings import Description, difference, read_description
 from thinwire.hub.state import MOST_MEMBERS
+from thinwire.hub.statistics import read_layout
 from thinwire.version import __version__
+from thinwire.wire.frame import address_of
+from thinwire.wire.statistics import Layers, max_statistics_bytes, split_statistics, unseal_layers
 
 FIRST_WORD = 20.0
 """Seconds within which a new stream must send its hello."""
@@ -431,13 +435,18 @@ class Service(HubServicer):
         name, joins, core = hello.worker, bool(hello.description), self.core
         owner = self.entry.owner(context.auth_context())
 
-        def enter() -> tuple[tuple[int, int, Bytes, bool], list[Record]]:
+        layout = read_layout(json.loads(hello.description).get("statistics")) if joins else None
+
+        def enter() -> tuple[tuple[int, int, list[Bytes], bool], list[Record]]:
             member, record = core.join(name, hello.weight, time.monotonic(), owner)
-            model = core.whole(member.number) if joins else b""
+            model, laid_out = [core.whole(member.number)] if joins else [], core.lay_out(layout)
+            if core.state.statistics.fits(layout):
+                # Even without a layer, this frame tells the worker that it may send its own.
+                model.append(core.statistics(0))
             if not joins:
                 core.back(member.number)
             joined = member.number, member.sequence, model, record is not None
-            return joined, [record] if record else []
+            return joined, [each for each in (record, laid_out) if each]
 
         # A crash must not undo what the worker receives here.
         number, sequence, model, news = await self.turns.do(enter)
@@ -454,8 +463,8 @@ class Service(HubServicer):
         welcome.rounds = core.state.rounds
         await context.write(Down(welcome=welcome))
         if joins:
-            self.meter.joined(name, len(model))
-            await send((model,), context, partial(self._mark_seen, name))
+            self.meter.joined(name, sum(map(len, model)))
+            await send(model, context, partial(self._mark_seen, name))
 
     def _mark_seen(self, name: str) -> None:
         # While the hub sends, it does not read the worker's beats. That the worker takes the pieces
@@ -466,6 +475,8 @@ class Service(HubServicer):
         name, size, anew = session.name, 0, True
         parts: list[bytes] = []
         mark_seen = partial(self._mark_seen, name)
+        sizes = self.core.state.statistics.sizes
+        bound = self.bound + (max_statistics_bytes(sizes) if sizes else 0)
         session.context, session.written = context, time.monotonic()
         while not self.closing.is_set() and (up := await context.read()) is not grpc.aio.EOF:
             kind, now = up.WhichOneof("said"), time.monotonic()
@@ -493,22 +504,23 @@ class Service(HubServicer):
                 )
             parts.append(data)
             size += n
-            if size > self.bound:
+            if size > bound:
                 raise Rejected(
                     RejectCode.LIMIT,
-                    f"worker {name!r} sent more than the {self.bound} bytes that an update can "
-                    "have",
+                    f"worker {name!r} sent more than the {bound} bytes that an update can have",
                 )
             if not last:
                 continue
-            frame, parts, size = b"".join(parts), [], 0
+            (frame, behind), up_bytes = split_statistics(b"".join(parts)), size
+            parts, size = [], 0
+            layers = _layers_behind(frame, behind, sizes, name) if behind else None
             # An update that comes again because the reply was lost was counted the first time.
             if not (anew and self._repeats(frame, name)):
                 self._rates.spend(name, now)
             anew = False
             session.busy = True
-            taken = await self.turns.update(UpdateRequest(name, piece.base, frame, now))
-            self.meter.answered(name, len(frame), taken, now)
+            taken = await self.turns.update(UpdateRequest(name, piece.base, frame, now, layers))
+            self.meter.answered(name, up_bytes, taken, now)
             self._alike.note_update(name, frame)
             await session.unsigned()
             await send(taken.reply, context, mark_seen, self.core.state.rounds)
@@ -549,6 +561,16 @@ class Service(HubServicer):
         """Ends every stream, once it has its reply, with the reason that the hub shuts down."""
         self.closing.set()
         self._sessions.close(RejectCode.AGAIN, GOING)
+
+
+def _layers_behind(frame: bytes, behind: bytes, sizes: Sequence[int], name: str) -> Layers:
+    """Returns the running statistics that follow a worker's update; raises a Rejected if broken."""
+    try:
+        at = address_of(frame)
+        return unseal_layers(behind, sizes, at.run, at.round, at.rank)
+    except FrameError as error:
+        why = f"worker {name!r} sent no valid statistics behind its update: {error}"
+        raise Rejected(RejectCode.FRAME, why) from None
 
 
 async def send(

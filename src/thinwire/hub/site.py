@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -30,6 +31,7 @@ from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import all_in_site, cells_of, is_sharded, local
+from thinwire.replica.statistics import layers_of, layout_of, statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.group import GROUP, Group, Options
 from thinwire.runtime.handshake import join_site
@@ -89,7 +91,8 @@ class HubSite(Group):
         self._gather(worker)
         if isinstance(worker.given, nn.Module):
             self.hub.files = files_beside(worker.given)
-        worker.run_coroutine(_on_first(worker, self._enter))
+        self.hub.layout = layout_of(layers_of(worker.given))
+        worker.run_coroutine(_on_first(worker, partial(self._enter, worker)))
         own: dict[str, Any] = {}
         if (speaker := self.speaker) is not None:
             s, exchange = speaker.settings, cast(Hub, speaker.settings.exchange)
@@ -103,10 +106,12 @@ class HubSite(Group):
         worker.configure(H=hub.H, seconds=hub.seconds, compressor=hub.compressor, seed=hub.seed)
         worker.run_coroutine(self._broadcast_model(worker, None))
 
-    def _enter(self) -> None:
+    def _enter(self, worker: Worker) -> None:
         # A worker has an optimizer. This one never steps: the ranks' own optimizers do.
         idle = torch.optim.SGD([p for _, p in self._whole], lr=0.0)
         _, self.speaker = self.hub.enter(self._whole, idle, self._options, None)
+        if (statistics := statistics_in(worker.shared)) is not None:
+            statistics.keep(self.hub.first_statistics(self.speaker, statistics))
 
     def run(self, round: Round) -> CommCoroutine[None]:
         worker, reports = round.worker, []
@@ -114,7 +119,9 @@ class HubSite(Group):
         def exchange() -> None:
             assert self.speaker is not None
             whole = Round(self.speaker, round.number, round.local_steps, round.called, lr=round.lr)
-            reports.append(self.speaker.run_coroutine(whole.attempt()))
+            statistics = statistics_in(worker.shared)
+            self.speaker.run_coroutine(self.hub.attempt(whole, statistics, round.shared))
+            reports.append(whole.report)
 
         self._gather(worker)
         yield from _on_first(worker, exchange)
@@ -175,6 +182,8 @@ class HubSite(Group):
         infos = yield from all_in_site(own, site, at)
         self._ahead = infos[0]["ahead"]
         state, buffers = worker.capture()
+        if (statistics := statistics_in(worker.shared)) is not None:
+            buffers = yield from statistics.in_site(buffers, at)
         anchor = flat.read(worker.params, out=state.anchor)
         worker.restore(replace(state, anchor=anchor, round=infos[0]["round"]), buffers)
         return report.of_all(infos)

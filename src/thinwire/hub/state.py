@@ -19,6 +19,7 @@ from thinwire.exchange.consensus import mismatch, without_memory
 from thinwire.exchange.hub import Exact, Hub, Stream, largest
 from thinwire.hub.journal import Joined, Left, Record
 from thinwire.hub.protocol import RejectCode, Rejected
+from thinwire.hub.statistics import HubStatistics
 from thinwire.outer import OuterState
 
 BUCKETS = 24
@@ -152,6 +153,7 @@ class HubState:
         histogram: updates by staleness, see `BUCKETS`.
         rounds: of the run. A worker's update ends the round after the one that it last heard of.
         reached: by a member's number, the value of `rounds` that it last received.
+        statistics: the running statistics of the model, such as BatchNorm's.
     """
 
     anchor: Tensor
@@ -168,6 +170,7 @@ class HubState:
     histogram: list[int] = field(default_factory=lambda: [0] * BUCKETS)
     rounds: int = 0
     reached: dict[int, int] = field(default_factory=dict)
+    statistics: HubStatistics = field(default_factory=HubStatistics)
 
     def count_round(self, member: Member) -> None:
         """Counts the round of a member's update, unless another member has ended it already."""
@@ -239,7 +242,11 @@ def encode(state: HubState, about: dict[str, Any]) -> list[bytes | memoryview]:
     """
     tensors = {key: t for key, name in VECTORS.items() if (t := getattr(state, name)) is not None}
     tensors |= {f"outer/{name}": tensor for name, tensor in state.outer.items()}
+    statistics = state.statistics
+    tensors |= {f"layer/{number}": values for number, values in statistics.layers.items()}
+    layers = {"layout": statistics.layout, "counts": list(statistics.counts.items())}
     head = {
+        **({"statistics": layers} if statistics.layout else {}),
         "about": about,
         "tensors": [
             [name, str(t.dtype).removeprefix("torch."), len(t)] for name, t in tensors.items()
@@ -287,7 +294,11 @@ def decode(content: bytes, memory: int) -> HubState:
     # An older hub has counted only each member's own rounds.
     own = [(member["number"], member["sequence"]) for member in head["members"].values()]
     reached = dict(head.get("reached", own))
+    known = head.get("statistics", {"layout": [], "counts": []})
+    counts = dict(known["counts"])
+    layers = {number: tensors[f"layer/{number}"] for number in counts}
     return HubState(
+        statistics=HubStatistics(known["layout"], layers, counts),
         rounds=max(reached.values(), default=0),
         reached=reached,
         **{name: tensors.get(key) for key, name in VECTORS.items()},  # type: ignore[arg-type]

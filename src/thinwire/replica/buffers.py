@@ -1,9 +1,11 @@
-"""A model's buffers, such as BatchNorm statistics, if all ranks share them at every round."""
+"""A model's buffers, if each round shares all of them; statistics.py has the default."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,21 +21,21 @@ from thinwire.exchange.consensus import ROOT
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Buffers
-from thinwire.replica.site import Named, Site
+from thinwire.replica.site import Named, Site, fail_together
 from thinwire.transport import CommCoroutine, Recv, Send
 from thinwire.transport.base import sendrecv
-from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, unseal
+from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, unseal
 
 LOG = logging.getLogger("thinwire")
 
 
 def named_buffers(given: Given, buffers: Buffers) -> Named:
-    """Returns the floating-point buffers that are shared at every round.
+    """Returns the floating-point buffers that "average" and "broadcast" share at every round.
 
     Raises:
         ConfigError: buffers are to be shared, but only parameters were given.
     """
-    if buffers == "local":
+    if buffers in ("auto", "local"):
         return []
     if not isinstance(given, nn.Module):
         raise ConfigError(f"buffers={buffers!r} needs the model itself, not its parameters")
@@ -50,27 +52,57 @@ class SharedBuffers:
         site: the ranks that hold this replica; each exchanges a part of every tensor.
         how: "average", or "broadcast" for rank 0's values.
         device: the device on which rounds compute.
-
-    Attributes:
-        whole: those tensors.
-        tensors: this rank's part of each, b entries in all, in the model's own memory.
     """
 
     def __init__(self, named: Named, site: Site, how: Buffers, device: torch.device) -> None:
-        self.whole, self.tensors = [b for _, b in named], site.pieces(named)
+        self._whole, self._tensors = [b for _, b in named], site.pieces(named)
         self.spans = Spans.of_tensors(
             [(name, own) for (name, _), own in zip(named, self.tensors, strict=True)]
         )
-        self.agreed: Tensor
-        self._how, self._device = how, device
+        self._site, self._how, self._device = site, how, device
         self.begin()
+
+    @property
+    def whole(self) -> list[Tensor]:
+        """Those tensors."""
+        return self._whole
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """This rank's part of each, b entries in all, in the model's own memory."""
+        return self._tensors
+
+    @property
+    def agreed(self) -> Tensor:
+        """Their values after the last round, (b,) float32."""
+        return self._agreed
+
+    @property
+    def common(self) -> Tensor:
+        """What a worker that catches up receives of them."""
+        return self._agreed
 
     def __len__(self) -> int:
         return len(self.tensors)
 
     def begin(self) -> None:
         """Takes the model's present values as the agreed ones."""
-        self.agreed = self.read()
+        self._agreed = self.read()
+
+    def loaded(self) -> None:
+        """Notes that the program has loaded weights; the next round sends all buffers anyway."""
+
+    def follow(self, modules: Iterable[nn.Module], named: Named) -> None:
+        """Notes the modules of parameters that were given alone; their buffers stay local."""
+
+    def state_dict(self, copies: bool) -> dict[str, Any]:
+        """Returns their entries of a worker's state; without `copies` its own tensors."""
+        return {"buffers": self.agreed.clone() if copies else self.agreed} if self else {}
+
+    def load_state_dict(self, saved: Mapping[str, Any] | None) -> None:
+        """Restores them from a worker's state; None keeps those that the group has sent."""
+        if self and saved is not None and "buffers" in saved:
+            self.keep(saved["buffers"].to(self._device, copy=True))
 
     def read(self) -> Tensor:
         """Returns the model's present values, (b,) float32."""
@@ -78,12 +110,12 @@ class SharedBuffers:
 
     def keep(self, agreed: Tensor) -> None:
         """Takes agreed values, (b,) float32, and leaves the model alone."""
-        self.agreed = agreed
+        self._agreed = agreed
 
     def write(self, agreed: Tensor) -> None:
         """Writes agreed values, (b,) float32, into the model."""
         flat.write(agreed, self.tensors)
-        self.agreed = agreed
+        self._agreed = agreed
 
     def agreed_of(self, buffer: Tensor) -> Tensor | None:
         """Returns a copy of a buffer with its last agreed values, or None if it is not shared."""
@@ -92,6 +124,16 @@ class SharedBuffers:
             if tensor is buffer:
                 return part.view(buffer.shape).to(buffer.device, buffer.dtype, copy=True)
         return None
+
+    def at_finish(self, ctx: RoundContext, at: Address, first: bool) -> CommCoroutine[Tensor]:
+        """Returns the values that training ends with, after programs have loaded weights.
+
+        Args:
+            ctx: of the next round.
+            at: this rank's address in its site.
+            first: whether all ranks take rank 0's weights.
+        """
+        return (yield from fail_together(self.round(ctx, mend=True), self._site, at))
 
     def round(
         self, ctx: RoundContext, mend: bool, own: Tensor | None = None

@@ -21,7 +21,7 @@ from thinwire.outer import Adopt, Average, Outer
 
 OWNER = "LocalSGD"
 """The class that errors name, since a user gives these settings to it."""
-Buffers = Literal["local", "average", "broadcast"]
+Buffers = Literal["auto", "local", "average", "broadcast"]
 Late = int | Literal["auto"]
 OuterOn = Literal["model", "cpu"]
 ResidualDtype = Literal["float32", "bfloat16"]
@@ -83,13 +83,18 @@ class Settings:
         """Whether all workers end each round together, with one model."""
         return self.exchange.replicates and self.exchange.sync_mode == "synchronous"
 
+    @property
+    def shares_all_buffers(self) -> bool:
+        """Whether each round sends all floating-point buffers."""
+        return self.buffers in ("average", "broadcast")
+
     def check(self, shards: int = 1) -> None:
         """Raises a ConfigError if a setting is wrong, or two of them disagree.
 
         Args:
             shards: the ranks that hold one replica together.
         """
-        one_of(OWNER, "buffers", self.buffers, ("local", "average", "broadcast"))
+        one_of(OWNER, "buffers", self.buffers, ("auto", "local", "average", "broadcast"))
         one_of(OWNER, "outer_on", self.outer_on, ("model", "cpu"))
         one_of(OWNER, "residual", self.residual, ("float32", "bfloat16"))
         check_schedule(self.H)
@@ -117,10 +122,10 @@ class Settings:
                 f"{exchange!r} moves the model of each worker separately, and works only with the "
                 f"plain outer step: use outer={plain!r} in place of {self.outer!r}"
             )
-        if self.buffers != "local" and exchange.sync_mode != "synchronous":
+        if self.shares_all_buffers and exchange.sync_mode != "synchronous":
             raise ConfigError(
                 f"buffers={self.buffers!r}: with {exchange!r} there is no step at which all "
-                "workers could exchange buffers; use buffers='local'"
+                "workers could exchange buffers; leave it out, or use buffers='local'"
             )
         if isinstance(self.H, RandomGaps) and exchange.sync_mode == "synchronous":
             raise ConfigError(
@@ -159,7 +164,8 @@ class Settings:
             "exchange": self.exchange.to_json(),
             "outer": self.outer.to_json(),
             "seed": self.seed,
-            "buffers": self.buffers,
+            # What was stored with one of these two resumes with the other; see `handshake`.
+            "buffers": "local" if self.buffers == "auto" else self.buffers,
             "clear_residual_at_drop": self.clear_residual_at_drop,
             "N": N,
         }

@@ -48,8 +48,8 @@ class StateTransfer:
     @staticmethod
     def of(worker: Worker, history: Any) -> StateTransfer:
         """Returns a worker's present state; it shares the worker's tensors."""
-        state, buffers = worker.capture()
-        return StateTransfer(history, state.anchor, state.outer, buffers)
+        state = worker.state
+        return StateTransfer(history, state.anchor, state.outer, worker.shared.common)
 
     @property
     def max_bytes(self) -> int:

@@ -99,7 +99,8 @@ def compare_replicas(worker: Worker, place: Place | None = None) -> CommCoroutin
     if place.N < 2 or worker.settings.exchange.sync_mode != "synchronous":
         return
     held, shared = _alike(worker), worker.shared
-    if shared:
+    # Statistics are not compared: each round makes them anew, so no difference can grow.
+    if shared and worker.settings.shares_all_buffers:
         # Once local steps are done, each rank's own buffers differ, as they should.
         held["shared buffers"] = (shared.agreed if worker.ahead else shared.read(), shared.spans)
     if worker.frozen_watch and worker.settings.watch.frozen != "ignore":

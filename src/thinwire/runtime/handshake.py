@@ -14,6 +14,7 @@ from thinwire.exchange.chain import adopt, broadcast
 from thinwire.exchange.consensus import agree, digest, hello
 from thinwire.replica.membership import Membership
 from thinwire.replica.site import all_in_site, difference_in_site, fail_together, is_sharded, local
+from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
 from thinwire.transport.base import at_site
@@ -111,5 +112,8 @@ def handshake(worker: Worker) -> dict[str, Any]:
         return {"problem": str(worker.members.problem)}
     # `watch` may change from one start to the next, but must be equal on all ranks.
     settings = {**worker.agreed_settings, "watch": worker.settings.watch.to_json()}
+    if statistics_in(worker.shared) and worker.settings.in_step:
+        # So may this: only here do "auto" and "local" send different frames.
+        settings["buffers"] = "auto"
     own = hello(__version__, settings, worker.tensors, worker.state.anchor, worker.sums)
     return own | ({"quantized": worker.quantized} if worker.quantized else {})

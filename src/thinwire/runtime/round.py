@@ -47,6 +47,7 @@ from thinwire.exchange.failure import ModelChanged
 from thinwire.outer import Outer
 from thinwire.replica.membership import Place
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
+from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Weighted
 from thinwire.runtime.consistency import follow_changes
@@ -98,7 +99,7 @@ class Round:
         left: local steps until it is applied; above 0 only if it is late.
         lr: the learning rate when it began.
         begun: this rank's values of each of `tensors` then; empty if local steps wait.
-        shared: (b,) float32, the shared buffers then; None if local steps wait.
+        shared: (b,) float32, the shared buffers then; None if the round may read the model.
 
     Attributes:
         params: of a late round: copies of the parameters that it reads; at its end, its result.
@@ -132,10 +133,15 @@ class Round:
     def of(worker: Worker, number: int, local_steps: int, late: int, called: bool) -> Round:
         """Begins a round: keeps copies of what it reads, if local steps continue meanwhile."""
         round = Round(worker, number, local_steps, called, late, worker.learning_rate())
+        if isinstance(shared := worker.shared, Statistics):
+            round.shared = shared.read()
+            if worker.has_others and worker.change is None:
+                shared.look_at_others(can_average=worker.members.fixed and worker.settings.in_step)
+        elif late:
+            round.shared = shared.read()
         if late:
             tensors = round.tensors
             round.begun = [local(t).detach().to(worker.device, copy=True) for _, t in tensors]
-            round.shared = worker.shared.read()
             read = zip(round.trained, round.begun, strict=False)
             round.params = [worker.site.piece(p, own) for (_, p), own in read]
         return round
@@ -162,11 +168,22 @@ class Round:
         return self.part is self.worker.parts[-1] or self.worker.members.catches_up
 
     @property
-    def tensors(self) -> Named:
-        """The tensors of the model that it writes to, shared buffers last."""
+    def statistics(self) -> Statistics | None:
+        """The model's running statistics, if it has any and this round exchanges them."""
         shared = self.worker.shared
-        buffers = list(zip(shared.spans.names, shared.whole, strict=True))
-        return [*self.trained, *(buffers if self.shares_buffers else [])]
+        return shared if isinstance(shared, Statistics) and shared and self.shares_buffers else None
+
+    @property
+    def moves_buffers(self) -> bool:
+        """Whether it treats buffers as it does parameters, as "average" and "broadcast" ask."""
+        return self.shares_buffers and self.worker.settings.shares_all_buffers
+
+    @property
+    def tensors(self) -> Named:
+        """The parameters that it writes to, then the buffers that it moves."""
+        shared = self.worker.shared
+        buffers = zip(shared.spans.names, shared.whole, strict=True) if self.moves_buffers else ()
+        return [*self.trained, *buffers]
 
     @property
     def trained(self) -> Named:
@@ -288,9 +305,12 @@ class Round:
         if self.weight != 1:
             exchange = cast(Exchange, Weighted(exchange, self.weight))
         shared = unsent = None
+        statistics = self.statistics
         try:
             shared = yield from worker.fail_together(self._share_buffers())
             pending = yield from worker.fail_together(self._exchange(began, exchange, outer))
+            if statistics is not None and pending.shared is not None:
+                shared = yield from statistics.in_site(pending.shared, worker.at_site)
             worker.count_round(refused=False)
         except ModelChanged:
             yield from follow_changes(worker)
@@ -300,6 +320,9 @@ class Round:
             pending = yield from self._without_nonfinite(
                 error, widened(began), exchange, shared is not None
             )
+            if statistics is not None and not pending.skipped:
+                own = None if self.ctx().rank in pending.dropped else self.shared
+                shared = yield from statistics.alone(own, self.ctx(), worker.at_site)
         if books is not None:
             entry = Entry.nothing(len(began.anchor)) if pending.skipped else books.entry
             if unsent is not None and (pending.skipped or self.ctx().rank in pending.dropped):
@@ -312,17 +335,12 @@ class Round:
     def _exchange(
         self, began: RoundState, exchange: Exchange, outer: Outer
     ) -> CommCoroutine[PendingRound]:
-        worker, ctx, params = self.worker, self.ctx(), self.read
-        if worker.change is not None:
-            # The program may train other tensors now, so this rank sends no update of them.
-            ctx, params = replace(ctx, changed=True), [began.anchor]
-        if _may_overwrite(worker) and in_place.fits(exchange, outer):
-            apply = yield from in_place.receive(began, params, exchange, outer, ctx, self.is_late)
-            pending = PendingRound(replace(began, round=began.round + 1), apply=apply)
+        worker, ctx, updates = self.worker, self.ctx(), self._updates(began, exchange, outer)
+        if (statistics := self.statistics) is None:
+            pending = yield from updates
         else:
-            pending = PendingRound(
-                (yield from one_round(widened(began), params, exchange, outer, ctx))
-            )
+            pending, agreed = yield from statistics.beside(updates, self.shared, ctx)
+            pending = replace(pending, shared=agreed)
         if worker.site.size > 1 and worker.settings.exchange.sync_mode == "synchronous":
             # A rank that has received all frames cannot know whether the others have. If one has
             # not, no rank applies the round.
@@ -330,6 +348,18 @@ class Round:
             if verdict["problem"] is not None:
                 raise FrameError(verdict["problem"])
         return pending
+
+    def _updates(
+        self, began: RoundState, exchange: Exchange, outer: Outer
+    ) -> CommCoroutine[PendingRound]:
+        worker, ctx, params = self.worker, self.ctx(), self.read
+        if worker.change is not None:
+            # The program may train other tensors now, so this rank sends no update of them.
+            ctx, params = replace(ctx, changed=True), [began.anchor]
+        if _may_overwrite(worker) and in_place.fits(exchange, outer):
+            apply = yield from in_place.receive(began, params, exchange, outer, ctx, self.is_late)
+            return PendingRound(replace(began, round=began.round + 1), apply=apply)
+        return PendingRound((yield from one_round(widened(began), params, exchange, outer, ctx)))
 
     def _without_nonfinite(
         self, error: NonFiniteError, began: RoundState, exchange: Exchange, can_exclude: bool
@@ -357,9 +387,9 @@ class Round:
         return 0 if self.is_late else reset_nonfinite_state(self.worker.inner)
 
     def _share_buffers(self) -> CommCoroutine[Tensor]:
-        """Returns the values that the ranks agree on for the model's shared buffers."""
+        """Returns the values that the ranks agree on for the buffers that it moves."""
         worker = self.worker
-        if not self.shares_buffers:
+        if not self.moves_buffers:
             return worker.shared.agreed
         mend = worker.settings.watch.nonfinite != "raise"
         return (yield from worker.shared.round(self.ctx(), mend, self.shared))
@@ -395,6 +425,8 @@ class Round:
                 worker.shared.keep(pending.shared)
             else:
                 worker.shared.write(pending.shared)
+            if (statistics := self.statistics) is not None and not pending.skipped:
+                statistics.sent()
         if pending.cleared:
             before = with_residual(before, torch.zeros_like(before.exchange_state["residual"]))
         # The state may still be sent to a worker that catches up, or be undone: so it needs a copy.
@@ -441,7 +473,7 @@ class Round:
                 self.worker.tracked.written()
             return
         came = self.params
-        if self.shares_buffers:
+        if self.moves_buffers:
             came = [*came, *flat.pieces(self.worker.shared.agreed, self.worker.shared.tensors)]
         self.whole = came
         if site.size > 1:

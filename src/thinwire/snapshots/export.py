@@ -1,8 +1,8 @@
 """Exports the model that the workers of a run agree on, for programs without thinwire.
 
 A snapshot holds each rank's parameters, with its local steps, and the anchor. The exported model is
-the anchor or, if each worker has its own, the mean of the anchors. Its buffers and frozen tensors
-are the first worker's.
+the anchor or, if each worker has its own, the mean of the anchors. Its running statistics, such as
+BatchNorm's, are those of the last round; other buffers and frozen tensors are the first worker's.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.site import is_sharded
+from thinwire.replica.statistics import STATISTICS
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.snapshots.beside import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NOTES, files_beside
 from thinwire.snapshots.content import frozen_of, head_of, state_of
@@ -42,7 +43,7 @@ LOG = logging.getLogger("thinwire")
 Kind = Literal["safetensors", "dcp"]
 Model = dict[str, Tensor]
 State = dict[str, Any]
-NEEDED = {"anchor", "layout"}
+NEEDED = {"anchor", "layout", STATISTICS}
 """What an export needs of the saved rounds."""
 
 
@@ -52,7 +53,7 @@ class Exported(Model):
     Args:
         state: plain tensors by name.
         files: by name, as `files_beside` returns them.
-        whole: False if the state lacks frozen weights and buffers, as that of a hub does.
+        whole: False if the state lacks frozen weights and some buffers, as that of a hub does.
     """
 
     def __init__(self, state: Model, files: Mapping[str, str], whole: bool = True) -> None:
@@ -116,11 +117,11 @@ def agreed_now(model: nn.Module, optimizer: LocalSGD) -> CommCoroutine[Model]:
         if worker.members.is_first:
             # Only a gathered tensor must leave the device: most others are replaced by the anchor.
             held[name] = whole.cpu() if is_sharded(value) else whole
-    return (
-        Exported(with_trained(held, trained), files_beside(model))
-        if worker.members.is_first
-        else {}
-    )
+    if not worker.members.is_first:
+        return {}
+    if worker.ahead:
+        held = with_statistics(held, worker.shared.state_dict(copies=False))
+    return Exported(with_trained(held, trained), files_beside(model))
 
 
 def newest(there: Folder, step: int | None) -> File:
@@ -188,6 +189,7 @@ def agreed_model(there: Folder, first: File) -> Model:
             _add(anchor_of(worker(rank)), trained, N)
     held = [saved["model"] for _, saved in each]
     whole = {name: joined([one[name] for one in held], name) for name in held[0]}
+    whole = with_statistics(whole, each[0][1]["optimizer"])
     # Snapshots of older versions have no "files".
     return Exported(with_trained(whole, trained), head.get("files", {}))
 
@@ -195,6 +197,19 @@ def agreed_model(there: Folder, first: File) -> Model:
 def _add(anchor: Model, mean: Model, N: int) -> None:
     for name, tensor in anchor.items():
         mean[name] += tensor.div_(N)
+
+
+def with_statistics(whole: Model, rounds: State) -> Model:
+    """Returns a model's state with the statistics of the last round, if these rounds hold them."""
+    agreed = rounds.get(STATISTICS, {}).get("values", {})
+    # A layer that the model uses twice has two names for the same memory.
+    places = {name: (t.device, t.data_ptr()) for name, t in whole.items() if type(t) is Tensor}
+    new = {at: agreed[n] for name, at in places.items() if (n := unwrapped_name(name)) in agreed}
+    return whole | {
+        name: new[at].to(whole[name].dtype, copy=True)
+        for name, at in places.items()
+        if at in new and new[at].shape == whole[name].shape
+    }
 
 
 def with_trained(whole: Model, trained: Mapping[str, Tensor]) -> Model:
