@@ -107,13 +107,14 @@ def proposal(worker: Worker, N: int) -> Run:
         **own,
         "thinwire": own["thinwire"] + MARK,
         "format": FORMAT if statistics_in(worker.shared) else WITHOUT_STATISTICS,
-        # Workers with buffers="local" may take part: they send no statistics, and read none.
-        "settings": {**own["settings"], "N": N, "buffers": "local"},
+        "settings": {**own["settings"], "N": N},
         # Frozen tensors with their checksums: nobody sends them, so they must be equal.
         "tensors": [*own["tensors"], *own.get("still", [])],
         "name": os.urandom(16).hex(),
     }
     own.pop("still", None)
+    # Workers with buffers="local" may take part: they send no statistics, and read none.
+    own.pop("statistics", None)
     return dict(json.loads(json.dumps(own)))
 
 

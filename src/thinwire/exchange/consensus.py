@@ -227,6 +227,11 @@ def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | 
     found = mismatch(ours, its)
     if found is not None:
         return f"{head}{found.name}: {found.theirs} against {found.mine}{tail}"
+    if (own := root.get("statistics", 0)) != (sent := other.get("statistics", 0)):
+        return (
+            f"{head}the running statistics that rounds share: {sent} entries against {own}; all "
+            "ranks need the same normalization layers, and the same buffers="
+        )
     # Runs that earlier releases stored know nothing of quantized weights.
     mine, theirs = root.get("quantized"), other.get("quantized")
     if not (isinstance(mine, dict) and isinstance(theirs, dict)) or mine == theirs:

@@ -112,8 +112,8 @@ def handshake(worker: Worker) -> dict[str, Any]:
         return {"problem": str(worker.members.problem)}
     # `watch` may change from one start to the next, but must be equal on all ranks.
     settings = {**worker.agreed_settings, "watch": worker.settings.watch.to_json()}
-    if statistics_in(worker.shared) and worker.settings.in_step:
-        # So may this: only here do "auto" and "local" send different frames.
-        settings["buffers"] = "auto"
     own = hello(__version__, settings, worker.tensors, worker.state.anchor, worker.sums)
+    if (statistics := statistics_in(worker.shared)) and worker.settings.in_step:
+        # Only here do buffers="auto" and "local" send different frames.
+        own["statistics"] = sum(statistics.sizes)
     return own | ({"quantized": worker.quantized} if worker.quantized else {})
