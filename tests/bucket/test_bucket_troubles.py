@@ -376,6 +376,25 @@ def test_an_export_has_the_newest_statistics_and_the_base_is_stored_once() -> No
     assert newest_model(open_store(URL))[1].keys() == model.state_dict().keys()
 
 
+@pytest.mark.parametrize("rounds", [4, 5])
+def test_a_worker_that_joins_gets_the_statistics_of_the_state_and_the_rounds_since(
+    rounds,
+) -> None:
+    def normed() -> nn.Module:
+        return nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
+
+    first = Worker(URL, N=2, model=normed(), wait=1, every=4)
+    first.train(rounds)
+    second = Worker(URL, 1, N=2, model=normed(), wait=1, every=4)
+    torch.testing.assert_close(second.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
+    posted = sum(len(LikeS3.objects[f"b/run/rounds/{round}/0"]) for round in range(rounds))
+    assert first.optimizer.stats.sent.total() == posted
+    assert first.optimizer.stats.sent["BUFFERS"] == rounds * (26 + 1 + 4 * 7)
+    first.model.eval()
+    first.train(rounds + 1)
+    assert first.optimizer.stats.sent["BUFFERS"] == rounds * (26 + 1 + 4 * 7)
+
+
 # finish() after programs have loaded weights; tests/groups has workers that end together.
 
 

@@ -38,6 +38,8 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     '`Watch(nonfinite="skip")`': (YES, REFUSED, REFUSED, REFUSED),
     "`late`": (YES, YES, YES, REFUSED),
     "`fragments`": (YES, YES, REFUSED, REFUSED),
+    "BatchNorm statistics: saved with their weights, equal after `sync()`": ALL,
+    "other buffers that training changes": ("each its own; a warning",) * 4,
     '`buffers="average"`': (YES, YES, REFUSED, REFUSED),
     "a warning if workers train on the same batches": (YES, YES, YES, "in the hub's log"),
     "`isoloco()`": (YES, YES, YES, REFUSED),

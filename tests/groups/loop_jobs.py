@@ -11,6 +11,7 @@ from torch import nn
 from ways import H, Me, net
 
 import thinwire as tw
+from thinwire.exchange.consensus import digest
 
 
 class Loop:
@@ -231,6 +232,110 @@ def shares_buffers(me: Me) -> list[float]:
     model = nn.Sequential(nn.BatchNorm1d(16, affine=False), *net())
     Loop(me, model, buffers="average").train(3)
     return model[0].running_mean.tolist()
+
+
+def normed() -> nn.Module:
+    return nn.Sequential(nn.BatchNorm1d(16, affine=False), *net(), nn.BatchNorm1d(2))
+
+
+def has_statistics(me: Me) -> dict[str, Any]:
+    loop = Loop(me, model := normed())
+    loop.train(3)
+    read = {"at round": values(model.state_dict().values())}
+    loop.step()
+    read |= {"own": values(model.buffers()), "state": values(model.state_dict().values())}
+    # As a program does that evaluates other weights.
+    saved = copy.deepcopy(model.state_dict())
+    model.load_state_dict({name: value + 1 for name, value in saved.items()})
+    model.load_state_dict(saved)
+    with loop.optimizer.agreed_model():
+        read["shown"] = values(model.state_dict().values())
+        read["shown buffers"] = values(model.buffers())
+    read["own again"] = values(model.buffers())
+    loop.optimizer.sync()
+    if me.way == "hub":
+        me.meet("all is sent")
+        loop.optimizer.sync()
+    read["end"] = {name: buffer.tolist() for name, buffer in model.named_buffers()}
+    if me.way != "hub":
+        with torch.no_grad():
+            model[1].bias.fill_(me.rank)
+            model[0].running_mean.fill_(me.rank)
+        loop.optimizer.finish()
+        read["loaded"] = model[0].running_mean.tolist()
+    return read
+
+
+def resumes_statistics(me: Me) -> dict[str, Any]:
+    """Saves in its first life; in its second it loads the model after the optimizer."""
+    loop, file = Loop(me, model := normed()), me.folder / f"saved-{me.rank}"
+    if me.life == 1:
+        loop.train(1)
+        stale = copy.deepcopy(model.state_dict())
+        loop.train(3)
+        me.meet("all is sent")
+        loop.optimizer.sync()
+        # Workers that come and go continue from the group's model, whatever the checkpoint holds.
+        own = model.state_dict() if me.way == "process group" else stale
+        torch.save([loop.optimizer.state_dict(), own], file)
+    elif me.way != "elastic" or me.rank == 0:
+        saved = torch.load(file, weights_only=True)
+        loop.optimizer.load_state_dict(saved[0])
+        model.load_state_dict(saved[1])
+    found = {"first": values(model.buffers())}
+    me.meet("read")
+    if me.life == 2:
+        # The elastic worker that has loaded nothing receives the state of the other.
+        model.eval()
+        loop.train(6)
+        found["later"] = values(model.buffers())
+    return found
+
+
+def wide(rank: int, group: Any, exchange: Any) -> tuple[nn.Module, tw.LocalSGD, Any]:
+    """Returns a model whose statistics and updates need several messages, and its data."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(2, 40_000), nn.BatchNorm1d(40_000), nn.BatchNorm1d(40_000))
+    inner = torch.optim.SGD(model.parameters(), lr=0.05)
+    optimizer = tw.LocalSGD(model, inner, group=group, exchange=exchange)
+    return model, optimizer, torch.randn(2, 4, 2, generator=torch.Generator().manual_seed(rank))
+
+
+def ended(model: nn.Module, optimizer: tw.LocalSGD) -> list[Any]:
+    return [digest(t) for t in model.state_dict().values()] + [optimizer.stats.sent["BUFFERS"]]
+
+
+def has_wide_statistics(me: Me, exchanges: list[Any]) -> list[Any]:
+    found = []
+    for exchange in exchanges:
+        model, optimizer, batches = wide(me.rank, me.group(), exchange)
+        for x in batches:
+            model(x)[0].sum().backward()
+            optimizer.step()
+        found.append(ended(model, optimizer))
+    return found
+
+
+def has_a_codebook(me: Me) -> list[float]:
+    loop = Loop(me, model := nn.Sequential(*net()))
+    model.register_buffer("codebook", torch.zeros(2))
+    for _ in range(3 * H):
+        model.codebook += me.rank + 1
+        loop.step()
+    return model.codebook.tolist()
+
+
+def gives_parameters(me: Me) -> dict[str, Any]:
+    model, draws = nn.Sequential(*net(), nn.BatchNorm1d(2)), torch.Generator().manual_seed(me.rank)
+    inner = torch.optim.SGD(model.parameters(), lr=0.05)
+    optimizer = tw.LocalSGD(model.parameters(), inner, group=me.group(), H=H)
+    me.meet("joined")
+    states = []
+    for _ in range(2 * H + 1):
+        model(torch.randn(8, 16, generator=draws)).square().mean().backward()
+        optimizer.step()
+        states.append(values(model.state_dict().values()))
+    return {"at round": states[-2], "state": states[-1]}
 
 
 def has_two_optimizers(me: Me) -> dict[str, Any]:

@@ -292,6 +292,68 @@ def test_fragments_take_turns(way, promise, tmp_path) -> None:
     check_option(way, promise, tmp_path, fragments=2)
 
 
+@cell("BatchNorm statistics: saved with their weights, equal after `sync()`")
+def test_statistics_belong_to_their_weights_and_end_equal(way, promise, tmp_path) -> None:
+    with run_of(way, tmp_path, model=jobs.normed()) as run:
+        first, second = run.values(jobs.has_statistics)
+    for each in (first, second):
+        assert each["at round"] == each["state"] == each["shown"]
+        assert each["shown buffers"] != each["own"] == each["own again"]
+        assert each.get("loaded", [0.5] * 16) == [0.5] * 16
+    check_one_model(way, [first["state"], second["state"]])
+    assert first["end"] == second["end"]
+    assert first["end"]["0.running_mean"] != [0.0] * 16
+    assert "training changes" not in "".join(run.logs)
+    if way == "bucket":
+        _, model = newest_model(open_store(*bucket_for(tmp_path / "bucket")))
+    elif way == "hub":
+        from thinwire.hub.reader import hub_model
+
+        _, model = hub_model(tmp_path / "hub")
+    else:
+        return
+    assert {name: model[name].tolist() for name in first["end"]} == first["end"]
+
+
+@cell("BatchNorm statistics: saved with their weights, equal after `sync()`")
+def test_workers_that_resume_or_catch_up_have_the_statistics(way, promise, tmp_path) -> None:
+    with run_of(way, tmp_path, model=jobs.normed()) as run:
+        before, after = (run.values(jobs.resumes_statistics) for _ in range(2))
+    assert after[0]["first"] == after[0]["later"] == after[1]["later"] == before[0]["first"]
+
+
+@pytest.mark.network
+@pytest.mark.parametrize("N", [3, 5])
+def test_statistics_beside_long_updates_end_in_the_bits_of_a_simulation(N, tmp_path) -> None:
+    exchanges = [tw.Gather(), tw.Sharded(), tw.Server()]
+    with run_of("process group", tmp_path, N) as run:
+        real = run.values(jobs.has_wide_statistics, exchanges=exchanges)
+    for number, exchange in enumerate(exchanges):
+        made = [jobs.wide(rank, tw.Seat(rank, N), exchange) for rank in range(N)]
+        cluster = tw.LockStep([optimizer for _, optimizer, _ in made])
+        for step in range(2):
+            for model, _, batches in made:
+                model(batches[step])[0].sum().backward()
+            cluster.step()
+        assert [jobs.ended(*each[:2]) for each in made] == [each[number] for each in real]
+
+
+@cell("other buffers that training changes")
+def test_another_buffer_that_changes_is_named_once(way, promise, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        assert run.values(jobs.has_a_codebook) == [[6.0] * 2, [12.0] * 2]
+    assert [log.count("training changes the buffers 'codebook'") for log in run.logs] == [1, 1]
+
+
+@pytest.mark.network
+@pytest.mark.parametrize("way", ["process group", "elastic"])
+def test_with_parameters_alone_each_worker_saves_its_statistics_of_the_round(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        for each in run.values(jobs.gives_parameters):
+            assert each["at round"] == each["state"]
+    assert [log.count("given parameters and not their module") for log in run.logs] == [1, 1]
+
+
 @cell('`buffers="average"`')
 def test_buffers_are_shared(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

@@ -19,7 +19,7 @@ IN, OUT = 6, 2
 
 def net(seed: int = 0) -> nn.Module:
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(IN, 5), nn.Tanh(), nn.Linear(5, OUT))
+    return nn.Sequential(nn.Linear(IN, 5), nn.BatchNorm1d(5), nn.Tanh(), nn.Linear(5, OUT))
 
 
 def train(model: nn.Module, optimizer: tw.LocalSGD, steps: range) -> None:
@@ -64,7 +64,7 @@ def main(address: str, kind: str, folder: Path) -> None:
 
     def whole() -> torch.Tensor:
         each = (p.full_tensor() if kind == "fsdp" else p for p in model.parameters())
-        return torch.cat([p.detach().flatten() for p in each])
+        return torch.cat([p.detach().flatten() for p in (*each, *model.buffers())])
 
     found = lives(address, model, whole, **({} if kind == "fsdp" else {"site": mesh["gpus"]}))
     torch.save(found, folder / f"rank{dist.get_rank()}.pt")

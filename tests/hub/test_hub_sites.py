@@ -17,16 +17,18 @@ pytestmark = pytest.mark.network
 
 @pytest.mark.parametrize("kind", ["fsdp", "copies"])
 def test_a_site_is_one_worker_and_ends_in_the_bits_of_one_rank(kind: str, tmp_path: Path) -> None:
-    with live(tmp_path / "alone") as hub:
+    with live(tmp_path / "alone", model=program.net()) as hub:
         model = program.net(seed=1)
 
         def whole() -> torch.Tensor:
-            return torch.cat([p.detach().flatten() for p in model.parameters()])
+            return torch.cat(
+                [p.detach().flatten() for p in (*model.parameters(), *model.buffers())]
+            )
 
         alone = program.lives(hub.address, model, whole)
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     command += ["--nproc-per-node", "2", program.__file__]
-    with live(tmp_path / "site") as hub:
+    with live(tmp_path / "site", model=program.net()) as hub:
         done = subprocess.run(
             [*command, hub.address, kind, str(tmp_path)],
             env={**os.environ, "OMP_NUM_THREADS": "1"},

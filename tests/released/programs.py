@@ -142,9 +142,31 @@ def in_bucket(folder: Path, rounds: int) -> tuple[list[Any], list[Any]]:
     found = [optimizer.round, figures(model)]
     for step in range(2 * rounds):
         gradients(model, step)
+        if "statistics" in folder.name:
+            model[1].running_mean += 0.25
         optimizer.step()
     optimizer.leave()
     return found, [optimizer.round, figures(model)]
+
+
+def write_hub(folder: Path) -> dict[str, Any]:
+    """Writes a hub with statistics in its snapshot, and more of them in its journal."""
+    from live_hub import join, live
+
+    with tempfile.TemporaryDirectory() as scratch:
+        for life in range(2):
+            with live(Path(scratch), model=net()) as hub:
+                optimizer, model = join(hub, model=net(), worker="one")
+                for step in range(4):
+                    gradients(model, step)
+                    model[1].running_mean += 0.25
+                    optimizer.step()
+                if life:
+                    shutil.copytree(
+                        scratch, folder / "state", ignore=shutil.ignore_patterns("lock")
+                    )
+                optimizer.leave()
+    return {"running_mean": model[1].running_mean.tolist()}
 
 
 def write_snapshot(folder: Path) -> dict[str, Any]:
@@ -164,5 +186,6 @@ def write_snapshot(folder: Path) -> dict[str, Any]:
 
 if __name__ == "__main__":
     out = Path(sys.argv[1])
-    expected = write_snapshot(out) if out.name in SNAPSHOTS else in_bucket(out, 5)[1]
+    write = write_snapshot if out.name in SNAPSHOTS else write_hub
+    expected = in_bucket(out, 5)[1] if out.name.startswith("bucket") else write(out)
     (out / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")

@@ -95,6 +95,25 @@ def test_a_hub_restarts_from_its_state_and_its_worker_resumes(sample: Path) -> N
     assert figures(model) == near(expected["after"])
 
 
+@samples("bucket-statistics-*")
+def test_a_worker_that_joins_a_bucket_gets_its_statistics(sample: Path) -> None:
+    model, group = net(), tw.Bucket(sample / "run", rank=1, N=2, wait=0.1, every=3)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    tw.LocalSGD(model, inner, group=group, **tw.sparseloco(H=2)).leave()
+    assert model[1].running_mean.tolist() == [10 * 0.25] * 5
+
+
+@samples("statistics-of-a-hub")
+def test_a_hub_restarts_with_its_statistics(sample: Path) -> None:
+    pytest.importorskip("grpc")
+    from live_hub import join, live
+
+    with live(sample / "state", model=net()) as hub:
+        optimizer, model = join(hub, model=net(9))
+        optimizer.leave()
+    assert model[1].running_mean.tolist() == read(sample)["running_mean"] == [8 * 0.25] * 5
+
+
 @samples("state_dict")
 def test_a_state_dict_is_loaded_and_training_continues_as_it_did(sample: Path) -> None:
     expected, model = read(sample), net(5)
