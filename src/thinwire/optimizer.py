@@ -138,8 +138,10 @@ class LocalSGD(torch.optim.Optimizer):
             its part of the model, and keeps the residual of that part alone. `group` then connects
             sites.
         seed: for all random choices; equal on all ranks.
-        buffers: what each round does with the model's buffers, such as BatchNorm statistics:
-            "local" leaves them alone, "average" takes the mean, "broadcast" takes rank 0's.
+        buffers: what each round does with the model's buffers. "auto" averages the running
+            statistics of normalization layers, such as BatchNorm, and warns of other buffers that
+            change. "local" leaves all alone. Of all floating-point buffers, "average" takes the
+            mean, and "broadcast" rank 0's.
         clear_residual_at_drop: clears the residual when the learning rate has fallen to at most
             this fraction of what it was at the last round; None for never. The paper's ImageNet
             runs clear it whenever the rate drops by ten; 0.5 does the same.
@@ -216,7 +218,7 @@ class LocalSGD(torch.optim.Optimizer):
         group: Ranks | Group = None,
         site: SiteGroup = None,
         seed: int = LeftOut(0),
-        buffers: Buffers = "local",
+        buffers: Buffers = "auto",
         clear_residual_at_drop: float | None = None,
         watch: Watch | None = None,
         due: Callable[[int], bool] | None = None,

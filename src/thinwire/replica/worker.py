@@ -20,7 +20,7 @@ from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import ExchangeState, RoundContext
 from thinwire.kernels.selfcheck import usable
-from thinwire.replica.buffers import SharedBuffers, named_buffers
+from thinwire.replica.buffers import named_buffers
 from thinwire.replica.changes import Change, TrackedModel, carried
 from thinwire.replica.frozen import FrozenWatch, quantized_sums
 from thinwire.replica.membership import Membership, Place
@@ -35,6 +35,7 @@ from thinwire.replica.parameters import (
 )
 from thinwire.replica.settings import OWNER, Settings
 from thinwire.replica.site import Named, Site, fail_together
+from thinwire.replica.statistics import shared_buffers
 from thinwire.replica.summary import Summary, announce
 from thinwire.replica.unsent import Unsent
 from thinwire.transport import CommCoroutine, DistributedTransport
@@ -115,7 +116,7 @@ class Worker:
         kernels.active(self.device)
         if isinstance(members.transport, DistributedTransport):
             members.transport.work_on(self.device)
-        self.shared = SharedBuffers(buffers, site, settings.buffers, self.device)
+        self.shared = shared_buffers(given, buffers, site, settings, self.device)
         self.lr = self.learning_rate()
         self.restart(flat.read(self.params, device=self.device))
 
@@ -214,6 +215,8 @@ class Worker:
         state = carried(self.state, self.named, change)
         self.lay_out(change.named)
         self.state, self.change = state, None
+        if change.loaded:
+            self.shared.loaded()
         if self.summary is not None:
             # It compares the model with its start, which may have held other tensors.
             self.summary.forget_start()

@@ -114,7 +114,10 @@ class AgreedModel:
             own = {id(p) for _, p in self._worker.named}
             modules = objects_of(nn.Module, made_after=self._worker.named[0][1])
             held = ((m, own_parameters(m)) for m in modules)
-            self._hook(m for m, params in held if any(id(p) in own for p in params.values()))
+            owners = [m for m, params in held if any(id(p) in own for p in params.values())]
+            self._hook(owners)
+            if self._worker.has_others:
+                self._worker.shared.follow(owners, self._worker.named)
 
     # In the parameters themselves.
 
@@ -216,11 +219,12 @@ class AgreedModel:
 
     def of(self, tensor: Tensor) -> Tensor | None:
         """Returns a copy of a tensor as all workers agree on it, or None if no round moves it."""
+        self._runner.finish_begun()
         if (entries := self._layout[0].get(id(tensor))) is None:
-            return self._worker.shared.agreed_of(tensor)
+            agreed = self._worker.shared.agreed_of(tensor)
+            return agreed if agreed is None or self._aside is None else tensor.detach().clone()
         if self._aside is not None:
             return tensor.detach().clone()
-        self._runner.finish_begun()
         held = torch.empty_like(local(tensor).detach())
         return held_as(tensor, held.copy_(self._worker.agreed[entries].view(held.shape)))
 
@@ -270,7 +274,9 @@ class AgreedModel:
             self._own.held = {id(p): local(p).detach().clone() for _, p in self._worker.named}
         if (learned := state.get(LEARNED)) is None:
             return
-        worker, buffers = self._worker, dict(self._own_buffers())
+        worker, named = self._worker, () if self._module is None else self._module.named_buffers()
+        # A state that was saved with buffers="local" has the statistics among these.
+        buffers = {unwrapped_name(name): buffer for name, buffer in named}
         saved = dict(zip(learned["buffer_names"], learned["buffers"], strict=True))
         pairs = [
             *zip([p for _, p in worker.named], learned["parameters"], strict=False),
@@ -298,8 +304,9 @@ class AgreedModel:
         if self._own is None and self.in_states and self._aside is None:
             self._own = Own()
         if self._own is not None and self._own.inner is None:
-            for p in own_parameters(module).values():
-                if p is not None and id(p) in self._layout[0] and id(p) not in self._own.held:
+            moved = {*self._layout[0], *map(id, self._worker.shared.whole)}
+            for p in (*own_parameters(module).values(), *own_buffers(module).values()):
+                if p is not None and id(p) in moved and id(p) not in self._own.held:
                     self._own.held[id(p)] = local(p).detach().clone()
 
     def model_loaded(self, module: nn.Module) -> None:
@@ -307,19 +314,20 @@ class AgreedModel:
         if self._own is None:
             return
         own = [p for p in own_parameters(module).values() if p is not None]
+        buffers = [b for b in own_buffers(module).values() if b is not None]
         if self._own.inner is not None and not self._worker.members.fixed:
-            self._put_back_agreed(own)
+            self._put_back_agreed([*own, *buffers])
         if not self._own.held:
             return
         # Gossip workers share no model, so a checkpoint for all ranks does not hold theirs.
         resumed = self._own.inner is not None
         if not resumed or (self._worker.settings.in_step and self._worker.members.fixed):
-            for p in own:
+            for p in own if resumed else (*own, *buffers):
                 agreed = self.of(p)
                 if agreed is not None and not torch.equal(local(agreed), local(p).detach()):
                     # These are other weights, which the program wants to continue from.
                     return
-        self._put_back([*own, *(b for b in own_buffers(module).values() if b is not None)])
+        self._put_back([*own, *buffers])
 
     def inner_loaded(self, inner: torch.optim.Optimizer) -> None:
         """Restores this worker's own moments, if another rank's were loaded over them."""

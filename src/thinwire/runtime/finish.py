@@ -13,6 +13,7 @@ from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.chain import broadcast
 from thinwire.exchange.consensus import Info, strict
 from thinwire.replica.membership import Place
+from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import checksum_of, decide_together, mean_of
 from thinwire.transport import CommCoroutine
@@ -31,6 +32,10 @@ def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[b
     verdict = yield from decide_together(worker, info, strict(judge), worker.round, place=place)
     way = verdict["way"]
     if way == "round":
+        if not worker.ahead and (statistics := statistics_in(worker.shared)):
+            # No round follows, but forward passes since the last one may have changed them.
+            ended = statistics.at_finish(worker.ctx(place=place), worker.at_site, first=False)
+            statistics.write((yield from ended))
         return False
     if way == "differ":
         raise ConfigError(
@@ -39,8 +44,8 @@ def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[b
         )
     if way != "same":
         yield from _check_finite(worker, way == "mean" or place.rank == 0, place)
-    shared = yield from worker.fail_together(
-        worker.shared.round(worker.ctx(place=place), mend=True)
+    shared = yield from worker.shared.at_finish(
+        worker.ctx(place=place), worker.at_site, way == "first"
     )
     # The old anchor is not needed any more. If the exchange fails, the model still holds the
     # program's weights, and `finish()` can be called again.

@@ -22,7 +22,7 @@ from thinwire.runtime.group import GROUP, Group
 
 LOG = logging.getLogger("thinwire")
 FORMAT = 1
-OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "stats"}
+OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "statistics", "stats"}
 """Keys that a state may lack. Without "buffers" the model's own values count; "state" and
 "param_groups" are in "inner", too. States of older versions count bytes from 0, and lack what was
 learned since the last round, which the model's own state holds."""
@@ -58,7 +58,7 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         "stats": worker.stats.state_dict(),
         **({} if names == _first_names(worker) else {"layout": names}),
         **({} if (place := group.save()) is None else {GROUP: place}),
-        **({"buffers": kept(worker.shared.agreed)} if worker.shared else {}),
+        **worker.shared.state_dict(copies),
     }
     # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
     return {**saved["inner"], **saved}
@@ -108,8 +108,7 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> int | None:
     worker.store(state, saved["lr"], fixed and saved.get("ahead", local > 0))
     if "stats" in saved:
         worker.stats.load_state_dict(saved["stats"])
-    if worker.shared and "buffers" in saved and state.anchor is kept.anchor:
-        worker.shared.keep(saved["buffers"].to(worker.device, copy=True))
+    worker.shared.load_state_dict(saved if state.anchor is kept.anchor else None)
     worker.write_anchor()
     if not fixed:
         # The model that the program loaded may be older than the group's.
