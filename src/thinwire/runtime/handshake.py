@@ -18,6 +18,7 @@ from thinwire.exchange.chain import adopt, broadcast
 from thinwire.exchange.consensus import agree, digest, hello
 from thinwire.replica.membership import Membership
 from thinwire.replica.site import all_in_site, difference_in_site, fail_together, is_sharded, local
+from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
 from thinwire.transport.base import at_site
@@ -146,4 +147,7 @@ def handshake(worker: Worker) -> dict[str, Any]:
     # `watch` may change from one start to the next, but must be equal on all ranks.
     settings = {**worker.agreed_settings, "watch": worker.settings.watch.to_json()}
     own = hello(__version__, settings, worker.tensors, worker.state.anchor, worker.sums)
+    if (statistics := statistics_in(worker.shared)) and worker.settings.in_step:
+        # Only here do buffers="auto" and "local" send different frames.
+        own["statistics"] = sum(statistics.sizes)
     return own | ({"quantized": worker.quantized} if worker.quantized else {})
