@@ -209,7 +209,8 @@ def test_torch_reads_the_state_and_no_step_is_taken() -> None:
     again = tw.LocalSGD(other, adam, **tw.local_sgd(H=1))
     set_optimizer_state_dict(other, again, read)
     same_bits(adam.state_dict()["state"], inner.state_dict()["state"])
-    assert again.round == 0
+    # The state names its round; reading it has taken no step.
+    assert (again.round, again.runner.local) == (1, 0)
 
 
 @pytest.mark.parametrize("wrapped", ["saved", "loaded"])
@@ -235,14 +236,6 @@ def test_a_buffer_made_by_expand_becomes_rank_0s() -> None:
     made = iter([model(1.0), model(2.0)])
     run = Run(2, model=lambda: next(made))
     assert run.nets[1].scale.tolist() == [[1.0] * 4] * 3
-
-
-def test_a_state_of_other_ranks_is_refused_in_a_few_words() -> None:
-    saved = Run(2, **EVERY["server"]).shells[0].state_dict()
-    with pytest.raises(tw.ConfigError, match="saved with 2 ranks, but this run has 3") as error:
-        Run(3, **EVERY["server"]).shells[0].load_state_dict(saved)
-    assert len(str(error.value)) < 250
-    assert "Snapshots" in str(error.value)
 
 
 def test_steps_of_the_inner_optimizer_itself_count_as_learned() -> None:

@@ -63,7 +63,8 @@ def test_counts_of_a_release_go_on_to_the_same_figure() -> None:
     whole = workers(2, tw.Ring(), rounds=3).workers[0].stats
     saved = workers(2, tw.Ring()).workers[0].stats.state_dict()
     released = {"framed", "sent", "received", "reduced", "lost", "repairs", "rounds", "gradients"}
-    assert saved.keys() == released
+    assert saved.keys() == {*released, "spared", "program", "unknown"}
+    saved = {name: saved[name] for name in released}
     again = workers(2, tw.Ring(), rounds=0)
     again.workers[0].stats.load_state_dict(saved)
     for _ in range(H):

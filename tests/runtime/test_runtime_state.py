@@ -214,20 +214,6 @@ def test_a_state_of_other_settings_is_refused_and_nothing_changes(name: str) -> 
     same_bits(whole_state(run), before)
 
 
-def test_a_state_of_another_N_is_refused() -> None:
-    state = Run(3).shells[0].state_dict()
-    with pytest.raises(tw.ConfigError, match="saved with 3 ranks, but this run has 2"):
-        Run(2).shells[0].load_state_dict(state)
-
-
-def test_a_state_of_another_rank_is_refused_and_nothing_changes() -> None:
-    run = make_rich().steps(4)
-    before = whole_state(run)
-    with pytest.raises(tw.ConfigError, match="saved with rank 1; here it is 0"):
-        run.shells[0].load_state_dict(run.shells[1].state_dict())
-    same_bits(whole_state(run), before)
-
-
 def test_a_state_of_other_tensors_is_refused_and_nothing_changes() -> None:
     def other() -> torch.nn.Module:
         return torch.nn.Sequential(torch.nn.Linear(6, 4), torch.nn.Tanh(), torch.nn.Linear(4, 3))

@@ -74,7 +74,7 @@ class ProgramTraffic:
             self._name_inner()
         # Collectives that compiled code or C++ calls show only in torch's own count.
         before, self._sequence = self._sequence, collectives()
-        unseen = self._sequence - before > self._default_calls
+        unseen = self._sequence - before > self._default_calls and not self._worker.stats.unknown
         self._unseen_row = self._unseen_row + 1 if unseen else 0
         self._row = self._row + 1 if self._calls or unseen else 0
         self.heavy = self._bytes >= 2 * self._worker.spans.d

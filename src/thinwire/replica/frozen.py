@@ -62,6 +62,7 @@ class FrozenWatch:
     def __init__(self, frozen: Named, inner: torch.optim.Optimizer) -> None:
         self._frozen = [(name, t) for name, t in frozen if isinstance(t, nn.Parameter)]
         self._inner, self._trained = inner, set[int]()
+        self._first = {id(p) for group in inner.param_groups for p in group["params"]}
         self._beside: list[tuple[str, Tensor]] = []
         self._seen = self.samples()
 
@@ -76,12 +77,12 @@ class FrozenWatch:
         self._seen = self.samples()
 
     def note_trained(self) -> set[int]:
-        """Returns the identities of the tensors that the inner optimizer has ever trained.
+        """Returns the identities of the tensors that were trained, or added to be trained.
 
-        It may also hold weights that it never trains, such as a teacher's in `model.parameters()`.
+        From the start the optimizer may also hold weights that never train, such as a teacher's.
         """
         held = (p for group in self._inner.param_groups for p in group["params"])
-        self._trained.update(id(p) for p in held if p.requires_grad)
+        self._trained.update(id(p) for p in held if p.requires_grad or id(p) not in self._first)
         return self._trained
 
     def samples(self) -> dict[str, Tensor]:

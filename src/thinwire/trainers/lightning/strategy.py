@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import copy
 import importlib
+from abc import ABC
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
@@ -39,8 +40,9 @@ FEWER_WAITS = (
     "Values logged with sync_dist=True do so: log them with on_step=False and on_epoch=True. So do "
     "Timer() and ModelCheckpoint(train_time_interval=...): let them follow steps or epochs"
 )
-_DDPStrategy: Any = object
-"""A placeholder: `ThinwireStrategy` adds Lightning's class, whose import takes seconds."""
+_DDPStrategy: Any = ABC
+"""A placeholder: `ThinwireStrategy` adds Lightning's class, whose import takes seconds. With the
+same base as that class, a `DDPStrategy` can become a `ThinwireStrategy` in place."""
 
 
 class Strategy(_DDPStrategy):  # type: ignore[misc]
