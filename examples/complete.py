@@ -54,7 +54,7 @@ with tw.Snapshots(FOLDER, every_steps=200, signals=stop_on) as snapshots:
             log.write("evaluation", accuracy=accuracy, **at, **cost)
             print(f"epoch {loader.epoch}: {accuracy:.1%}")
     if not snapshots.stopped:
-        optimizer.sync()  # A last round: now all ranks hold the same model.
+        optimizer.finish()  # A last round: now all ranks hold the same model.
 if rank == 0:
     log.close()
 dist.destroy_process_group()

@@ -52,7 +52,7 @@ state = {"model": get_model_state_dict(model), "rounds": tw.PerRank(rounds)}
 dcp.load(state, checkpoint_id=folder)
 set_model_state_dict(model, state["model"])
 again = train(model, optimizer, 100, 200)
-rounds.sync()  # A last round, for the steps that no round has carried yet.
+rounds.finish()  # A last round, for the steps that no round has carried yet.
 if dist.get_rank() == 0:
     shutil.rmtree(folder)
     print(f"loss {once:.6f}, and {again:.6f} from the checkpoint on; {rounds.round} rounds")

@@ -192,6 +192,16 @@ def two_wrappers_and_a_table():
 
 
 @idiom
+def two_wrappers_with_a_tied_weight():
+    torch.manual_seed(dist.get_rank())
+    first, second = nn.Linear(16, 16), nn.Linear(16, 16)
+    second.weight = first.weight
+    model = nn.Sequential(DDP(first), nn.Tanh(), DDP(second))
+    train(model, adam(model), range(11))
+    return {"saved": vector([first.state_dict()["bias"], second.state_dict()["bias"]])}
+
+
+@idiom
 def frozen_during_the_step():
     model = DDP(net(norm=False))
     optimizer = adam(model)

@@ -72,7 +72,7 @@ def test_the_prefix_and_the_changed_line_give_the_same_bits(ran) -> None:
     [
         "static_graph", "two_optimizers", "two_wrappers_and_a_table", "frozen_during_the_step",
         "a_second_stage", "lookahead", "scripted", "uneven_inputs",
-        "a_penalty_before_the_forward_pass", "sparse_gradients",
+        "a_penalty_before_the_forward_pass", "sparse_gradients", "two_wrappers_with_a_tied_weight",
     ],
 )  # fmt: skip
 def test_all_ranks_save_one_model_without_a_warning(ran, way: str, idiom: str) -> None:

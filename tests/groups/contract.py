@@ -44,6 +44,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "a warning if workers train on the same batches": (YES, YES, YES, "in the hub's log"),
     "`isoloco()`": (YES, YES, YES, REFUSED),
     "`attach`": ALL,
+    "`tw.DistributedDataParallel`: it scores what it saves, and resumes": ALL,
     "Trainer, Lightning, Accelerate: one model, from different batches": ALL,
     "their checkpoints hold the agreed model; stop and resume": ALL,
     "their best model at the end": (YES, YES, YES, "each worker its own best"),

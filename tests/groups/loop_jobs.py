@@ -68,6 +68,31 @@ def trains(me: Me, rounds: int = 20, **settings: Any) -> dict[str, Any]:
     return {"agreed": agreed, "residual": str(residual.dtype)}
 
 
+def has_the_changed_line(me: Me, steps: int) -> dict[str, Any]:
+    """A script for DDP that resumes from its file, if that is there."""
+    model = tw.DistributedDataParallel(net(), group=me.group(), H=H)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
+    if (file := me.folder / f"checkpoint-{me.rank}.pt").exists():
+        weights, state = torch.load(file)
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+    draws = torch.Generator().manual_seed(10 * me.life + me.rank)
+    for step in range(steps):
+        x = torch.randn(8, 16, generator=draws)
+        optimizer.zero_grad()
+        (model(x) - x[:, :2]).square().mean().backward()
+        optimizer.step()
+        if step == 0:
+            me.meet("joined")
+    own = values(model.parameters())
+    scored, saved = values(model.eval().parameters()), values(model.state_dict().values())
+    torch.save((model.state_dict(), optimizer.state_dict()), file)
+    moments = int(optimizer.state[model.module[0].weight]["step"])
+    model.finish()
+    model.rounds[0].leave()
+    return {"own": own, "scored": scored, "saved": saved, "moments": moments}
+
+
 def is_made(me: Me, **settings: Any) -> None:
     Loop(me, **settings)
 

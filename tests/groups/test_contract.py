@@ -67,6 +67,17 @@ def test_attach_trains(way, promise, tmp_path) -> None:
         check_learned(way, [each["agreed"] for each in run.values(jobs.trains, attach=True)])
 
 
+@cell("`tw.DistributedDataParallel`: it scores what it saves, and resumes")
+def test_a_script_for_ddp_trains_and_resumes(way, promise, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        first = run.values(jobs.has_the_changed_line, steps=41)
+        second = run.values(jobs.has_the_changed_line, steps=4)
+    for found in (first, second):
+        check_learned(way, [each["saved"] for each in found])
+    assert all(each["scored"] == each["saved"] != each["own"] for each in first)
+    assert [each["moments"] for each in second] == [45, 45]
+
+
 @cell("`agreed_model()` and `model.state_dict()` between rounds")
 def test_between_rounds_a_program_reads_the_agreed_model(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

@@ -216,11 +216,11 @@ dist.destroy_process_group()
 @pytest.mark.slow
 def test_the_readmes_three_lines_train_one_model_on_two_ranks(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    diff = re.findall(r"^```diff\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)[0].splitlines()
+    diff = re.findall(r"^```diff\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)[-1].splitlines()
     assert sum(line.startswith("+") for line in diff) == 3
     program = tmp_path / "train.py"
     program.write_text(BEFORE + "\n".join(x[1:] for x in diff if not x.startswith("-")) + AFTER)
-    # 100 steps: 12 rounds of 8, and sync() for the last 4.
+    # 100 steps: 12 rounds of 8, and finish() for the last 4.
     assert run(program, tmp_path, ranks=2) == "13 rounds, equal: True, learned: True\n"
 
 

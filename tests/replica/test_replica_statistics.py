@@ -108,7 +108,7 @@ def test_sites_end_with_the_mean_of_their_first_ranks_and_send_it_once(late: int
     for _ in range(3):
         cluster.step()
     for worker, model in zip(workers, nets, strict=True):
-        assert worker.worker.shared.agreed_of(model[1].running_mean).tolist() == [2.0] * 4
+        assert worker.worker.shared.agreed_copies()[id(model[1].running_mean)].tolist() == [2.0] * 4
     cluster.sync()
     assert len({tuple(held(model).tolist()) for model in nets}) == 1
     assert [w.stats.sent["BUFFERS"] > 0 for w in workers] == [True, False] * 2

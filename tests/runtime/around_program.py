@@ -124,7 +124,11 @@ def saves_last_before_the_closing_round() -> None:
 @program
 def writes_through_the_state() -> None:
     optimizer = wrapped(model := net())
-    train(model, optimizer, 8, lambda: model.state_dict()["0.weight"][:, :2].zero_())
+
+    def prune() -> None:
+        model.state_dict()["0.weight"][:, :2].zero_()
+
+    train(model, optimizer, 8, prune)
 
 
 @program

@@ -130,10 +130,9 @@ class States:
         """Returns the call that stores what an export needs beside `state` and `frozen`."""
         module, untrained = _module_of(worker), _untrained(worker)
         own = {n: t for n, t in untrained.items() if n in self._changed or not _is_frozen(t)}
-        for name, tensor in own.items():
-            # Local steps beside a late round have changed the model's own statistics since.
-            if (agreed := worker.shared.agreed_of(tensor)) is not None:
-                own[name] = agreed
+        # Local steps beside a late round have changed the model's own statistics since.
+        agreed = worker.shared.agreed_copies()
+        own = {name: agreed.get(id(tensor), tensor) for name, tensor in own.items()}
         named = list(module.named_parameters(remove_duplicate=False)) if module is not None else []
         first = {id(p): name for name, p in named if name in worker.spans.names}
         rest = {

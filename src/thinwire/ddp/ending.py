@@ -28,7 +28,7 @@ def all_can_finish(running: Sequence[Rounds], group: Any, name: str, patience: f
         name: tells the wrapper from all others in the store.
         patience: seconds to wait for the other ranks.
     """
-    failed = hasattr(sys, "last_value") or _is_error(sys.exc_info()[1])
+    failed = has_failed()
     if not running or not running[0].worker.members.fixed:
         return bool(running) and not failed
     if not is_known(group):
@@ -51,5 +51,9 @@ def _agree(store: Any, key: str, N: int, able: bool, patience: float) -> bool:
     return bool(store.compare_set(key, "", verdict) == b"yes")
 
 
-def _is_error(error: BaseException | None) -> bool:
-    return error is not None and not (isinstance(error, SystemExit) and not error.code)
+def has_failed() -> bool:
+    """Returns whether an error has ended the script, or is about to."""
+    error = sys.exc_info()[1]
+    if isinstance(error, SystemExit):
+        return bool(error.code)
+    return error is not None or hasattr(sys, "last_value")

@@ -20,7 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from thinwire.algorithm.stats import Stats
 from thinwire.base.log import LOG, show_log, warn
 from thinwire.ddp import loads, prefix
-from thinwire.ddp.ending import all_can_finish
+from thinwire.ddp.ending import all_can_finish, has_failed
 from thinwire.ddp.rounds import Rounds
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.torch import before_destroy, never_compiled
@@ -82,14 +82,14 @@ class Wrapped:
         whole = script()
         if self not in whole.wrapped:
             return
-        # Until it has rounds, nobody knows whether this module trains in eval mode.
-        trains = whole.evaluation.trains(self.module) or (
-            torch.is_grad_enabled() and not self.rounds
-        )
+        trains = whole.evaluation.trains(self.module)
         if trains:
             whole.take_loaded()
         if self.rounds:
             whole.evaluation.called(self.module)
+        else:
+            # Until it has rounds, nobody knows whether this module trains in eval mode.
+            trains = torch.is_grad_enabled()
         if trains or (whole.rounds and not self.rounds):
             self._forwards += 1
             if not (self._named or self._forwards & (self._forwards - 1)):
@@ -106,11 +106,8 @@ class Wrapped:
         if not moving:
             return
         learning = [name for name, p in moving if p.requires_grad]
-        if (
-            trains
-            and not self.rounds
-            and 2 * len(learning) > sum(p.requires_grad for _, p in named)
-        ):
+        most = 2 * len(learning) > sum(p.requires_grad for _, p in named)
+        if most and trains and not self.rounds:
             raise ConfigError(
                 f"{learning[0]!r} and the model's other weights change, but no torch.optim "
                 "optimizer steps them, so each rank would train alone. Step them with a subclass "
@@ -159,14 +156,14 @@ class Script:
             return wrapped
         params = wrapped.params()
         for old in list(self.wrapped):
-            if old.params() & params:
+            if old.params() <= params:
                 self._release(old, finish=True)
             elif old.wrapper() is None:
                 self._release(old, finish=False)
         if not isinstance(group := wrapped.options["group"], Group):
             named = [*wrapped.module.named_parameters(), *wrapped.module.named_buffers()]
             shared = [(name, t) for name, t in named if id(t) not in wrapped.ignored]
-            loaded = sum(bool(params & _held_by(optimizer)) for optimizer in loads.LOADED)
+            loaded = sum(bool(params & _held_by(optimizer).keys()) for optimizer in loads.LOADED)
             wrapped.name = share_start(shared if sends_start else [], group, wrapped.start, loaded)
         self.wrapped.append(wrapped)
         self._unrelated.clear()
@@ -179,31 +176,41 @@ class Script:
         for optimizer in list(loads.LOADED):
             # Now, and not at its first step: the forward pass needs this rank's own weights.
             self._meet(optimizer)
-            if isinstance(rounds := rounds_of(optimizer), Rounds):
-                rounds.resume(loads.LOADED.pop(optimizer))
         for rounds in self.rounds:
             rounds.continue_from_loaded_weights()
 
     def _meet(self, optimizer: torch.optim.Optimizer) -> None:
-        """Attaches rounds to an optimizer that is about to step, if it trains a wrapped module."""
-        if not self.wrapped or os.getpid() != self._process or isinstance(optimizer, LocalSGD):
+        """Gives rounds to an optimizer that trains a wrapped module, and what it has loaded."""
+        if not self.wrapped or os.getpid() != self._process:
             return
         optimizer = innermost(optimizer)
-        if (rounds := rounds_of(optimizer)) is not None:
-            own = [each for each in self.wrapped if rounds in each.rounds]
-            # The script has unwrapped its model, and trains on without the other ranks.
-            for each in own if all(each.wrapper() is None for each in own) else ():
-                self._release(each, finish=False)
+        if isinstance(optimizer, LocalSGD):
             return
+        if rounds_of(optimizer) is None and (own := self._trained_by(optimizer)):
+            self._attach(optimizer, own)
+        if not isinstance(rounds := rounds_of(optimizer), Rounds):
+            return
+        if optimizer in loads.LOADED:
+            rounds.resume(loads.LOADED.pop(optimizer))
+        own = [each for each in self.wrapped if rounds in each.rounds]
+        if all(each.wrapper() is None for each in own):
+            LOG.warning("the script has dropped its wrapper, so each rank trains on alone")
+            for each in own:
+                self._release(each, finish=False)
+
+    def _trained_by(self, optimizer: torch.optim.Optimizer) -> list[Wrapped]:
+        """Returns the wrapped modules that an optimizer is about to train."""
         groups = len(optimizer.param_groups)
         if self._unrelated.get(optimizer) == groups:
-            return
+            return []
         held = _held_by(optimizer)
-        own = [w for w in self.wrapped if w.wrapper() is not None and w.params() & held]
+        own = [w for w in self.wrapped if w.wrapper() is not None and w.params() & held.keys()]
         if not own:
             self._unrelated[optimizer] = groups
-        elif optimizer in loads.LOADED or not only_makes_state(optimizer):
-            self._attach(optimizer, own)
+        if not own or (optimizer not in loads.LOADED and only_makes_state(optimizer)):
+            return []
+        trained = {t for t, p in held.items() if p.requires_grad or p.grad is not None}
+        return [each for each in own if each.params() & trained]
 
     def _attach(self, optimizer: torch.optim.Optimizer, own: list[Wrapped]) -> None:
         if len({id(each.process_group) for each in own}) > 1:
@@ -269,7 +276,11 @@ class Script:
             try:
                 self.evaluation.put_back()
                 finish = all_can_finish(running, wrapped.process_group, wrapped.name, patience)
-                self._release(wrapped, finish)
+                if has_failed():
+                    # A late round might wait for a rank that is gone.
+                    self.wrapped.remove(wrapped)
+                else:
+                    self._release(wrapped, finish)
             except (ThinwireError, RuntimeError) as error:
                 # The script has done its work, and under DDP it would end well.
                 LOG.warning("the last round did not run: %s", error)
@@ -282,9 +293,8 @@ def script() -> Script:
     return Script()
 
 
-def _held_by(optimizer: torch.optim.Optimizer) -> set[int]:
-    params: list[Tensor] = [p for group in optimizer.param_groups for p in group["params"]]
-    return {id(p) for p in params}
+def _held_by(optimizer: torch.optim.Optimizer) -> dict[int, Tensor]:
+    return {id(p): p for group in optimizer.param_groups for p in group["params"]}
 
 
 def _before_scaler_step(meet: Any) -> None:

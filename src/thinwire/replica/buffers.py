@@ -117,13 +117,11 @@ class SharedBuffers:
         flat.write(agreed, self.tensors)
         self._agreed = agreed
 
-    def agreed_of(self, buffer: Tensor) -> Tensor | None:
-        """Returns a copy of a buffer with its last agreed values, or None if it is not shared."""
-        parts = torch.split(self.agreed, list(self.spans.sizes)) if self.tensors else ()
-        for tensor, part in zip(self.tensors, parts, strict=True):
-            if tensor is buffer:
-                return part.view(buffer.shape).to(buffer.device, buffer.dtype, copy=True)
-        return None
+    def agreed_copies(self) -> dict[int, Tensor]:
+        """Returns a copy of each shared buffer with its last agreed values, by its identity."""
+        parts = flat.pieces(self.agreed, self.tensors) if self.tensors else ()
+        pairs = zip(self.tensors, parts, strict=True)
+        return {id(t): part.to(t.device, t.dtype, copy=True) for t, part in pairs}
 
     def at_finish(self, ctx: RoundContext, at: Address, first: bool) -> CommCoroutine[Tensor]:
         """Returns the values that training ends with, after programs have loaded weights.

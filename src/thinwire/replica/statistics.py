@@ -219,18 +219,19 @@ class Statistics(SharedBuffers):
         for tensor, part in zip(tensors, flat.pieces(values, tensors), strict=True):
             tensor.copy_(part)
 
-    def agreed_of(self, buffer: Tensor) -> Tensor | None:
-        """Returns a copy of a statistic as it was after the last round, or None for others."""
-        at = 0
-        for tensor in self.tensors if self._last is not None else ():
-            if tensor is buffer:
-                part = self.agreed[at : at + buffer.numel()].view(buffer.shape)
-                # Float64 statistics that no round has written hold more digits than are kept.
-                if buffer.dtype == torch.float64 and torch.equal(part, host.to_cpu(buffer).float()):
-                    return buffer.detach().clone()
-                return part.to(buffer.device, buffer.dtype, copy=True)
-            at += tensor.numel()
-        return None
+    def agreed_copies(self) -> dict[int, Tensor]:
+        """Returns copies of the statistics as they were after the last round, by their identity."""
+        if self._last is None or not (tensors := self.tensors):
+            return {}
+        copies = {}
+        for buffer, part in zip(
+            tensors, flat.pieces(self._last.to(tensors[0].device), tensors), strict=True
+        ):
+            # Float64 statistics that no round has written hold more digits than are kept.
+            exact = buffer.dtype == torch.float64 and torch.equal(part, buffer.to(part))
+            kept = buffer.detach() if exact else part
+            copies[id(buffer)] = kept.to(buffer.device, buffer.dtype, copy=True)
+        return copies
 
     def _split(self, vector: Tensor) -> Sequence[Tensor]:
         return vector.split_with_sizes(self.sizes)

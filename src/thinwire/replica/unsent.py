@@ -29,8 +29,9 @@ class Unsent:
         warned: whether the program was warned of that.
         reads_agreed: whether `model.state_dict()` now returns the model that all agree on.
         lacks: how many of the last local steps that model lacks, and how many the run has.
-        lacked: what `lacks` returned when the model was last read, if no step has followed.
-        closed: whether a closing round has run since then.
+        lacked: what `lacks` returned when the model was last read.
+        since: local steps since then.
+        closed: whether a round has run since then.
         process: the one that made the optimizer; a forked child does not count.
     """
 
@@ -41,13 +42,14 @@ class Unsent:
     reads_agreed: Callable[[], bool] = bool
     lacks: Callable[[], tuple[int, int]] = lambda: (0, 0)
     lacked: tuple[int, int] = (0, 0)
+    since: int = 0
     closed: bool = False
     process: int = field(default_factory=os.getpid)
 
     def stepped(self) -> None:
         """Counts a local step; warns if the model was saved just before it."""
         self.warn_of_export()
-        self.steps, self.saved, self.lacked = self.steps + 1, False, (0, 0)
+        self.steps, self.saved, self.since = self.steps + 1, False, self.since + 1
 
     def sent(self) -> None:
         """Resets the count after a round has sent the steps."""
@@ -64,7 +66,8 @@ class Unsent:
         Args:
             pickled: whether the module itself was pickled, with this rank's own parameters.
         """
-        self.lacked, self.closed = self.lacks() if self.steps and not pickled else (0, 0), False
+        self.lacked = self.lacks() if self.steps and not pickled else (0, 0)
+        self.since, self.closed = 0, False
         if self.steps and not self.saved and os.getpid() == self.process:
             self.exported = pickled or not self.reads_agreed()
 
@@ -91,7 +94,8 @@ class Unsent:
                 self.steps,
             )
         lacked, steps = self.lacked
-        if lacked and self.closed:
+        # Some loops save at the top, and so take one more step after their last save.
+        if lacked and self.closed and self.since <= 1:
             LOG.log(
                 logging.WARNING if lacked > MATTERS * steps else logging.INFO,
                 "the model was last saved before the closing round, and lacks the last %d of %d "

@@ -359,11 +359,21 @@ class AgreedModel:
             alias.data = copied.new_empty(0)
             self._handed.append((alias, version_of(alias)))
 
-    def of(self, tensor: Tensor) -> Tensor | None:
-        """Returns a copy of a tensor as all workers agree on it, or None if no round moves it."""
+    def buffers(self) -> dict[int, Tensor]:
+        """Returns copies of the shared buffers as all workers agree on them, by their identity."""
+        self._runner.finish_begun()
+        return self._worker.shared.agreed_copies()
+
+    def of(self, tensor: Tensor, buffers: dict[int, Tensor] | None = None) -> Tensor | None:
+        """Returns a copy of a tensor as all workers agree on it, or None if no round moves it.
+
+        Args:
+            tensor: a parameter or a buffer.
+            buffers: what `buffers` has returned, for a caller that asks for many.
+        """
         self._runner.finish_begun()
         if (entries := self._layout[0].get(id(tensor))) is None:
-            agreed = self._worker.shared.agreed_of(tensor)
+            agreed = (self.buffers() if buffers is None else buffers).get(id(tensor))
             return agreed if agreed is None or self._aside is None else tensor.detach().clone()
         if self._aside is not None:
             return tensor.detach().clone()
@@ -609,6 +619,7 @@ class StateHook(_OfThisModel):
         super().__init__(agreed)
         self._into: Any = None
         self._live: set[int] | None = None
+        self._buffers: dict[int, Tensor] = {}
         self._made: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 
     def __call__(self, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
@@ -619,6 +630,7 @@ class StateHook(_OfThisModel):
             # Tied weights stay one tensor in the state, too.
             self._into, self._made = ref(state), WeakValueDictionary()
             self._live = agreed.state_is_read()
+            self._buffers = {} if self._live is None else agreed.buffers()
         if self._live is None:
             return
         for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
@@ -627,7 +639,7 @@ class StateHook(_OfThisModel):
                 # With keep_vars=True the program asks for the parameters themselves.
                 continue
             copied = self._made.get(id(tensor))
-            if copied is None and (copied := agreed.of(tensor)) is not None:
+            if copied is None and (copied := agreed.of(tensor, self._buffers)) is not None:
                 agreed.hand_out(copied)
             if copied is not None:
                 state[prefix + name] = self._made[id(tensor)] = copied

@@ -54,12 +54,12 @@ class Attached(LocalSGD):
         follow: bool = True,
         **settings: Any,
     ) -> None:
+        optimizer = innermost(optimizer)
         if isinstance(optimizer, LocalSGD):
             raise ConfigError(
                 "this optimizer is a LocalSGD, which runs rounds already. Use a plain optimizer, "
                 "and name the group here, such as group=tw.HubGroup(address)"
             )
-        optimizer = innermost(optimizer)
         super().__init__(given, optimizer, **settings)
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
@@ -233,8 +233,12 @@ def innermost(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 
     Their steps run no hooks, and Accelerate's leaves some steps out.
     """
+    if isinstance(optimizer, LocalSGD) or not isinstance(optimizer, torch.optim.Optimizer):
+        return optimizer
     inside = getattr(optimizer, "optimizer", None)
-    if not isinstance(inside, torch.optim.Optimizer) and not hasattr(optimizer.step, "hooked"):
+    if not isinstance(inside, torch.optim.Optimizer) and not hasattr(
+        type(optimizer).step, "hooked"
+    ):
         held = (
             each for each in vars(optimizer).values() if isinstance(each, torch.optim.Optimizer)
         )
