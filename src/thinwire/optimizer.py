@@ -516,6 +516,7 @@ class LocalSGD(torch.optim.Optimizer):
         self.runner.group.before_step(self.worker)
         self.runner.notice_changes()
         self.runner.compare_start()
+        self._agreed.step_begins()
 
     def _local_step(self, closure: Closure | None) -> Any:
         self.traffic.before_step(closure)

@@ -39,6 +39,9 @@ def rank_of_two(rank: int, folder: str, way: str) -> None:
                 sys.exit(3)
             all_reduce(torch.zeros(1))
     found["saved"] = raw.state_dict()["weight"].tolist()
+    if way == "a score" and rank == 0:
+        with torch.no_grad():
+            model.eval()(torch.ones(8))
     if way == "an average" and rank == 0:
         raw.weight.data.fill_(0.5)
         raw.bias.data.fill_(0.5)

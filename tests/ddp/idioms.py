@@ -20,6 +20,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.join import Join
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.optim.swa_utils import update_bn
+from torch.utils.checkpoint import checkpoint as recomputed
 
 if "line" in sys.argv[2:]:
     from thinwire import DistributedDataParallel as DDP
@@ -393,15 +396,137 @@ def an_average_is_swapped_in():
 
 
 @idiom
-def training_continues_from_the_best():
-    model = DDP(net(norm=False))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    best = copy.deepcopy(model.state_dict())
-    train(model, optimizer, range(163))
-    model.load_state_dict(best)
-    optimizer.param_groups[0]["lr"] = 1e-9
-    train(model, optimizer, range(163, 168))
-    return {"away": float((saved(model) - vector(best.values())).abs().max())}
+def an_average_is_loaded_and_taken_out():
+    """By `state_dict`, at steps that end a round and at others, with and without an evaluation."""
+    ends = []
+    for every in (99, 4, 5):
+        model = DDP(net(norm=False))
+        average = copy.deepcopy(model.state_dict())
+
+        def after(step, model=model, average=average, every=every):
+            for mean, now in zip(average.values(), model.state_dict().values(), strict=True):
+                mean.lerp_(now, 0.1)
+            if step % every == 0 and dist.get_rank() == 0:
+                backup = copy.deepcopy(model.state_dict())
+                model.load_state_dict(average)
+                assert score(model.module.eval()) == score_of(average, False)
+                model.load_state_dict(backup)
+                assert step % 3 or score(model.module) == score_of(backup, False)
+
+        train(model, adam(model), range(24), after)
+        ends.append(vector(model.parameters()))
+    return {"unchanged": all(torch.equal(end, ends[0]) for end in ends)}
+
+
+@idiom
+def training_continues_from_other_weights():
+    def in_place(model, state):
+        for p, weights in zip(model.parameters(), state.values(), strict=True):
+            p.data.copy_(weights)
+
+    away = []
+    # From long ago, and from within the same round.
+    for saved_at, put in ((0, DDP.load_state_dict), (0, in_place), (161, DDP.load_state_dict)):
+        model = DDP(net(norm=False))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        train(model, optimizer, range(saved_at))
+        best = copy.deepcopy(model.state_dict())
+        train(model, optimizer, range(saved_at, 163))
+        put(model, best)
+        optimizer.param_groups[0]["lr"] = 1e-9
+        for steps in (range(163, 165), range(165, 168)):
+            train(model, optimizer, steps)
+            away.append(float((saved(model) - vector(best.values())).abs().max()))
+    return {"away": max(away)}
+
+
+@idiom
+def weights_are_clipped_after_each_step():
+    ends, scores = [], []
+    for looks in (False, True):
+        model = DDP(net(norm=False))
+
+        def after(step, model=model, looks=looks):
+            for p in model.parameters():
+                p.data.mul_(0.999).clamp_(-0.2, 0.2)
+            if looks and step % 7 == 0:
+                scores.append((score(model.eval()), score_of(model.state_dict(), False)))
+
+        train(model, adam(model), range(21), after)
+        model.train()(torch.zeros(2, 16))
+        ends.append(vector(model.parameters()))
+    return {"saved": saved(model), "scores": scores[-1], "unchanged": torch.equal(*ends)}
+
+
+@idiom
+def one_tensor_is_written_after_an_evaluation():
+    ends = []
+    for looks in (False, True):
+        model = DDP(net(norm=False))
+        optimizer = adam(model)
+        train(model, optimizer, range(7))
+        if looks:
+            score(model.eval())
+        model.module[3].bias.data.zero_()
+        train(model, optimizer, range(7, 8))
+        ends.append(vector(model.parameters()))
+    return {"unchanged": torch.equal(*ends)}
+
+
+@idiom
+def a_part_in_eval_mode_is_recomputed():
+    class Two(nn.Module):
+        def __init__(self, recomputes):
+            super().__init__()
+            self.net, self.recomputes = net(norm=False), recomputes
+
+        def forward(self, x):
+            first = self.net[:3].eval()
+            return self.net[3](
+                recomputed(first, x, use_reentrant=False) if self.recomputes else first(x)
+            )
+
+    ends = []
+    for recomputes in (False, True):
+        model = DDP(Two(recomputes))
+        train(model, adam(model), range(16))
+        ends.append(vector(model.parameters()))
+    return {"unchanged": torch.equal(*ends)}
+
+
+@idiom
+def a_gan():
+    """The critic steps between the generator's forward and backward pass, in either mode."""
+    ends = []
+    for eval_mode in (False, True):
+        torch.manual_seed(0)
+        maker = DDP(nn.Sequential(nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, 16)))
+        critic = DDP(net(norm=False))
+        makes, judges = adam(maker), adam(critic)
+        for step in range(16):
+            fake = maker(torch.randn(8, 16))
+            judges.zero_grad()
+            (critic.train().requires_grad_(True)(fake.detach()).mean()).backward()
+            judges.step()
+            if eval_mode and step % 5 == 4:
+                score(critic.eval())
+            makes.zero_grad()
+            (-critic.train(not eval_mode).requires_grad_(False).module(fake).mean()).backward()
+            makes.step()
+        ends.append(vector([*maker.parameters(), *critic.parameters()]))
+    return {"unchanged": torch.equal(*ends)}
+
+
+@idiom
+def statistics_are_measured_anew():
+    model = DDP(net())
+    train(model, adam(model), range(13))
+    batches = [torch.ones(4, 16) * n for n in range(3)]
+    update_bn(batches, model.module)
+    plain = net()
+    plain.load_state_dict(state := model.module.state_dict())
+    update_bn(batches, plain)
+    return {"unchanged": torch.equal(state["1.running_mean"], plain[1].running_mean)}
 
 
 @idiom
@@ -501,6 +626,48 @@ def a_file_for_each_rank():
         state, end = checkpoint(steps)
         same.append(torch.equal(saved(resumed(state, before_wrapping, steps)[1]), end))
     return {"same": same}
+
+
+@idiom
+def files_of_a_run_that_unfreezes_and_saves_at_its_start():
+    def made():
+        raw = net(norm=False)
+        model = DDP(raw, find_unused_parameters=True)
+        return model, adam(raw)
+
+    model, optimizer = made()
+    model.module[0].requires_grad_(False)
+    train(model, optimizer, range(8))
+    model.requires_grad_(True)
+    train(model, optimizer, range(8, 19))
+    weights, state = through_a_file([model.state_dict(), optimizer.state_dict()])
+    train(model, optimizer, range(19, 32))
+    end = saved(model)
+    for _ in range(2):
+        model, optimizer = made()
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+        state = through_a_file(optimizer.state_dict())
+    train(model, optimizer, range(19, 32))
+    return {"unchanged": torch.equal(saved(model), end)}
+
+
+@idiom
+def an_optimizer_that_sends():
+    def made():
+        model = DDP(net(norm=False))
+        return model, ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
+
+    model, optimizer = made()
+    train(model, optimizer, range(11))
+    optimizer.consolidate_state_dict()
+    state = optimizer.state_dict() if dist.get_rank() == 0 else None
+    weights, state = of_rank_0([model.state_dict(), state])
+    model, optimizer = made()
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(state)
+    train(model, optimizer, range(11, 16))
+    return {"saved": saved(model), "stats": stats(model)}
 
 
 # A collective costs nothing.

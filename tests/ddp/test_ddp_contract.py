@@ -115,7 +115,9 @@ def test_one_rank_alone_scores_what_it_saves_and_changes_nothing(ran, way: str, 
 
 
 @all_ways
-@pytest.mark.parametrize("idiom", ["two_optimizers", "scripted"])
+@pytest.mark.parametrize(
+    "idiom", ["two_optimizers", "scripted", "weights_are_clipped_after_each_step"]
+)
 def test_other_models_score_what_they_save_too(ran, way: str, idiom: str) -> None:
     first, second = ran(way, idiom)
     assert (
@@ -140,8 +142,31 @@ def test_what_the_script_wrote_is_what_it_scores_and_saves(ran, way: str) -> Non
 
 @all_ways
 def test_training_continues_from_weights_that_were_loaded_amid_a_round(ran, way: str) -> None:
-    for rank in ran(way, "training_continues_from_the_best"):
+    for rank in ran(way, "training_continues_from_other_weights"):
         assert rank["away"] < 1e-6
+
+
+@all_ways
+@pytest.mark.parametrize(
+    "idiom",
+    [
+        "an_average_is_loaded_and_taken_out", "weights_are_clipped_after_each_step",
+        "one_tensor_is_written_after_an_evaluation", "a_part_in_eval_mode_is_recomputed", "a_gan",
+        "statistics_are_measured_anew", "files_of_a_run_that_unfreezes_and_saves_at_its_start",
+    ],
+)  # fmt: skip
+def test_what_changes_nothing_under_ddp_changes_nothing(ran, way: str, idiom: str) -> None:
+    for rank in ran(way, idiom):
+        assert rank["unchanged"]
+        assert way == "ddp" or rank["told"] == []
+
+
+@with_rounds
+def test_an_optimizer_that_sends_is_named_resumes_and_is_credited_with_nothing(ran, way) -> None:
+    first, second = ran(way, "an_optimizer_that_sends")
+    assert torch.equal(first["saved"], second["saved"])
+    assert "ZeroRedundancyOptimizer, sends data between ranks" in first["told"][0]
+    assert first["stats"]["fewer_than_ddp"] < 1.1
 
 
 @with_rounds

@@ -36,6 +36,11 @@ def test_weights_that_one_rank_has_written_stay(tmp_path: Path) -> None:
     assert "training ended after 1 round:" in log
 
 
+def test_a_model_that_was_scored_stays(tmp_path: Path) -> None:
+    (first, second), _ = ended(tmp_path, "a score")
+    assert first["saved"] == first["end"] == second["end"]
+
+
 def test_a_rank_that_exits_amid_training_ends_the_job(tmp_path: Path) -> None:
     done = command(*THINWIRE_RUN, sys.executable, HERE / "ends.py", tmp_path, "one fails")
     assert done.returncode == 1

@@ -98,6 +98,27 @@ def clamps_one_tensor() -> Any:
 
 
 @program
+def decays_its_weights_after_each_step() -> Any:
+    optimizer = wrapped(model := net())
+    train(model, optimizer, 6, lambda: [p.data.mul_(0.99) for p in model.parameters()])
+    saved = sum_of(model.state_dict()["0.weight"])
+    optimizer.finish()
+    model.state_dict()
+    return optimizer.round, saved
+
+
+@program
+def perturbs_in_place_and_loads_a_backup() -> None:
+    optimizer = wrapped(model := net())
+    train(model, optimizer, 6)
+    backup = copy.deepcopy(model.state_dict())
+    for p in model.parameters():
+        p.data.add_(1)
+    model.load_state_dict(backup)
+    train(model, optimizer, 2)
+
+
+@program
 def ends_with_the_best_checkpoint() -> Any:
     found = []
     for steps_since, with_optimizer in ((0, False), (1, True), (7, True)):

@@ -43,6 +43,7 @@ def test_it_works_without_a_word(ranks: list[dict], program: str, result: object
         ("has_sync_batchnorm", "1 SyncBatchNorm layer over ranks of other workers", None),
         ("keeps_ddp_beside_localsgd", "LocalSGD saves nothing", [None, True]),
         ("attaches_beside_a_table_of_its_own", "DDP leaves 'table.weight' to each rank", None),
+        ("perturbs_in_place_and_loads_a_backup", "steps since the last round are lost", None),
         ("writes_through_the_state", "the write has not reached the model", None),
     ],
 )
@@ -59,6 +60,7 @@ def test_the_others_end_alike_on_both_ranks(ranks: list[dict]) -> None:
         assert ranks[0][program][0] == ranks[1][program][0]
         return ranks[0][program][0]
 
+    assert result("decays_its_weights_after_each_step")[0] == 2
     assert result("clamps_one_tensor")[0] == 3
     assert "the frozen tensor '1.0.weight' was written to" in result(
         "has_a_teacher_in_the_optimizer"

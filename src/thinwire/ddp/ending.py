@@ -33,8 +33,8 @@ def all_can_finish(running: Sequence[Rounds], group: Any, name: str, patience: f
         return bool(running) and not failed
     if not is_known(group):
         return False
-    # Weights that the script has put into the model stay, on each rank as they are.
-    able = not failed and all(r.worker.ahead and not r.holds_other_weights for r in running)
+    # The script may yet save what it has scored or put into the model, so that must stay.
+    able = not failed and all(r.worker.ahead and not r.is_settled for r in running)
     try:
         return _agree(store_of(group), f"thinwire/end/{name}", group.size(), able, patience)
     except RuntimeError:

@@ -17,8 +17,8 @@ LOADED: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 
 @functools.cache
 def watch(optimizer_class: Any) -> None:
-    """Makes `load_state_dict` of all optimizers note such a state in `LOADED`."""
-    load = optimizer_class.load_state_dict
+    """Makes all optimizers keep such a state in `LOADED`, and save it again meanwhile."""
+    load, save = optimizer_class.load_state_dict, optimizer_class.state_dict
 
     @functools.wraps(load)
     def load_state_dict(self: Any, state_dict: Any) -> Any:
@@ -27,4 +27,8 @@ def watch(optimizer_class: Any) -> None:
             LOADED[self] = rounds
         return loaded
 
-    optimizer_class.load_state_dict = load_state_dict
+    @functools.wraps(save)
+    def state_dict(self: Any) -> Any:
+        return {**save(self), KEY: LOADED[self]} if self in LOADED else save(self)
+
+    optimizer_class.load_state_dict, optimizer_class.state_dict = load_state_dict, state_dict

@@ -7,17 +7,18 @@ The script saves and loads only that optimizer. So the rounds' state travels in 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
-from typing import Any
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 
 from thinwire.base import flat, piecewise
-from thinwire.ddp.loads import KEY
+from thinwire.base.log import LOG
+from thinwire.ddp.loads import KEY, LOADED
 from thinwire.errors import ConfigError
-from thinwire.replica.parameters import Part
+from thinwire.replica.parameters import Part, tensors_of
+from thinwire.replica.site import local
 from thinwire.replica.summary import sampled
 from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.state_dict import marked
@@ -27,6 +28,7 @@ from thinwire.trainers.patch import replaced
 
 OF_INNER = ("inner", "state", "param_groups")
 """The keys of a `LocalSGD`'s state that repeat the inner optimizer's."""
+EMPTY: dict[str, Any] = {"state": {}, "param_groups": []}
 MODEL = "model_checksum"
 """The key that takes the anchor's place."""
 
@@ -52,10 +54,18 @@ class Rounds(PluggedIn):
         evaluation: Evaluation,
         **settings: Any,
     ) -> None:
-        self._evaluation, self._reading = evaluation, False
-        with _trainable(optimizer):
+        self._evaluation = evaluation
+        saved = LOADED.get(optimizer)
+        with _trainable(optimizer) if saved is None else _trainable_as_saved(part, saved):
             super().__init__(part, optimizer, **settings)
             evaluation.add(self, part.wrapped)
+        unmarked = self.runner.loaded is None and self.worker.members.fixed and saved is None
+        if unmarked and _has_stepped(optimizer) and self.worker.members.is_first:
+            LOG.warning(
+                "the optimizer has loaded a state without rounds, as DDP and "
+                "torch.distributed.checkpoint save it: they start at round 0. If rounds ran "
+                "before, what they had not sent yet is lost"
+            )
         for wrapper in wrappers:
             self._take_place_of(wrapper)
         self._hooks.append(optimizer.register_state_dict_post_hook(self._add_state))
@@ -83,44 +93,43 @@ class Rounds(PluggedIn):
         super().finish(written=written)
 
     @property
-    def was_loaded(self) -> bool:
-        """Whether the script has called `load_state_dict` of the model since the last step."""
-        return self._agreed.was_loaded
-
-    @property
-    def holds_other_weights(self) -> bool:
-        """Whether the script has put weights of its own into the model since the last step."""
-        return self._agreed.holds_other_weights()
+    def is_settled(self) -> bool:
+        """Whether the script has scored the model since the last step, or put other weights in."""
+        return self._evaluation.has_scored(self) or self._agreed.holds_other_weights()
 
     def keep_saved_model(self) -> None:
         """Ends without a round: the model keeps what `state_dict()` returns now."""
         self._evaluation.put_back()
         self._agreed.keep_saved()
 
-    def continue_from_loaded_weights(self) -> None:
-        """Lets training continue from weights that the script has loaded between two rounds.
+    def continue_from_other_weights(self) -> None:
+        """Lets training continue from weights that the script has put in between two rounds.
 
-        They would else count as what this rank has learned, and be compressed. What was not sent
-        yet belongs to the old weights, and is dropped.
+        They would else count as what this rank has learned, and be compressed.
         """
         worker = self.worker
-        shared = worker.members.fixed and worker.settings.in_step
-        if self.was_loaded and shared and self.runner.loaded is None and self.holds_other_weights:
+        shared = worker.members.fixed and worker.settings.in_step and self.runner.loaded is None
+        if shared and self._agreed.trains_on_from_others():
             self.runner.drop_local_steps()
-            worker.store(replace(worker.first_state(worker.anchor), round=worker.round))
+            worker.note_replaced()
 
     def _add_state(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with that of the rounds; like torch, it copies nothing."""
-        if self._reading:
-            return state
         self._agreed.state_is_read()
-        with replaced(self, "_reading", True):
+        with self._without_inner():
             own = {**self.runner.state_dict(copies=False), **self._agreed.learned(copies=False)}
         own = {name: value for name, value in own.items() if name not in OF_INNER}
         exact = all(p.dtype == torch.float32 for _, p in self.worker.named)
         if exact and self.worker.settings.in_step:
             own[MODEL] = self._checksum(own.pop("anchor"))
         return {**marked(state, self.runner.begun, self.runner.local), KEY: own}
+
+    @contextmanager
+    def _without_inner(self) -> Iterator[None]:
+        """Keeps the rounds from saving and loading the optimizer, which the script does itself."""
+        saves = replaced(self.inner, "state_dict", lambda: EMPTY)
+        with saves, replaced(self.inner, "load_state_dict", lambda _: None):
+            yield
 
     def _checksum(self, anchor: Tensor) -> int:
         return checksum_of([sampled(anchor)], self.worker.device)
@@ -133,10 +142,8 @@ class Rounds(PluggedIn):
         state = {name: value for name, value in saved.items() if name != MODEL}
         try:
             state["anchor"] = self._anchor_of(saved)
-            # The script has loaded the optimizer, and may have changed its rates since.
-            state["inner"] = {"state": {}, "param_groups": []}
-            unchanged = replaced(self.inner, "load_state_dict", lambda _: None)
-            with unchanged, replaced(self, "_reading", True):
+            state["inner"] = EMPTY
+            with self._without_inner():
                 self.load_state_dict(state)
         except ConfigError as error:
             self.runner.explain_loss(f"The rest of the checkpoint was not used: {error}")
@@ -147,29 +154,52 @@ class Rounds(PluggedIn):
         Raises:
             ConfigError: the model holds other weights. As under DDP, these count.
         """
-        params, anchor = self.worker.params, saved.get("anchor")
+        worker, anchor = self.worker, saved.get("anchor")
+        if anchor is not None and not worker.settings.in_step:
+            # Each rank has a model of its own, and at the DDP line all have received rank 0's.
+            return cast(Tensor, anchor)
+        known = dict(tensors_of(worker.given))
+        params = [local(known[n]) for n in saved.get("layout", worker.spans.names) if n in known]
         if anchor is None:
-            anchor = flat.read(params, device=self.worker.device)
+            anchor = flat.read(params, device=worker.device)
             same = self._checksum(anchor) == saved.get(MODEL)
         else:
-            agreed = self.exchange.agreed(anchor, saved["mem"]).to(self.worker.device)
-            same = len(agreed) == self.worker.spans.d and all(
-                map(piecewise.equal, flat.pieces(agreed, params), params)
+            same = len(anchor) == sum(p.numel() for p in params) and all(
+                map(piecewise.equal, flat.pieces(anchor.to(worker.device), params), params)
             )
         if not same:
             raise ConfigError("the model holds other weights than those that were saved with it")
         return anchor
 
 
-@contextmanager
-def _trainable(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+def _has_stepped(optimizer: torch.optim.Optimizer) -> bool:
+    # Adagrad has a state from the start, at step 0.
+    held = next(iter(optimizer.state.values()), None)
+    return isinstance(held, dict) and bool(held) and bool(held.get("step", 1))
+
+
+def _trainable(optimizer: torch.optim.Optimizer) -> AbstractContextManager[None]:
     """Unfreezes the parameters that have a gradient; scripts for GANs freeze them before a step."""
     params = (p for group in optimizer.param_groups for p in group["params"])
-    frozen = [p for p in params if p.grad is not None and not p.requires_grad]
-    for p in frozen:
-        p.requires_grad_(True)
+    return _switched([p for p in params if p.grad is not None and not p.requires_grad])
+
+
+def _trainable_as_saved(part: Part, saved: dict[str, Any]) -> AbstractContextManager[None]:
+    """Lets those parameters train with which a saved run began, whatever is frozen right now."""
+    names = {name for name, _, _, kind, *_ in saved.get("tensors", ()) if kind == "parameter"}
+    named = dict(part.named_parameters())
+    if not names or not names <= named.keys():
+        return _trainable(part.inner)
+    return _switched([p for name, p in named.items() if p.requires_grad != (name in names)])
+
+
+@contextmanager
+def _switched(params: Sequence[Tensor]) -> Iterator[None]:
+    """Freezes those of these parameters that train, and unfreezes the others, during a block."""
+    for p in params:
+        p.requires_grad_(not p.requires_grad)
     try:
         yield
     finally:
-        for p in frozen:
-            p.requires_grad_(False)
+        for p in params:
+            p.requires_grad_(not p.requires_grad)

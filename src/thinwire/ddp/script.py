@@ -87,6 +87,8 @@ class Wrapped:
             whole.take_loaded()
         if self.rounds:
             whole.evaluation.called(self.module)
+            for rounds in self.rounds if trains else ():
+                rounds.continue_from_other_weights()
         else:
             # Until it has rounds, nobody knows whether this module trains in eval mode.
             trains = torch.is_grad_enabled()
@@ -171,16 +173,14 @@ class Script:
 
     def take_loaded(self) -> None:
         """Resumes from what the script has loaded; call it before a training forward pass."""
-        if loads.LOADED or any(rounds.was_loaded for rounds in self.rounds):
-            self.evaluation.put_back()
         for optimizer in list(loads.LOADED):
             # Now, and not at its first step: the forward pass needs this rank's own weights.
             self._meet(optimizer)
-        for rounds in self.rounds:
-            rounds.continue_from_loaded_weights()
 
     def _meet(self, optimizer: torch.optim.Optimizer) -> None:
         """Gives rounds to an optimizer that trains a wrapped module, and what it has loaded."""
+        if not self.wrapped:
+            loads.LOADED.pop(optimizer, None)  # It trains without rounds.
         if not self.wrapped or os.getpid() != self._process:
             return
         optimizer = innermost(optimizer)
@@ -191,6 +191,7 @@ class Script:
         if not isinstance(rounds := rounds_of(optimizer), Rounds):
             return
         if optimizer in loads.LOADED:
+            self.evaluation.put_back()
             rounds.resume(loads.LOADED.pop(optimizer))
         own = [each for each in self.wrapped if rounds in each.rounds]
         if all(each.wrapper() is None for each in own):
@@ -207,7 +208,9 @@ class Script:
         own = [w for w in self.wrapped if w.wrapper() is not None and w.params() & held.keys()]
         if not own:
             self._unrelated[optimizer] = groups
-        if not own or (optimizer not in loads.LOADED and only_makes_state(optimizer)):
+        if not own or optimizer in loads.LOADED:
+            return own
+        if only_makes_state(optimizer):
             return []
         trained = {t for t, p in held.items() if p.requires_grad or p.grad is not None}
         return [each for each in own if each.params() & trained]

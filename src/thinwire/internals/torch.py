@@ -152,16 +152,20 @@ class BeforeCall:
             )
         self._module, self._notify = ref(module), notify
         self._next: Callable[..., Any] | None = None
+        self._on = self._placed = False
 
     def start(self) -> None:
         """Begins to call the function."""
-        if (module := self._module()) is not None and vars(module).get(self.PLACE) is not self:
+        self._on = True
+        if not self._placed and (module := self._module()) is not None:
             self._next, vars(module)[self.PLACE] = vars(module).get(self.PLACE), self
+            self._placed = True
 
     def stop(self) -> None:
-        """Stops calling it."""
+        """Stops calling it. If something has taken the place since, this only passes calls on."""
+        self._on = False
         if (module := self._module()) is not None and vars(module).get(self.PLACE) is self:
-            vars(module)[self.PLACE] = self._next
+            vars(module)[self.PLACE], self._placed = self._next, False
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the function, and then the module."""
@@ -170,12 +174,19 @@ class BeforeCall:
         if not torch.compiler.is_compiling():
             caller = sys._getframe(1).f_locals.get("self")
             module = caller if isinstance(caller, nn.Module) else module
-            self._notify(module)
+            if self._on:
+                self._notify(module)
         return (self._next or module._call_impl)(*args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Recurrent layers copy and pickle all their attributes.
         return type(None), ()
+
+
+def in_backward() -> bool:
+    """Returns whether this thread runs a backward pass."""
+    task = TORCH.need(torch._C, "_current_graph_task_id", "tell an evaluation from a backward pass")
+    return bool(task() != -1)
 
 
 def to_device(inputs: Any, kwargs: Any, device: torch.device) -> tuple[Any, Any]:
@@ -185,10 +196,22 @@ def to_device(inputs: Any, kwargs: Any, device: torch.device) -> tuple[Any, Any]
     return (moved[0], named[0]) if moved else (inputs, kwargs)
 
 
-class WithoutReducer:
-    """The private methods that libraries call on DDP, for a wrapper that has no reducer."""
+class _NoReducer:
+    """What Lightning calls on DDP's reducer when a module optimizes by hand."""
 
-    static_graph = False
+    def _rebuild_buckets(self) -> bool:
+        return False
+
+    def prepare_for_backward(self, outputs: object) -> None:
+        """Does nothing, since no gradient is sent."""
+
+
+class WithoutReducer:
+    """What libraries read and call on DDP beyond its manual, for a wrapper that has no reducer."""
+
+    static_graph, bucket_bytes_cap = False, 25 << 20
+    logger: Any = None
+    reducer: Any = _NoReducer()
 
     def _set_static_graph(self) -> None:
         self.static_graph = True

@@ -92,6 +92,10 @@ class SharedBuffers:
     def loaded(self) -> None:
         """Notes that the program has loaded weights; the next round sends all buffers anyway."""
 
+    def were_reset(self) -> set[int]:
+        """Returns the identities of statistics that the program has reset, to measure them anew."""
+        return set()
+
     def follow(self, modules: Iterable[nn.Module], named: Named) -> None:
         """Notes the modules of parameters that were given alone; their buffers stay local."""
 

@@ -223,6 +223,10 @@ def compare_changes(infos: list[Info]) -> Info:
                 "two rounds. Methods that write by each rank's own state, such as the pruning of "
                 "AdaLoRA, do not work with local steps"
             )
+    # A script for DDP cannot be told to load alike, and would train on.
+    same_tensors = all(info.get("tensors") == root["tensors"] for info in infos)
+    if error is not None and root.get("lenient") and same_tensors:
+        return {"error": None, "apart": False, "differ": True}
     return {"error": error, "apart": len({str(info.get("left")) for info in infos}) > 1}
 
 

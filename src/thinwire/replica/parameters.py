@@ -44,11 +44,11 @@ class Part(nn.Module):
         # Workers compare names without a wrapper's "module.".
         self.module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         self.wrapped = tuple(modules)
-        self._ignored, self._inner, self._first = ignored, inner, first
+        self._ignored, self.inner, self._first = ignored, inner, first
 
     def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
         """Yields the parameters of this part."""
-        held = {id(p) for group in self._inner.param_groups for p in group["params"]}
+        held = {id(p) for group in self.inner.param_groups for p in group["params"]}
         for name, p in super().named_parameters(*args, **kwargs):
             ours = id(p) in held or (self._first and not p.requires_grad)
             if ours and id(p) not in self._ignored:

@@ -186,6 +186,16 @@ class Statistics(SharedBuffers):
         self.begin()
         self._sends_all = True
 
+    def were_reset(self) -> set[int]:
+        """Returns the identities of statistics that the program has reset, to measure them anew."""
+        reset = set()
+        pairs = zip(self._layers, self._split(self.read()), self._split(self.agreed), strict=True)
+        for layer, now, agreed in pairs:
+            # Its count of batches comes last.
+            if "num_batches_tracked" in layer.names and now[-1] == 0 < agreed[-1]:
+                reset |= {id(tensor) for tensor in layer.tensors()}
+        return reset
+
     def read(self) -> Tensor:
         """Returns the model's present values."""
         if not (tensors := self.tensors):

@@ -215,6 +215,16 @@ class Worker:
         self.change = change
         self.frozen_watch.note_trained()
 
+    def note_replaced(self) -> None:
+        """Notes that the program has replaced the whole model, and trains on from there."""
+        if (residual := self.state.exchange_state.get("residual")) is not None:
+            # What was not sent yet belongs to the old weights.
+            residual.zero_()
+
+    def forget_change(self) -> None:
+        """Lets what the program has written count as learned by local steps."""
+        self.change = None
+
     def take_change(self, change: Change) -> None:
         """Makes the rounds continue with the tensors that the program trains now."""
         state = carried(self.state, self.named, change)
@@ -382,6 +392,10 @@ class Worker:
     @property
     def agreed(self) -> Tensor:
         """This rank's part of the agreed model, (d,) float32: a master's own, else the anchor."""
+        change = self.change
+        if change is not None and change.loaded and change.names == self.spans.names:
+            # The program has loaded weights, from which the next round continues.
+            return change.start
         return self.settings.exchange.agreed(self.state.anchor, self.state.exchange_state)
 
     @property

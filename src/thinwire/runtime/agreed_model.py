@@ -58,8 +58,13 @@ OWN_SCORE = (
 )
 OWN_SAVED = (
     "the model has run without gradients on this rank's own weights, as a part of training, and "
-    "state_dict() now gives the model that all ranks agree on. If that was an evaluation, call "
-    "model.eval() before it, and evaluate right after a step"
+    "state_dict() now gives the model that all ranks agree on. If that was an evaluation, run it "
+    "in eval mode under torch.no_grad(), and not between a forward pass and its backward pass"
+)
+LOST_STEPS = (
+    "the program has changed the weights in place, and then loaded what state_dict() had returned. "
+    "Between two rounds that is the agreed model, so this rank's steps since the last round are "
+    "lost. To keep them, back up and restore model.parameters() themselves"
 )
 LOST_WRITE = (
     "the program has written to a tensor of state_dict(). Between two rounds that is a copy of the "
@@ -83,7 +88,7 @@ class Aside:
         changed: whether the program had written to the parameters since the last step.
         common: whether all workers see the same model.
         seen: the watched entries of the parameters, as the last step left them.
-        kept: identities of the parameters that the program had written to, and that stay.
+        kept: identities of the tensors that the program had written to, and that stay.
     """
 
     own: list[Tensor]
@@ -136,7 +141,8 @@ class AgreedModel:
         self._versions_at_step: int | None = None
         self._writes, self.was_loaded, self.scored_own = Writes(), False, False
         self._handed: list[tuple[Tensor, int]] = []
-        self._reads_in_a_row, self._read = 0, False
+        self._reads_in_a_row, self._read, self._looked = 0, False, False
+        self._since_read, self._own_is_lost = Writes(), False
         self._warned: set[str] = set()
         self._laid_out: tuple[Named, dict[int, slice], bool] = ([], {}, True)
         self._module = given if isinstance(given, nn.Module) else None
@@ -216,7 +222,7 @@ class AgreedModel:
         worker = self._worker
         if self._depth == 0:
             worker.check_frozen(agreed=not worker.ahead)
-            self._show(mean, self.written() if as_saved else set())
+            self._show(mean, self._programs_own() if as_saved else set())
         self._depth += 1
         try:
             yield
@@ -239,7 +245,7 @@ class AgreedModel:
         runner, worker = self._runner, self._worker
         runner.finish_begun()
         apart = mean and not worker.settings.exchange.replicates
-        if not (worker.ahead or apart) or len(kept) == len(worker.named):
+        if not (worker.ahead or apart) or all(id(p) in kept for _, p in worker.named):
             return
         agreed = runner.run_coroutine(agreed_by_all(worker)) if apart else worker.agreed
         # If the host keeps the anchor, the device has no room for a second model.
@@ -251,9 +257,9 @@ class AgreedModel:
         if not self._each_once:
             runner.run_coroutine(worker.broadcast_in_site())
         with torch.no_grad():
-            for (_, p), held in zip(worker.named, own, strict=False):
-                if id(p) in kept:
-                    local(p).copy_(held)
+            for t, tensor, held in zip(self._identities(), self._tensors(), own, strict=True):
+                if t in kept:
+                    tensor.copy_(held)
         worker.tracked.written()
         common = apart or worker.settings.in_step
         self._aside = Aside(own, agreed, self._versions(), changed, common, self._writes.seen, kept)
@@ -261,34 +267,46 @@ class AgreedModel:
 
     def _hide(self, unseen: bool) -> None:
         aside, self._aside = self._aside, None
-        if aside is None or not self._still_shown(aside):
+        if aside is None:
+            return
+        stay = self._written_inside(aside)
+        if 2 * len(stay) > len(self._worker.named):
             # The program has loaded other weights meanwhile: training continues from them.
             return
+        # Statistics that the program had reset hold what it has measured since.
+        left = stay | (aside.kept - self._layout[0].keys())
         with torch.no_grad():
-            for tensor, own in zip(self._tensors(), aside.own, strict=True):
+            for t, tensor, own in zip(self._identities(), self._tensors(), aside.own, strict=True):
                 # A penalty on the weights may be in autograd's graph already, and would be refused
                 # after a write that torch counts.
                 place = tensor.data if unseen else tensor
-                flat.once_each(place).copy_(flat.once_each(own, like=tensor))
-        self._worker.tracked.written()
+                if t not in left:
+                    flat.once_each(place).copy_(flat.once_each(own, like=tensor))
+        if self._worker.ahead or not stay:
+            self._worker.tracked.written()
         self._modes.restored()
         self._writes.seen = aside.seen
-        if not aside.changed:
+        if self._read:
+            self._since_read.note(self._worker.named)
+        if not (aside.changed or stay):
             self._versions_at_step = self._versions()
 
-    def _still_shown(self, aside: Aside) -> bool:
-        if self.written():
-            return False
+    def _written_inside(self, aside: Aside) -> set[int]:
+        """Returns the parameters to which the program has given other values inside the block."""
+        written = self.written()
         if self._versions() == aside.versions:
-            return True
+            return written
         # A program may have swapped averages in and out again, which also raises the versions.
         named = self._worker.named
         pieces = self._worker.site.pieces(named)
         parts = torch.split(aside.shown, [p.numel() for p in pieces])
-        return all(
-            id(p) in aside.kept or piecewise.equal(part.view(piece.shape), piece)
+        usual = self._writes.found(named, usual_too=True) - written
+        return written | {
+            id(p)
             for (_, p), part, piece in zip(named, parts, pieces, strict=True)
-        )
+            if id(p) not in aside.kept | usual
+            and not piecewise.equal(part.view(piece.shape), piece)
+        }
 
     def written(self) -> set[int]:
         """Returns the identities of the parameters that the program has given other values.
@@ -297,6 +315,27 @@ class AgreedModel:
         """
         return self._writes.found(self._worker.named)
 
+    def _programs_own(self) -> set[int]:
+        """Returns the tensors that an evaluation must find as the program has left them."""
+        return self.written() | self._worker.shared.were_reset()
+
+    def holds_own_weights(self) -> bool:
+        """Returns whether the model holds this worker's local steps, and not the agreed weights."""
+        return self._worker.ahead and self._aside is None and not self.holds_other_weights()
+
+    def trains_on_from_others(self) -> bool:
+        """Returns whether training is about to continue from other weights than the last step's.
+
+        Writes of the size of a few steps, as Lookahead makes them, are part of a local update.
+        """
+        # Once for a step, since on a device it is a wait.
+        looked, self._looked = self._looked, True
+        if looked or not self.holds_other_weights():
+            return False
+        if others := self.was_loaded or self._writes.are_far(self._worker.named):
+            self._writes.forget_usual()
+        return others
+
     def holds_other_weights(self) -> bool:
         """Returns whether the program has put a whole other model into the parameters."""
         return len(self.written()) == len(self._worker.named)
@@ -304,13 +343,17 @@ class AgreedModel:
     def keep_saved(self) -> None:
         """Gives up the local steps since the last round, and keeps what `state_dict` gives."""
         self._runner.finish_begun()
-        self._show(False, self.written())
+        self._show(False, self._programs_own())
         self._aside = None
         self._runner.drop_local_steps()
 
     def _tensors(self) -> list[Tensor]:
         """Returns this rank's local tensors of the parameters, and the shared buffers."""
         return [*(local(p) for _, p in self._worker.named), *self._worker.shared.tensors]
+
+    def _identities(self) -> list[int]:
+        """Returns the identities by which the model knows the tensors of `_tensors`."""
+        return [*(id(p) for _, p in self._worker.named), *map(id, self._worker.shared.whole)]
 
     def _versions(self) -> int:
         return sum(version_of(p) for _, p in self._worker.named)
@@ -341,6 +384,8 @@ class AgreedModel:
         written = self.written()
         if len(written) == len(self._worker.named):
             return None
+        self._read = True
+        self._since_read.note(self._worker.named)
         if self._aside is not None:
             # Copies, since the model gets this worker's own tensors back.
             return set()
@@ -348,7 +393,6 @@ class AgreedModel:
             self._warn(OWN_SAVED, of_all=False)
         if self._reads_in_a_row > 1 and self._runner.is_exchanging:
             self._warn(NO_OVERLAP, of_all=False)
-        self._read = True
         return written
 
     def hand_out(self, copied: Tensor) -> None:
@@ -458,7 +502,7 @@ class AgreedModel:
         """Whether the program has written to the parameters since the last step or round."""
         if self._versions_at_step is None:
             return False
-        return self._versions_at_step != self._versions() or bool(self.written())
+        return self._versions_at_step != self._versions() or self.holds_other_weights()
 
     def ends_written(self) -> bool:
         """Returns whether training ends with weights that the program has put into the model.
@@ -476,10 +520,14 @@ class AgreedModel:
         worker.shared.write(worker.shared.agreed)
         return True
 
+    def step_begins(self) -> None:
+        """Notes that a local step begins with the weights that the model holds now."""
+        self._writes.step_begins(self._worker.named)
+
     def stepped(self) -> None:
         """Notes a local step or a round: weights loaded later are the program's own choice."""
         self._own, self._versions_at_step = None, self._versions()
-        self.was_loaded = self.scored_own = False
+        self.was_loaded = self.scored_own = self._looked = self._own_is_lost = False
         if not self._worker.members.is_simulated:
             self._writes.note(self._worker.named)
         self._reads_in_a_row, self._read = (self._reads_in_a_row + 1) * self._read, False
@@ -491,11 +539,16 @@ class AgreedModel:
     def model_is_loaded(self, module: nn.Module) -> None:
         """Keeps a module's tensors between two rounds, before something is loaded into it.
 
-        Programs load averages to evaluate them, and then load what `state_dict` had returned.
+        Programs load averages to evaluate them, and then load what `state_dict` had returned. If
+        they have not read it since the last step, they go back to an earlier model for good.
         """
         self.was_loaded = True
-        if self._own is None and self.in_states and self._aside is None:
-            self._own = Own(went_back=True)
+        if self._aside is not None:
+            return
+        backed_up = self._read and self._worker.ahead and self.in_states and not self._own_is_lost
+        if self._own is None and backed_up:
+            self._own_is_lost = bool(self._since_read.found(self._worker.named))
+            self._own = None if self._own_is_lost else Own(went_back=True)
         if self._own is not None and self._own.inner is None:
             moved = {*self._layout[0], *map(id, self._worker.shared.whole)}
             for p in (*own_parameters(module).values(), *own_buffers(module).values()):
@@ -504,9 +557,12 @@ class AgreedModel:
 
     def model_loaded(self, module: nn.Module) -> None:
         """Restores this worker's own tensors, if the agreed ones were loaded over them."""
-        if self._own is None:
-            return
         own = [p for p in own_parameters(module).values() if p is not None]
+        moved = [p for p in own if id(p) in self._layout[0]] if self._own_is_lost else []
+        if moved and self._aside is None and self._are_agreed(moved):
+            self._warn(LOST_STEPS, of_all=False)
+        if self._own is None or (self._own.inner is None and self._aside is not None):
+            return
         buffers = [b for b in own_buffers(module).values() if b is not None]
         if self._own.inner is not None and not self._worker.members.fixed:
             self._put_back_agreed([*own, *buffers])
@@ -514,14 +570,17 @@ class AgreedModel:
             return
         # Gossip workers share no model, so a checkpoint for all ranks does not hold theirs.
         resumed = self._own.inner is not None
-        if not resumed or (self._worker.settings.in_step and self._worker.members.fixed):
-            for p in own if resumed else (*own, *buffers):
-                agreed = self.of(p)
-                if agreed is not None and not torch.equal(local(agreed), local(p).detach()):
-                    # These are other weights, which the program wants to continue from.
-                    self._own.went_back = False
-                    return
+        shared = not resumed or (self._worker.settings.in_step and self._worker.members.fixed)
+        if shared and not self._are_agreed(own if resumed else [*own, *buffers]):
+            # These are other weights, which the program wants to continue from.
+            self._own.went_back = False
+            return
         self._put_back([*own, *buffers])
+
+    def _are_agreed(self, tensors: Iterable[Tensor]) -> bool:
+        """Returns whether these tensors hold the agreed values, as far as rounds move them."""
+        pairs = ((self.of(tensor), tensor) for tensor in tensors)
+        return all(a is None or torch.equal(local(a), local(t).detach()) for a, t in pairs)
 
     def inner_loaded(self, inner: torch.optim.Optimizer) -> None:
         """Restores this worker's own moments, if another rank's were loaded over them."""

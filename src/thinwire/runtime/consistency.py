@@ -29,8 +29,10 @@ from thinwire.exchange.consensus import (
     digest,
     digests,
 )
+from thinwire.internals import warn_once
 from thinwire.replica.changes import Change, compare_changes
 from thinwire.replica.membership import Place
+from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, all_in_site
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
@@ -175,19 +177,31 @@ def follow_changes(worker: Worker) -> CommCoroutine[None]:
     """
     old = worker.named
     change = worker.change or Change(old, worker.state.anchor, site=worker.site)
-    yield from worker.fail_together(_compare_changes(worker, change))
+    differ = yield from worker.fail_together(_compare_changes(worker, change))
+    if differ:
+        if worker.members.is_first:
+            warn_once(
+                "the ranks have put different weights into the model, and train on with them. They "
+                "are sent as compressed updates, so the model takes many rounds to reach their mean"
+            )
+        worker.forget_change()
+        return
     left = [tensor for _, tensor in change.left(old)]
     worker.take_change(change)
     yield from worker.site.broadcast_in_site(left, worker.at_site)
 
 
-def _compare_changes(worker: Worker, change: Change) -> CommCoroutine[None]:
+def _compare_changes(worker: Worker, change: Change) -> CommCoroutine[bool]:
+    """Returns whether ranks have loaded different weights, where that is no error."""
     old, (rank, N), run = worker.named, worker.place, worker.members.run
     at = Address(run, worker.round, rank, WATCH_PART)
-    verdict = yield from decide(change.to_json(old), compare_changes, at, N, HELLO_BOUND)
+    lenient = isinstance(worker.given, Part) and change.names == worker.spans.names
+    own = change.to_json(old) | ({"lenient": True} if lenient else {})
+    verdict = yield from decide(own, compare_changes, at, N, HELLO_BOUND)
     if verdict["error"] is not None:
         raise ConfigError(verdict["error"])
     if verdict["apart"]:
         # Frozen after local steps, which differ between ranks: all take rank 0's values.
         for _, tensor in change.left(old):
             yield from adopt(worker.site.piece(tensor), run, rank, N)
+    return bool(verdict.get("differ"))

@@ -145,6 +145,10 @@ class Attached(LocalSGD):
         """Like `agreed_model`, but weights that the program has put into the model stay."""
         return self._agreed.shown(as_saved=True)
 
+    def holds_own_weights(self) -> bool:
+        """Returns whether the model holds this rank's local steps, and not what is saved."""
+        return self._agreed.holds_own_weights()
+
     def note_own_score(self) -> None:
         """Notes that the model runs without gradients on this rank's own weights."""
         self._agreed.scored_own = True

@@ -3,11 +3,11 @@
 Between two steps each call of a trained module shows what the program is doing:
 
     gradients on, in train mode     it trains: the model holds this rank's own weights
-    in eval mode                    it evaluates: the model holds the agreed weights
-    gradients off, in train mode    it evaluates, unless it does so in every step, as for a target
+    gradients off, in eval mode     it evaluates: the model holds the agreed weights
+    anything else                   it evaluates, unless it does so in every step, as for a target
 
 The agreed weights stay until training continues, so an export after an evaluation reads them, too.
-Nothing is swapped between a forward pass and its backward pass.
+A model's weights are never swapped between its forward pass and its backward pass.
 """
 
 from __future__ import annotations
@@ -20,74 +20,188 @@ from math import inf
 import torch
 from torch import nn
 
-from thinwire.internals.torch import BeforeCall, never_compiled
+from thinwire.internals.torch import BeforeCall, in_backward, never_compiled
 from thinwire.trainers.attach import Attached
 
 
 class Evaluation:
-    """Puts the agreed weights into models while they are evaluated between two steps."""
+    """Puts the agreed weights into models while they are evaluated between two steps.
+
+    Attributes:
+        called: to be called with a module before its forward pass, by a wrapper that knows of one.
+    """
 
     def __init__(self) -> None:
-        self._watched: dict[Attached, tuple[list[BeforeCall], ExitStack]] = {}
-        self._shown: ExitStack | None = None
-        self._watching = self._in_graph = self._trained = False
-        # Identities of modules that train in eval mode, to turn dropout off or by mistake.
-        self._train_in_eval: set[int] = set()
-        # Calls without gradients in train mode: in this step, and in the last two. Those before the
-        # first step are not known.
-        self._passes, self._earlier = inf, deque([inf], maxlen=2)
+        self._all: dict[Attached, _Trained] = {}
+        # By the identity of a module: its watcher, and the optimizers that train some of it.
+        self._parts: dict[int, tuple[BeforeCall, list[_Trained]]] = {}
         self.called = never_compiled(self._called)
 
     def add(self, rounds: Attached, models: Sequence[nn.Module]) -> None:
         """Watches the parts of these models that the rounds train."""
         params = [p for _, p in rounds.worker.named]
-        trained = {id(p) for p in params}
+        ours = {id(p) for p in params}
+        trained = self._all[rounds] = _Trained(rounds, models)
         # All parts, since methods such as `generate` call them by themselves.
-        modules = dict.fromkeys(m for model in models for m in model.modules())
-        parts = [m for m in modules if any(id(p) in trained for p in m.parameters())]
-        undo, ran = ExitStack(), never_compiled(lambda _: self._backward_ran(models))
+        for part in dict.fromkeys(m for model in models for m in model.modules()):
+            if held := [p for p in part.parameters() if id(p) in ours]:
+                watcher, owners = self._parts.setdefault(
+                    id(part), (BeforeCall(part, self.called), [])
+                )
+                owners.append(trained)
+                trained.watchers[id(part)] = watcher
+                if not part.training and any(p.grad is not None for p in held):
+                    trained.in_eval_mode.add(id(part))
+        ran = never_compiled(lambda _: self._backward_ran(trained))
         for p in (params[0], params[-1]):
-            undo.callback(p.register_post_accumulate_grad_hook(ran).remove)  # type: ignore[no-untyped-call]
-        undo.callback(self._train_in_eval.difference_update, [*map(id, modules)])
-        if any(p.grad is not None for p in params):
-            self._note_modes(models)
-        self._passes, self._earlier = inf, deque([inf], maxlen=2)
-        for calls, call in ((rounds.before_step, self._steps), (rounds.after_step, self.watch)):
-            calls.append(call)
-            undo.callback(calls.remove, call)
-        self.rest()
-        self._watched[rounds] = [BeforeCall(part, self.called) for part in parts], undo
+            trained.undo.callback(p.register_post_accumulate_grad_hook(ran).remove)  # type: ignore[no-untyped-call]
 
     def remove(self, rounds: Attached) -> None:
         """Stops watching what these rounds train."""
-        self.rest()
-        self._watched.pop(rounds)[1].close()
+        trained = self._all.pop(rounds)
+        trained.rest()
+        trained.undo.close()
+        for part in trained.watchers:
+            self._parts[part][1].remove(trained)
+            if not self._parts[part][1]:
+                del self._parts[part]
 
     def watch(self) -> None:
-        """Starts to watch for an evaluation."""
-        if not self._watching:
-            self._watching = True
-            for watchers, _ in self._watched.values():
-                for watcher in watchers:
-                    watcher.start()
+        """Starts to watch for an evaluation; after a step it does so by itself."""
+        for trained in self._all.values():
+            trained.watch()
+
+    def rest(self) -> None:
+        """Puts back this rank's own weights, and stops watching."""
+        for trained in self._all.values():
+            trained.rest()
+
+    def begin(self) -> None:
+        """Puts the agreed weights into all models, unless they are there."""
+        for trained in self._all.values():
+            trained.show(again=True)
+
+    def put_back(self) -> None:
+        """Puts back this rank's own weights, where a model holds the agreed ones."""
+        for trained in self._all.values():
+            trained.put_back()
+
+    def has_scored(self, rounds: Attached) -> bool:
+        """Returns whether the program has evaluated what these rounds train since the last step."""
+        return self._all[rounds].scored
+
+    def mode_is_eval(self, module: nn.Module) -> None:
+        """Begins an evaluation, since the program has called `eval()` of a module."""
+        for trained in self._owners(module):
+            if not (trained.in_graph or id(module) in trained.in_eval_mode):
+                trained.show(again=True)
+
+    def trains(self, module: nn.Module) -> bool:
+        """Returns whether a call of this module would now be a forward pass of training."""
+        if not torch.is_grad_enabled():
+            return False
+        # A critic in eval mode gives its gradient to the model that has run before it.
+        in_graph = any(trained.in_graph for trained in self._all.values())
+        in_eval = any(id(module) in trained.in_eval_mode for trained in self._owners(module))
+        return module.training or in_graph or in_eval
+
+    def _owners(self, module: nn.Module) -> list[_Trained]:
+        return self._parts[id(module)][1] if id(module) in self._parts else []
+
+    def _called(self, module: nn.Module) -> None:
+        if in_backward():
+            return  # Activation checkpointing repeats a forward pass.
+        trains = self.trains(module)
+        for trained in self._owners(module):
+            if trains:
+                trained.train()
+            else:
+                trained.look(module)
+
+    def _backward_ran(self, trained: _Trained) -> None:
+        trained.note_modes()
+        for each in self._all.values():
+            # A frozen model gets no gradient that would tell of its own backward pass.
+            if each is trained or (each.in_graph and each.frozen):
+                each.in_graph = False
+                each.watch()
+
+
+class _Trained:
+    """The weights that one optimizer trains, and what the program does with them.
+
+    Args:
+        rounds: of that optimizer.
+        models: the modules that hold the weights.
+
+    Attributes:
+        watchers: by the identity of each part of these modules.
+        in_eval_mode: identities of parts that train in eval mode, without dropout or by mistake.
+        in_graph: whether a forward pass waits for its backward pass.
+        frozen: whether the weights were frozen in that forward pass.
+        scored: whether they were evaluated since the last step.
+        undo: removes the hooks.
+    """
+
+    def __init__(self, rounds: Attached, models: Sequence[nn.Module]) -> None:
+        self._rounds, self._models = rounds, models
+        self.watchers: dict[int, BeforeCall] = {}
+        self.in_eval_mode: set[int] = set()
+        self.in_graph = self.frozen = self.scored = self._watching = False
+        self._shown: ExitStack | None = None
+        # Calls that may be evaluations: in this step, and in the last two. Those before the first
+        # step are not known.
+        self._passes, self._earlier = inf, deque([inf], maxlen=2)
+        self.undo = ExitStack()
+        for calls, call in ((rounds.before_step, self._steps), (rounds.after_step, self.watch)):
+            calls.append(call)
+            self.undo.callback(calls.remove, call)
+
+    def watch(self) -> None:
+        """Starts to watch the calls of all parts."""
+        self._watching = True
+        for watcher in self.watchers.values():
+            watcher.start()
 
     def rest(self) -> None:
         """Puts back this rank's own weights, and stops watching, so that training is not slowed."""
         if self._watching:
             self._watching = False
-            for watchers, _ in reversed(self._watched.values()):
-                for watcher in watchers:
-                    watcher.stop()
+            for watcher in self.watchers.values():
+                watcher.stop()
         self.put_back()
 
-    def begin(self) -> None:
-        """Puts the agreed weights into the model, unless they are there."""
+    def train(self) -> None:
+        """Notes a forward pass of training."""
+        self.rest()
+        self.in_graph = True
+        self.frozen = not any(p.requires_grad for _, p in self._rounds.worker.named)
+
+    def look(self, module: nn.Module) -> None:
+        """Shows the agreed weights for a call that does not train, if it is an evaluation."""
+        unsure = module.training or torch.is_grad_enabled()
+        self._passes += unsure and not self.in_graph
+        if self.in_graph or (unsure and self._passes <= min(self._earlier)):
+            if not self.scored:
+                self.put_back()
+                self._rounds.note_own_score()
+            return
+        self.scored = True
+        self.show(again=any(module is model for model in self._models))
+
+    def show(self, again: bool) -> None:
+        """Puts the agreed weights into the model.
+
+        Args:
+            again: whether to look if the program has since taken out weights of its own.
+        """
+        if again and self._shown is not None and self._rounds.holds_own_weights():
+            self.put_back()
         if self._shown is None:
             self._shown = ExitStack()
             # Copies made in inference mode could not be written to later.
             with torch.inference_mode(False):
-                for rounds in self._watched:
-                    self._shown.enter_context(rounds.saved_model())
+                self._shown.enter_context(self._rounds.saved_model())
 
     def put_back(self) -> None:
         """Puts back this rank's own weights, if the model holds the agreed ones."""
@@ -95,41 +209,13 @@ class Evaluation:
         if shown is not None:
             shown.close()
 
-    def mode_is_eval(self, module: nn.Module) -> None:
-        """Begins an evaluation, since the program has called `eval()` of a module."""
-        if not (self._in_graph or id(module) in self._train_in_eval):
-            self.begin()
-
-    def trains(self, module: nn.Module) -> bool:
-        """Returns whether a call of this module would now be a forward pass of training."""
-        return torch.is_grad_enabled() and (module.training or id(module) in self._train_in_eval)
-
-    def _called(self, module: nn.Module) -> None:
-        if self.trains(module):
-            self.rest()
-            self._in_graph = self._trained = True
-            return
-        self._passes += module.training and not self._in_graph
-        if not self._in_graph and (not module.training or self._passes > min(self._earlier)):
-            self.begin()
-        elif self._shown is None:
-            for rounds in self._watched:
-                rounds.note_own_score()
-
-    def _backward_ran(self, models: Sequence[nn.Module]) -> None:
-        self._in_graph, self._trained = False, True
-        self._note_modes(models)
-        self.watch()
-
-    def _note_modes(self, models: Sequence[nn.Module]) -> None:
+    def note_modes(self) -> None:
         """Notes models that get gradients in eval mode."""
-        for model in models:
-            if not model.training and id(model) not in self._train_in_eval:
-                self._train_in_eval.update(map(id, model.modules()))
+        for model in self._models:
+            if not model.training and id(model) not in self.in_eval_mode:
+                self.in_eval_mode.update(map(id, model.modules()))
 
     def _steps(self) -> None:
         self.put_back()
-        if self._trained:
-            # Not again for a second optimizer of the same step.
-            self._earlier.append(self._passes)
-        self._passes, self._in_graph, self._trained = 0, False, False
+        self._earlier.append(self._passes)
+        self._passes, self.in_graph, self.scored = 0, False, False

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire.algorithm.stats import Stats
-from thinwire.errors import ConfigError
+from thinwire.errors import ConfigError, PeerLost, RoundTimeout, TransportError
 from thinwire.exchange.consensus import HELLO_BOUND, Info, decide, mismatch, strict
 from thinwire.internals.torch import ignored_by_ddp
 from thinwire.replica.connect import Ranks, transport_of
@@ -123,7 +123,13 @@ def share_start(named: Named, group: Ranks, stats: Stats, loaded: int = 0) -> st
     Raises:
         ConfigError: the ranks have different tensors, or only some have loaded; on every rank.
     """
-    transport = transport_of(group, None)
+    try:
+        transport = transport_of(group, None)
+    except (PeerLost, RoundTimeout) as error:
+        raise TransportError(
+            f"rank {error.rank} has not wrapped its model with thinwire ({error.why}). Put "
+            "`thinwire run` before the command on every machine, and read that rank's log"
+        ) from error
     if transport is None:
         raise ConfigError(ON_SEAT)
     plain = [(name, t) for name, t in named if not is_quantized(t) and not t.is_meta]
