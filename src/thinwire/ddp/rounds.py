@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -31,6 +32,9 @@ OF_INNER = ("inner", "state", "param_groups")
 EMPTY: dict[str, Any] = {"state": {}, "param_groups": []}
 MODEL = "model_checksum"
 """The key that takes the anchor's place."""
+
+_FOLLOWED: WeakSet[torch.optim.Optimizer] = WeakSet()
+"""The optimizers that have had rounds in this process, perhaps under an earlier wrapper."""
 
 
 class Rounds(PluggedIn):
@@ -60,7 +64,9 @@ class Rounds(PluggedIn):
             super().__init__(part, optimizer, **settings)
             evaluation.add(self, part.wrapped)
         unmarked = self.runner.loaded is None and self.worker.members.fixed and saved is None
-        if unmarked and _has_stepped(optimizer) and self.worker.members.is_first:
+        loaded = optimizer not in _FOLLOWED and _has_stepped(optimizer)
+        _FOLLOWED.add(optimizer)
+        if unmarked and loaded and self.worker.members.is_first:
             LOG.warning(
                 "the optimizer has loaded a state without rounds, as DDP and "
                 "torch.distributed.checkpoint save it: they start at round 0. If rounds ran "

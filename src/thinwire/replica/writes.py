@@ -61,11 +61,12 @@ class Writes:
             usual_too: also counts writes of the size that comes after every step.
         """
         now = _distances(self.seen, self._samples(named)) if self.seen else {}
-        written = {t for t, distance in now.items() if distance}
-        for pair in self._between if written and not usual_too else ():
-            written -= {
-                t for t, usual in _distances(*pair).items() if now.get(t, 0) <= USUAL * usual
-            }
+        usual = 0.0
+        if any(now.values()) and not usual_too:
+            # Of all tensors together: in a single one, clipping may miss the watched entries.
+            earlier = (size for pair in self._between for size in _distances(*pair).values())
+            usual = USUAL * max(earlier, default=0.0)
+        written = {t for t, distance in now.items() if distance > usual}
         return {id(p) for _, p in named} if 2 * len(written) > len(now) else written
 
     def are_far(self, named: Named) -> bool:

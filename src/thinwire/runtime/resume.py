@@ -125,8 +125,9 @@ def _lost(infos: list[Info], in_step: bool, shards: int) -> str:
     whose = "all ranks"
     if in_step and shards == 1 and 0 < len(lacking) < len(infos):
         whose = f"rank {lacking[0]}" if len(lacking) == 1 else f"{len(lacking)} ranks"
-    steps = f", with their last {info['steps']} local steps" if info["steps"] else ""
-    steps = steps.replace("their", "its") if whose.startswith("rank ") else steps
+    n, their = info["steps"], "its" if whose.startswith("rank ") else "their"
+    last = "last local step" if n == 1 else f"last {n} local steps"
+    steps = f", with {their} {last}" if n else ""
     start = f"resumed after round {info['at'][0]}" if in_step else "the rounds restart"
     why = info["why"] or "For an exact resume, save and load the optimizer's state on each rank"
     return f"{start}, from the saved model. What {whose} had not sent yet is lost{steps}. {why}"
