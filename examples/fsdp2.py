@@ -30,7 +30,7 @@ for _ in range(200):
     loss.backward()
     nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
-optimizer.finish()  # A last round, for the steps that no round has carried yet.
+optimizer.finish()  # A last round, if steps are left that no round has carried.
 
 if dist.get_rank() == 0:
     print(f"loss {loss.item():.3f}; for this rank's half of the model, {optimizer.stats}")

@@ -25,7 +25,7 @@ for _ in range(200):
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
-optimizer.finish()  # A last round, for the steps that no round has carried yet.
+optimizer.finish()  # A last round, if steps are left that no round has carried.
 
 if rank == 0:
     print(f"loss {loss.item():.3f} after {optimizer.stats}")

@@ -157,14 +157,14 @@ ALONE = {
     r"(.*x smaller.*\n){5}  3\d\d\.\dx smaller,  [45]\d\.\d% sent   TopK\(density=0\.01\) >> Sign",
     "one_process.py": r"^greatest error 0\.00\d\d; all replicas equal to the last bit: True\n",
     "resume.py": r"^from step 0\nfrom step 0\nfrom step 52\nbit-identical: True\n",
-    "train_torchrun.py": rf"^{SMALL} after 26 rounds: sent ",
+    "train_torchrun.py": rf"^{SMALL} after 25 rounds: sent ",
     "accelerate_loop.py": rf"^{SMALL} after 32 rounds\nsent \d+ bytes\n",
 }
 """What each example prints that is one process."""
 TOGETHER = {
     "bucket.py": (0, r"(rank [01]: loss \d\.\d+ after \d+ steps; \d+ rounds: sent .*\s*){2}"),
     "complete.py": (2, r"^epoch 1: (.*\n){19}epoch 20: 9\d\.\d%\n"),
-    "fsdp2.py": (4, rf"^{SMALL}; for this rank's half of the model, 26 rounds: sent "),
+    "fsdp2.py": (4, rf"^{SMALL}; for this rank's half of the model, 25 rounds: sent "),
     "fsdp2_checkpoints.py": (4, r"^loss (0\.\d{6}), and \1 from the checkpoint on; 26 rounds\n"),
 }
 """For each example of several processes: the ranks that torchrun starts, and what it prints."""

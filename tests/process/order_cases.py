@@ -46,6 +46,9 @@ def another_order(**method: Any) -> Callable[[Any, int], Result]:
 
     def case(group: Any, rank: int) -> Result:
         nets, runs = two(group, **method)
+        # In their first step the ranks compare what they have loaded; this case is about rounds.
+        for net, run in zip(nets, runs, strict=True):
+            program.train(net, run, rank, 1)
         before = [program.vector(net) for net in nets]
 
         def step() -> None:

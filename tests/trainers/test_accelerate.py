@@ -37,7 +37,7 @@ def test_only_updates_cross_and_a_run_goes_on_in_the_same_bits(tmp_path) -> None
 def test_an_accelerator_that_gives_each_rank_all_data_is_refused(monkeypatch) -> None:
     model = torch.nn.Linear(2, 1)
     alone = SimpleNamespace(num_processes=1, _dataloaders=[[]])
-    monkeypatch.setattr(accelerate, "_accelerator_of", lambda _: (alone, 0))
+    monkeypatch.setattr("thinwire.trainers.attach.accelerator_of", lambda _: (alone, 0))
     monkeypatch.setattr(accelerate, "global_place", lambda: (0, 2))
     with pytest.raises(tw.ConfigError, match=r"2 ranks train together.*use_cpu=True"):
         tw.attach(model, torch.optim.SGD(model.parameters(), lr=0.1))

@@ -56,13 +56,15 @@ def test_a_loss_that_gathers_keeps_its_meaning(tmp_path) -> None:
     found, log = ranks(tmp_path, "sft", weighted=True)
     assert [rank["weights"] for rank in found] == [pytest.approx([n / 3] * 4) for n in (1, 2)]
     assert [rank["sent"] for rank in found] == [[1] * 4] * 2
-    assert "Counted sends something between ranks in each of its steps" in log
+    assert log.count("sends something between ranks at every step, in compute_loss (") == 1
+    assert "Counted's compute_loss and training_step" in log
 
 
 def test_kto_gathers_from_all_ranks(tmp_path) -> None:
     found, log = ranks(tmp_path, "kto")
     assert [set(sizes) for sizes in found] == [{2}, {2}]
-    assert "KTOTrainer sends something between ranks" in log
+    assert "sends something between ranks at every step" in log
+    assert "KTOTrainer's compute_loss and training_step" in log
 
 
 def test_a_reference_model_follows_the_policy_only_after_a_round(tmp_path) -> None:

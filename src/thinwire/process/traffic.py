@@ -180,8 +180,12 @@ def _size(held: object) -> int:
 
 
 def _calling_line() -> str:
-    frame, _ = _first_frame(PASS_ON, sys._getframe(1))
-    return f"{frame.f_code.co_name} ({frame.f_code.co_filename}, line {frame.f_lineno})"
+    """Returns the program's line that sends, and its caller: the first is often in a helper."""
+    frames = [_first_frame(PASS_ON, sys._getframe(1))[0]]
+    if (caller := frames[0].f_back) is not None:
+        frames.append(_first_frame(PASS_ON, caller)[0])
+    lines = (f"{f.f_code.co_name} ({f.f_code.co_filename}, line {f.f_lineno})" for f in frames)
+    return ", called from ".join(lines)
 
 
 def _first_frame(skipped: Sequence[str], frame: FrameType) -> tuple[FrameType, str]:

@@ -41,10 +41,13 @@ class Part(nn.Module):
         first: bool,
     ) -> None:
         super().__init__()
-        # Workers compare names without a wrapper's "module.".
         self.module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         self.wrapped = tuple(modules)
         self._ignored, self.inner, self._first = ignored, inner, first
+
+    def named_modules(self, *args: Any, **kwargs: Any) -> Any:
+        """Yields the modules, so that tensors have the names of the model that a hub knows."""
+        return self.module.named_modules(*args, **kwargs)
 
     def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
         """Yields the parameters of this part."""

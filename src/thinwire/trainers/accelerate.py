@@ -104,7 +104,7 @@ def sent_model(accelerator: Any, wrappers: Sequence[torch.nn.Module]) -> int:
         accelerator: the one that has made them, or None.
         wrappers: the wrappers.
     """
-    sent = accelerator is None or broadcasts(accelerator.ddp_handler)
+    sent = bool(wrappers) and (accelerator is None or broadcasts(accelerator.ddp_handler))
     return sum(p.nbytes for wrapper in wrappers for p in wrapper.parameters()) if sent else 0
 
 
