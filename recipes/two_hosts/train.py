@@ -69,6 +69,7 @@ for step in range(args.steps):
     schedule.step()
     print(f"loss in step {step + 1}: {loss.item():.4f}")
 if args.method == "thinwire":
+    # Unlike finish(), this also runs a round if the last step has ended one.
     optimizer.sync()  # thinwire, line 3
 
 print(f"held-out loss after: {held_out_loss():.4f}")

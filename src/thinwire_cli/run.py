@@ -33,7 +33,7 @@ PARSING = {"allow_interspersed_args": False}
 def run(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="COMMAND...", help="What you run for DDP, with its arguments."),
+        typer.Argument(metavar="COMMAND", help="What you run for DDP, with its arguments."),
     ],
     preset: Annotated[
         str, typer.Option(help="The method. isoloco suits transformers trained from scratch.")

@@ -94,8 +94,10 @@ def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
     ):
         with pytest.raises(SystemExit):
             thinwire_cli.main(words.split())
-    options = prefix.options()
-    assert isinstance(options.pop("group"), tw.Private)
+    # A wrapper over some of the ranks keeps its rounds among these.
+    options = prefix.options(group="some ranks")
+    private = options.pop("group")
+    assert (type(private), private.group) == (tw.Private, "some ranks")
     assert options == {**tw.isoloco(H=4, lr=2), "late": 1}
 
 

@@ -33,7 +33,11 @@ def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) 
             "process_group= of the site, and call thinwire.attach(..., site=, group=)"
         )
     # A teacher inside the model follows local weights. A script cannot choose, so it is only told.
-    options = {**(prefix.options() or qsparse_local_sgd()), "watch": Watch(frozen="warn"), **given}
+    options = {
+        **(prefix.options(group=process_group) or qsparse_local_sgd()),
+        "watch": Watch(frozen="warn"),
+        **given,
+    }
     if options.get("group") is None:
         options["group"] = process_group
     if not isinstance(options["group"], Group):

@@ -38,11 +38,12 @@ NOTHING = (
 _undo: list[Callable[[], None]] = []
 
 
-def options(given: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def options(given: Mapping[str, Any] | None = None, group: Any = None) -> dict[str, Any]:
     """Returns the arguments of `LocalSGD` that `thinwire run` has chosen; {} without it.
 
     Args:
         given: its options; None for those in the environment.
+        group: the process group whose frames a key encrypts; None for the default one.
 
     Raises:
         ConfigError: the preset does not take these arguments.
@@ -54,7 +55,7 @@ def options(given: Mapping[str, Any] | None = None) -> dict[str, Any]:
     from thinwire.transport.private import Private
 
     chosen = {**PRESETS[given["preset"]](**given["arguments"]), **given["settings"]}
-    return chosen | ({"group": Private(None, key=given["key"])} if given["key"] else {})
+    return chosen | ({"group": Private(group, key=given["key"])} if given["key"] else {})
 
 
 def in_torch(torch: Any) -> None:
