@@ -25,7 +25,7 @@ from thinwire.base.watch import Watch
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
-from thinwire.internals.torch import allow_hooks, may_compile
+from thinwire.internals.torch import allow_hooks, may_compile, never_compiled
 from thinwire.outer import Outer
 from thinwire.process.group import as_group
 from thinwire.process.traffic import ProgramTraffic
@@ -235,7 +235,7 @@ class LocalSGD(torch.optim.Optimizer):
     ) -> None:
         if may_compile():
             for method, plain in UNCOMPILED.items():
-                UNCOMPILED[method] = plain or torch.compiler.disable(method)  # type: ignore[no-untyped-call]
+                UNCOMPILED[method] = plain or never_compiled(method)
         if isinstance(model_or_params, torch.optim.Optimizer):
             raise ConfigError("the model comes first: write LocalSGD(model, optimizer, ...)")
         options: dict[str, Any] = {

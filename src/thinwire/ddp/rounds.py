@@ -30,6 +30,7 @@ from thinwire.trainers.patch import replaced
 OF_INNER = ("inner", "state", "param_groups")
 """The keys of a `LocalSGD`'s state that repeat the inner optimizer's."""
 EMPTY: dict[str, Any] = {"state": {}, "param_groups": []}
+"""Stands in for the inner optimizer's state, which the script saves and loads itself."""
 MODEL = "model_checksum"
 """The key that takes the anchor's place."""
 

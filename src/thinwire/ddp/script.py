@@ -181,7 +181,8 @@ class Script:
         """Gives rounds to an optimizer that trains a wrapped module, and what it has loaded."""
         if not self.wrapped:
             loads.LOADED.pop(optimizer, None)  # It trains without rounds.
-        if not self.wrapped or os.getpid() != self._process:
+            return
+        if os.getpid() != self._process:
             return
         optimizer = innermost(optimizer)
         if isinstance(optimizer, LocalSGD):

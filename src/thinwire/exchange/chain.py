@@ -12,7 +12,7 @@ Pieces are frames of the kind VECTOR, with the piece's number in place of the ro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 import torch
@@ -34,6 +34,8 @@ TINY = 256
 """Up to this many bytes the root sends a vector to all others itself, as it does a verdict."""
 LONGEST = 64
 """A chain of more ranks than this, and than there are pieces, would mostly wait: it is a tree."""
+TOGETHER = 1 << 25
+"""The most bytes of tensors that are copied into one vector to be sent."""
 
 
 def broadcast(
@@ -91,6 +93,27 @@ def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
     yield from broadcast(dense.view(-1).view(torch.uint8), run, BUFFER_PART, rank, N)
     if rank != ROOT and not held.is_contiguous():
         flat.once_each(held).copy_(flat.once_each(dense, like=held))
+
+
+def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCoroutine[None]:
+    """Overwrites tensors with rank 0's; small ones travel together, since each trip takes time."""
+    batches: list[list[Tensor]] = []
+    size = 0
+    for tensor in tensors:
+        if not batches or size + tensor.nbytes > TOGETHER:
+            batches, size = [*batches, []], 0
+        batches[-1].append(tensor.detach())
+        size += tensor.nbytes
+    for batch in batches:
+        if len(batch) == 1:
+            yield from adopt(batch[0], run, rank, N)
+            continue
+        raw = [host.to_cpu(t.contiguous().view(-1).view(torch.uint8)) for t in batch]
+        yield from adopt(joined := torch.cat(raw), run, rank, N)
+        for tensor, own in zip(batch, joined.split([len(each) for each in raw]), strict=True):  # type: ignore[no-untyped-call]
+            # A copy, since its place in the bytes may not be aligned for its dtype.
+            values = own.clone().view(tensor.dtype).view(tensor.shape)
+            flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
 
 
 def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Sequence
 from typing import Any
 
-import torch
 from isal.isal_zlib import crc32
-from torch import Tensor, nn
+from torch import nn
 
-from thinwire.base import flat, host
 from thinwire.base.units import format_size
 from thinwire.errors import ConfigError
-from thinwire.exchange.chain import adopt, broadcast
+from thinwire.exchange.chain import adopt, adopt_all, broadcast
 from thinwire.exchange.consensus import agree, digest, hello
 from thinwire.replica.membership import Membership
 from thinwire.replica.site import all_in_site, difference_in_site, fail_together, is_sharded, local
@@ -26,8 +23,6 @@ from thinwire.version import __version__
 from thinwire.wire.frame import Address
 
 LOG = logging.getLogger("thinwire")
-TOGETHER = 1 << 25
-"""The most bytes of tensors that are copied into one vector to be sent."""
 
 
 def join(worker: Worker) -> CommCoroutine[None]:
@@ -62,27 +57,6 @@ def join(worker: Worker) -> CommCoroutine[None]:
     if members.is_first:
         for note in worker.notes:
             LOG.info(note)
-
-
-def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCoroutine[None]:
-    """Overwrites tensors with rank 0's; small ones travel together, since each trip takes time."""
-    batches: list[list[Tensor]] = []
-    size = 0
-    for tensor in tensors:
-        if not batches or size + tensor.nbytes > TOGETHER:
-            batches, size = [*batches, []], 0
-        batches[-1].append(tensor.detach())
-        size += tensor.nbytes
-    for batch in batches:
-        if len(batch) == 1:
-            yield from adopt(batch[0], run, rank, N)
-            continue
-        raw = [host.to_cpu(t.contiguous().view(-1).view(torch.uint8)) for t in batch]
-        yield from adopt(joined := torch.cat(raw), run, rank, N)
-        for tensor, own in zip(batch, joined.split([len(each) for each in raw]), strict=True):  # type: ignore[no-untyped-call]
-            # A copy, since its place in the bytes may not be aligned for its dtype.
-            values = own.clone().view(tensor.dtype).view(tensor.shape)
-            flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
 
 
 def join_site(worker: Worker) -> CommCoroutine[None]:

@@ -16,6 +16,7 @@ from torch import nn
 
 from thinwire.algorithm.stats import Stats
 from thinwire.errors import ConfigError, PeerLost, RoundTimeout, TransportError
+from thinwire.exchange.chain import adopt_all
 from thinwire.exchange.consensus import HELLO_BOUND, Info, decide, mismatch, strict
 from thinwire.internals.torch import ignored_by_ddp
 from thinwire.replica.connect import Ranks, transport_of
@@ -23,7 +24,6 @@ from thinwire.replica.frozen import is_quantized
 from thinwire.replica.membership import ON_SEAT
 from thinwire.replica.parameters import summed
 from thinwire.replica.site import Named, local
-from thinwire.runtime.handshake import adopt_all
 from thinwire.runtime.resume import SAME_FILE
 from thinwire.trainers.rank_state import global_place
 from thinwire.transport import CommCoroutine
