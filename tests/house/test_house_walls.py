@@ -32,6 +32,7 @@ LIVE = (
     "transport.emulated",
     "process.group", "ddp.ending", "ddp.prefix",
     "runtime.clock",
+    "replica.machines",
     "kernels.meanwhile",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from

@@ -26,6 +26,7 @@ from thinwire.replica.connect import (
     ranks_within,
     transport_of,
 )
+from thinwire.replica.machines import post_machine, posted_machines
 from thinwire.replica.membership import ON_SEAT, Membership, Seat
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
@@ -80,6 +81,7 @@ class ProcessGroup(Group):
         with members.keeping_problem():
             within = ranks_within(given, site)
         if across is not None:
+            post_machine()
             look = check_places(across, within)
         members.transport = transport = transport_of(ranks, deadline.hard, look)
         if isinstance(ranks, Seat):
@@ -87,6 +89,8 @@ class ProcessGroup(Group):
         elif transport is not None:
             members.rank, members.N = transport.rank, transport.size
         members.size = members.N
+        if across is not None:
+            members.machines = posted_machines(across)
         with members.keeping_problem():
             members.check()
             seated = isinstance(ranks, Seat) and not isinstance(site, Seat)

@@ -73,6 +73,9 @@ class Membership:
         run: the fingerprint of the settings and first values on which all workers agreed.
         site_run: the same for the ranks of this site.
         problem: why this rank cannot take part.
+        machines: the number of each worker's machine, by its rank; () if the group does not know.
+            Workers with one number share a link. For a site it is the machine of this rank's
+            counterpart there.
     """
 
     transport: Transport | None
@@ -86,6 +89,7 @@ class Membership:
     run: int = 0
     site_run: int = 0
     problem: ConfigError | None = None
+    machines: tuple[int, ...] = ()
 
     @property
     def place(self) -> Place:
