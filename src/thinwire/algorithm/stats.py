@@ -169,7 +169,7 @@ class Stats:
                 if self.witness is not None:
                     self.witness(frame, False)
             self.lost += kinds.count(LOST)
-            self.repairs += set(kinds) == {REPAIR}
+            self.repairs += set(kinds) - {KEYS[Kind.HELLO]} == {REPAIR}
 
     def _count_shares(self, shares: Sequence[float]) -> None:
         if len(shares) != len(self.shares):

@@ -19,10 +19,11 @@ import torch
 
 from thinwire.base import host
 from thinwire.base.host import Bytes
-from thinwire.errors import FrameError, NonFiniteError, TransportError
+from thinwire.errors import FrameError
 from thinwire.exchange.base import RoundContext
+from thinwire.exchange.beside import frames_beside
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
-from thinwire.transport.base import CommCoroutine, CommResult, CommStep, Recv, Send, sendrecv
+from thinwire.transport.base import CommCoroutine, Recv, Send, sendrecv
 from thinwire.wire.body import Reader
 from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, seal, unseal
 from thinwire.wire.statistics import Layers, max_statistics_bytes, pack_layers, unpack_layers
@@ -97,7 +98,9 @@ def agree_beside(
         frame = yield from _at_owners(own, sizes, senders, rule, most, ctx)
     sends = () if frame is None else tuple(Send(other, frame, most) for other in others)
     sources = [other for other in reversed(others) if other < senders]
-    result, frames = yield from _beside(exchange, sends, tuple(Recv(r, most) for r in sources))
+    result, frames = yield from frames_beside(
+        exchange, sends, tuple(Recv(r, most) for r in sources)
+    )
     came = {**dict(zip(sources, frames, strict=True)), ctx.rank: frame or b""}
     each = [_unsealed(came[rank], rank, sizes, ctx) for rank in range(senders)]
     # Each layer has one owner, so the rule changes nothing in what owners have sent.
@@ -132,52 +135,6 @@ def _unsealed(frame: Bytes, rank: int, sizes: Sequence[int], ctx: RoundContext) 
     if kind is Kind.REFUSAL:
         raise decode_abort(reader, ctx.round)
     return unpack_layers(reader, sizes)
-
-
-def _beside(
-    exchange: CommCoroutine[R], sends: tuple[Send, ...], recvs: tuple[Recv, ...]
-) -> CommCoroutine[tuple[R, list[Bytes]]]:
-    """Sends frames before an exchange, and receives others in the first step in which that waits.
-
-    A rank's frames arrive in the order in which it sent them, so these come before the exchange's.
-    """
-    frames: list[Bytes] = []
-    answer: CommResult
-    try:
-        yield from sendrecv(sends, upcoming=recvs)
-        ask = next(exchange)
-        while True:
-            try:
-                if recvs and isinstance(ask, CommStep) and not ask.flush:
-                    if ask.recvs:
-                        awaited, recvs = recvs, ()
-                        answer = yield replace(ask, recvs=awaited + ask.recvs)
-                        assert isinstance(answer, list)
-                        frames, answer = answer[: len(awaited)], answer[len(awaited) :]
-                    else:
-                        answer = yield replace(ask, upcoming=recvs + ask.upcoming)
-                else:
-                    if awaited := recvs:
-                        recvs = ()
-                        frames = yield from sendrecv(recvs=awaited)
-                    answer = yield ask
-            except (TransportError, FrameError) as error:
-                recvs = ()
-                ask = exchange.throw(error)
-            else:
-                ask = exchange.send(answer)
-    except StopIteration as stop:
-        result: R = stop.value
-    except (NonFiniteError, FrameError):
-        # Training may continue, and the next round must not find these frames.
-        if recvs:
-            yield from sendrecv(recvs=recvs)
-        raise
-    finally:
-        exchange.close()
-    if recvs:
-        frames = yield from sendrecv(recvs=recvs)
-    return result, frames
 
 
 def no_exchange() -> CommCoroutine[None]:

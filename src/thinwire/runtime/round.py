@@ -42,6 +42,7 @@ from thinwire.compress.pending import RESIDUAL_PART, rounded
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
 from thinwire.exchange.base import ExcludingRanks
+from thinwire.exchange.beside import largest_of, note_beside
 from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
 from thinwire.outer import Outer
@@ -74,6 +75,7 @@ class PendingRound:
         dropped: the ranks whose updates were left out, because they held such a value.
         held: the workers whose updates were scaled down; see `RoundReport`.
         before: the counters when the round began.
+        noted: the largest of the numbers in the notes of this rank and its counterparts.
     """
 
     state: RoundState
@@ -85,6 +87,7 @@ class PendingRound:
     dropped: tuple[int, ...] = ()
     held: HeldBack = ()
     before: tuple[int, ...] = ()
+    noted: list[int] | None = None
 
 
 @dataclass(eq=False)
@@ -108,6 +111,8 @@ class Round:
         came_after: the value of `taken` when the round ended.
         next_late: how late the next round may be, as all ranks have agreed.
         place: this worker's place in the last attempt.
+        note: numbers that this rank sends to all others with its update; None for none.
+        noted: the largest of all ranks' numbers, once the round has ended.
         report: the round's report; None if the others ran the round without this worker.
         work: its communication, which may run beside local steps.
     """
@@ -126,6 +131,8 @@ class Round:
     came_after: int = 0
     next_late: int = 0
     place: Place | None = None
+    note: list[int] | None = None
+    noted: list[int] | None = None
     report: RoundReport | None = None
     work: Work[RoundReport | None] = field(init=False)
 
@@ -263,6 +270,10 @@ class Round:
             report = self._commit(pending)
         yield from self.broadcast_in_site()
         self.report = yield from self._of_site(report)
+        if pending.noted is not None:
+            site, at = self.worker.site, replace(self.worker.at_site, round=report.round)
+            infos = yield from all_in_site({"noted": pending.noted}, site, at)
+            self.noted = largest_of([info["noted"] for info in infos])
         return self.report
 
     def _run(self, outer: Outer | None, exchange: Exchange | None) -> CommCoroutine[PendingRound]:
@@ -336,6 +347,8 @@ class Round:
         self, began: RoundState, exchange: Exchange, outer: Outer
     ) -> CommCoroutine[PendingRound]:
         worker, ctx, updates = self.worker, self.ctx(), self._updates(began, exchange, outer)
+        if self.note is not None:
+            updates = self._with_note(updates, self.note)
         if (statistics := self.statistics) is None:
             pending = yield from updates
         else:
@@ -348,6 +361,12 @@ class Round:
             if verdict["problem"] is not None:
                 raise FrameError(verdict["problem"])
         return pending
+
+    def _with_note(
+        self, updates: CommCoroutine[PendingRound], note: list[int]
+    ) -> CommCoroutine[PendingRound]:
+        pending, noted = yield from note_beside(updates, note, self.ctx())
+        return replace(pending, noted=noted)
 
     def _updates(
         self, began: RoundState, exchange: Exchange, outer: Outer

@@ -62,6 +62,9 @@ class RoundRunner:
     Attributes:
         before_round: called before each round.
         on_begin: called then, too; `before_round` belongs to the program.
+        note: given a round's number, returns the numbers that travel with it to all ranks, or None.
+            All ranks must set it, and return None in the same rounds.
+        noted: the largest of all ranks' numbers in the last round that was applied with any.
         local: local steps since the last round began.
         clock: measures the time since then, for `Timed`.
         loaded: what this rank has loaded, until the ranks have compared that.
@@ -73,6 +76,8 @@ class RoundRunner:
         self.worker, self.group, self.on_round = worker, group, on_round
         self.before_round: Callable[[], None] | None = None
         self.on_begin: list[Callable[[], None]] = []
+        self.note: Callable[[int], list[int] | None] | None = None
+        self.noted: list[int] | None = None
         self.local, self.clock = 0, RoundClock()
         self._on_way: deque[Round] = deque()
         self._position = Position()
@@ -296,6 +301,7 @@ class RoundRunner:
         """Begins a round; if `late` is 0, also finishes and applies it."""
         self.worker.check_frozen(agreed=not self.worker.ahead)
         round = Round.of(self.worker, self.begun, self.local, late, called)
+        round.note = self.note and self.note(round.number)
         round.work = Work(self._communicate(round))
         self._position.reach(self.run_rounds, self.worker)
         self._position.count(self.local, called)
@@ -361,7 +367,7 @@ class RoundRunner:
         self._on_way.popleft()
         if self._agrees_on_late:
             self._agreed_late = round.next_late
-        round.report = report
+        round.report, self.noted = report, round.noted or self.noted
         round.apply()
         if round.is_late:
             # If local steps had to wait for the round, it needed more than it got; how many is not

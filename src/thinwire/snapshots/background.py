@@ -100,6 +100,11 @@ class BackgroundWriter:
             self._thread.join()
             self._thread = None
 
+    @property
+    def has_trouble(self) -> bool:
+        """Whether `trouble` would return an error."""
+        return self._trouble is not None
+
     def trouble(self) -> str | None:
         """Returns the last error since the previous call, in words, or None."""
         trouble, self._trouble = self._trouble, None

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, dataclass
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -77,7 +78,7 @@ class Snapshots:
             at the end of the round that reaches the step.
         keep: how many complete sets to keep. The disk must have room for two more.
         heed: rounds from one check to the next whether any rank was asked to stop or failed to
-            write. In a check each worker sends rank 0 about a hundred bytes, and receives as many.
+            write. A check travels with the round: 50 bytes to each other worker.
         signals: the signals on which to stop; only the program's main thread can handle them. With
             SIGINT among them the first Ctrl-C does so, and the second ends the program at once.
 
@@ -332,6 +333,10 @@ class Snapshots:
         self._earlier_errors = [id(error) for error in errors]
         _RUNNING.add(self)
         self._stop_signal.heed()
+        if _sends_notes(optimizer):
+            # It stays set after `close`, which ranks may call at different times.
+            optimizer.runner.note = partial(_note, self._stop_signal, self._writing, self.heed)
+            optimizer.runner.noted = None
         how = f"resumed at step {self.step}, round {optimizer.round}"
         self._log_next("there is no snapshot yet" if resumed is None else how)
         return resumed
@@ -402,7 +407,7 @@ class Snapshots:
         self._last, due = now, self._interval.is_over(last, now)
         if not due and now.count // self.heed == last.count // self.heed:
             return False
-        stop = yield from self._meet()
+        stop = yield from self._check(due)
         if stop:
             yield from self.take_talk()
             self.stopped = True
@@ -457,6 +462,21 @@ class Snapshots:
         optimizer = self._known()
         return self.step if optimizer.exchange.sync_mode == "scheduled" else optimizer.round
 
+    def _check(self, due: bool) -> CommCoroutine[bool]:
+        """Returns whether any rank was asked to stop; the ranks meet only if they must."""
+        runner = self._known().runner
+        noted, runner.noted = runner.noted, None
+        if due or not _sends_notes(self._known()):
+            return (yield from self._meet())
+        if noted is None:
+            return False
+        stop, trouble, minus_durable = noted
+        if trouble:
+            return (yield from self._meet())
+        if minus_durable <= 0 and -minus_durable not in self._files_of_rank.complete:
+            self._files_of_rank.completed(-minus_durable)
+        return bool(stop)
+
     def _meet(self) -> CommCoroutine[bool]:
         files, trouble = self._files_of_rank, self._writing.trouble()
         info = {
@@ -488,6 +508,18 @@ class Snapshots:
             self._writing.fail(error)
             return
         self._writing.start(step, write)
+
+
+def _sends_notes(optimizer: LocalSGD) -> bool:
+    """Returns whether there are other workers, and all of them run the same rounds."""
+    return optimizer.worker.place[1] > 1 and optimizer.exchange.sync_mode != "scheduled"
+
+
+def _note(stop: StopSignal, writing: BackgroundWriter, heed: int, round: int) -> list[int] | None:
+    """Returns what travels with a round; all ranks learn the largest of each number."""
+    if (round + 1) % heed:
+        return None
+    return [int(bool(stop)), int(writing.has_trouble), -writing.durable]
 
 
 def all_or_raise(optimizer: LocalSGD, act: Callable[[], T]) -> CommCoroutine[T]:
