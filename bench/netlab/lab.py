@@ -1,36 +1,42 @@
-"""A lab of N hosts on one Linux machine: network namespaces on a bridge, links shaped both ways.
+"""A lab of N hosts on one Linux machine: network namespaces, with links shaped both ways.
 
     python bench/netlab/lab.py run --hosts 4 --rate 100mbit -- train.py --its --arguments
+    python bench/netlab/lab.py run --hosts 2 --rate 1gbit --delay 75ms --loss 0.1% -- train.py
     python bench/netlab/lab.py sweep      # removes what a lab that was killed has left
 
-Each host is a namespace with one interface, `eth0`, on a bridge in a namespace of its own, so that
-nothing is made outside them and removing them removes it all. Both ends of each link have a token
-bucket (`tc tbf`). The kernel need have no netem: a delay comes from `thinwire.Paced`, in programs
-that take theirs from `line()` below. Needs root.
+Each host is a namespace with one interface, `eth0`. What joins them has a namespace of its own, so
+that nothing is made outside them and removing them removes it all. Without delay and loss that is a
+bridge, and both ends of each link have a token bucket (`tc tbf`). With either it is a relay
+(relay.c), so the kernel needs no netem; tests can then also break the line, through `Lab.relay`.
+Needs root, and for the relay a C compiler.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import ctypes
 import json
+import math
 import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any
 
 import jobs
+from relay import Relay
 
 from thinwire.base import units
-from thinwire.base.link import Link
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire_cli.signals import run_program, signals_deferred
 
@@ -43,8 +49,9 @@ RENO = "net.ipv4.tcp_congestion_control=reno"
 machines are set to, sends next to nothing for 0.2 s every 10 s, to see how long the way is."""
 ABOUT = "Reno, buckets of 0.5 ms up to 200 Mbit/s and of 4 ms above"
 """What every host of a lab has; results that say another were measured in an earlier one."""
-TOOLS = {"ip": "iproute2", "tc": "iproute2", "sysctl": "procps"}
-"""What a lab calls, and the package that has it."""
+TOOLS = {"ip": "iproute2", "tc": "iproute2", "sysctl": "procps", "cc": "gcc"}
+"""What a lab calls, and the package that has it. Only the relay needs `cc`."""
+CLONE_NEWNET = 0x40000000
 
 
 @dataclass(frozen=True)
@@ -52,7 +59,8 @@ class Traffic:
     """What went over the interfaces while a job ran, and what it says it framed.
 
     Args:
-        sent: bytes that left each host, Ethernet headers in.
+        sent: bytes that left each host, with headers. On a relay the interface counts one IP and
+            TCP header for up to 64 KiB, and no Ethernet.
         received: bytes that came to each host.
         framed: bytes of frames that each rank says it sent; None where it says nothing.
     """
@@ -82,16 +90,30 @@ class Lab:
         hosts: how many.
         rate: bits per second of each link, each way; None for unshaped.
         burst: seconds of it that pass at once after a pause. None for 0.5 ms, and for 4 ms above
-            200 Mbit/s: timers that fire late would leave a fast line idle.
+            200 Mbit/s: timers that fire late would leave a fast line idle. A relay has no burst.
+        trip: seconds of a round trip between two hosts. Any value, also 0, joins them by a relay.
+        loss: the share of packets of up to 1500 bytes that the relay drops at random, each way.
+        seed: decides which of each host's packets are lost.
+        congestion: TCP's congestion control between hosts: "reno", "cubic" or "bbr".
+        rmem: the most bytes of a socket's receive buffer (tcp_rmem); None for this machine's.
+        wmem: the same for its send buffer (tcp_wmem). Linux has 4 MiB, and a stream carries at
+            most that in a round trip.
 
     Raises:
-        ConfigError: this is no root's process, a tool is not installed, or there are more hosts
-            than addresses.
+        ConfigError: this is no root's process, a tool is not installed, there are more hosts
+            than addresses, or the trip or the loss is impossible.
     """
 
     hosts: int
     rate: float | None
     burst: float | None = None
+    _: KW_ONLY
+    trip: float | None = None
+    loss: float = 0.0
+    seed: int = 0
+    congestion: str = "reno"
+    rmem: int | None = None
+    wmem: int | None = None
 
     def __post_init__(self) -> None:
         if not 1 <= self.hosts <= MOST_HOSTS:
@@ -99,13 +121,19 @@ class Lab:
                 f"{self.hosts} hosts do not fit the {MOST_HOSTS} addresses of {NET}.0/24; "
                 "write --hosts 4"
             )
+        if not 0 <= (self.trip or 0) < math.inf:
+            raise ConfigError(f"trip={self.trip} is no time in seconds; write trip=0.15")
+        if not 0 <= self.loss < 1:
+            raise ConfigError(f"a loss of {self.loss:g} is no share below 1; write 0.001 for 0.1 %")
+        self._relayed = self.trip is not None or self.loss > 0
+        self._relay: Relay | None = None
         if sys.platform != "linux" or os.geteuid() != 0:
             raise ConfigError(
                 "network namespaces need root on Linux: run it with sudo; without root, "
                 "`thinwire demo --link 100mbit,20ms` holds traffic to a line, too"
             )
         for tool in TOOLS:
-            if shutil.which(tool) is None:
+            if shutil.which(tool) is None and (tool != "cc" or self._relayed):
                 raise _missing(tool)
         self.names = [f"{PREFIX}-{os.getpid()}-{i}" for i in range(self.hosts)]
         self.switch = f"{PREFIX}-{os.getpid()}-switch"
@@ -130,6 +158,9 @@ class Lab:
         """
         failed: list[ThinwireError] = []
         with signals_deferred():
+            if self._relay is not None:
+                self._relay.close()
+                self._relay = None
             for name in (*self.names, self.switch):
                 try:
                     remove(name)
@@ -137,6 +168,34 @@ class Lab:
                     failed.append(error)
         if failed:
             raise failed[0]
+
+    @property
+    def relay(self) -> Relay:
+        """The relay, which cuts lines, drops large packets and forgets idle connections.
+
+        Raises:
+            ConfigError: the lab is not up, or its hosts are on a bridge.
+        """
+        if self._relay is None:
+            raise ConfigError("this lab has no relay running; write `with Lab(2, None, trip=0.0)`")
+        return self._relay
+
+    def address(self, host: int) -> str:
+        """Returns the IP address of a host."""
+        return f"{NET}.{host + 1}"
+
+    def socket(self, host: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
+        """Returns a new socket of a host, for use in this process."""
+
+        def make() -> socket.socket:
+            with Path("/run/netns", self.names[host]).open() as namespace:
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
+                    raise OSError(ctypes.get_errno(), f"cannot enter {self.names[host]}")
+            return socket.socket(socket.AF_INET, kind)
+
+        # Only the thread that enters a namespace is in it, and a socket stays where it was made.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(make).result()
 
     def job(
         self,
@@ -146,6 +205,7 @@ class Lab:
         limit: float | None = None,
         log: Path | None = None,
         each: int = 1,
+        meanwhile: Callable[[], object] = lambda: None,
     ) -> Traffic:
         """Runs a job on all hosts, and returns what went over the wire.
 
@@ -157,6 +217,8 @@ class Lab:
             limit: seconds after which it is given up.
             log: where what the processes say is appended; by default it is shown.
             each: processes of each host. What they tell each other does not pass eth0.
+            meanwhile: is called once all processes are started, for example to break the line.
+                `limit` counts from its return.
 
         Raises:
             JobFailed: a process failed, or they took too long; the others are ended.
@@ -169,12 +231,15 @@ class Lab:
                         given = {**environment, "NETLAB_REPORT": folder}
                         for started in self._start(host, each, command, given, torchrun, log):
                             running.append(started)
+                    meanwhile()
                     jobs.wait(running, limit)
             finally:
                 # torchrun's workers have sessions of their own.
                 with signals_deferred():
                     for name in self.names:
                         clear(name)
+                if self._relay is not None:
+                    self._relay.packets()  # If the relay has died, that is why the job failed.
             after = [self.counters(name) for name in self.names]
             framed = [
                 _framed([Path(folder) / f"{host * each + local}.json" for local in range(each)])
@@ -188,27 +253,60 @@ class Lab:
         return _counters(_ip("netns", "exec", name, "cat", "/proc/net/dev"), "eth0")
 
     def _raise(self) -> None:
-        _ip("netns", "add", self.switch)
+        for name in (self.switch, *self.names):
+            _ip("netns", "add", name)
+        if self._relayed:
+            self._join_by_relay()
+        else:
+            self._join_by_bridge()
+        for host, name in enumerate(self.names):
+            _ip("-n", name, "addr", "add", f"{self.address(host)}/24", "dev", "eth0")
+            _ip("-n", name, "link", "set", "eth0", "up")
+            _ip("-n", name, "link", "set", "lo", "up")
+            self._set_tcp(name)
+
+    def _join_by_bridge(self) -> None:
         _ip("-n", self.switch, "link", "add", "switch", "type", "bridge")
         _ip("-n", self.switch, "link", "set", "switch", "up")
         for host, name in enumerate(self.names):
             port = f"port{host}"
-            _ip("netns", "add", name)
             _ip(
                 "link", "add", "eth0", "netns", name, "type", "veth",
                 "peer", "name", port, "netns", self.switch,
             )  # fmt: skip
             _ip("-n", self.switch, "link", "set", port, "master", "switch", "up")
-            _ip("-n", name, "addr", "add", f"{NET}.{host + 1}/24", "dev", "eth0")
-            _ip("-n", name, "link", "set", "eth0", "up")
-            _ip("-n", name, "link", "set", "lo", "up")
-            _ip("netns", "exec", name, "sysctl", "-qw", RENO)
             if self.rate is not None:
                 burst = self.burst or (0.0005 if self.rate <= 2e8 else 0.004)
                 burst = max(6_000, int(self.rate / 8 * burst))
                 bucket = ["rate", f"{self.rate:.0f}bit", "burst", f"{burst}b", "latency", "100ms"]
                 for where, device in ((name, "eth0"), (self.switch, port)):
                     _tc("-n", where, "qdisc", "add", "dev", device, "root", "tbf", *bucket)
+
+    def _join_by_relay(self) -> None:
+        trip = self.trip or 0.0
+        self._relay = Relay(self.switch, self.hosts, self.rate, trip, self.loss, self.seed)
+        for host, name in enumerate(self.names):
+            # The long queue holds what a host sends while the relay waits for a core.
+            moved = ["netns", name, "name", "eth0", "txqueuelen", "10000"]
+            _ip("-n", self.switch, "link", "set", f"port{host}", *moved)
+
+    def _set_tcp(self, name: str) -> None:
+        settings = [RENO]
+        if self.rmem is not None:
+            settings.append(f"net.ipv4.tcp_rmem=4096 {min(131072, self.rmem)} {self.rmem}")
+        if self.wmem is not None:
+            settings.append(f"net.ipv4.tcp_wmem=4096 {min(16384, self.wmem)} {self.wmem}")
+        _ip("netns", "exec", name, "sysctl", "-qw", *settings)
+        # A route takes any control that the kernel has; a namespace's default only some.
+        route = [f"{NET}.0/24", "dev", "eth0", "congctl", self.congestion]
+        try:
+            _ip("-n", name, "route", "replace", *route)
+        except ThinwireError as error:
+            have = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
+            raise ConfigError(
+                f"the congestion control {self.congestion!r} was refused ({error}); this kernel "
+                f"has {', '.join(have)}"
+            ) from None
 
     def _start(
         self, host: int, each: int, command: Sequence[str], environment: dict[str, str],
@@ -237,12 +335,6 @@ class Lab:
                 raise
             # What broke first is raised, and this said beside it.
             print(f"netlab: not removed: {left}", file=sys.stderr)
-
-
-def line() -> Link | None:
-    """Returns the delay that this job's lab asks its programs to add, as a link; None for none."""
-    delay = os.environ.get("NETLAB_DELAY")
-    return None if delay is None else Link(None, units.seconds(delay))
 
 
 def report(**said: Any) -> None:
@@ -331,7 +423,9 @@ def main() -> int:
     run.add_argument("--hosts", type=int, default=4)
     run.add_argument("--each", type=int, default=1, help="processes of each host")
     run.add_argument("--rate", default="100mbit", help="of each link, each way; or unlimited")
-    run.add_argument("--delay", help="one way, by our own paced link: for programs that use line()")
+    run.add_argument("--delay", help="of every packet, one way: half a round trip")
+    run.add_argument("--loss", default="0", help="share of packets lost, each way: 0.1%% or 0.001")
+    run.add_argument("--congestion", default="reno", help="TCP's control: reno, cubic or bbr")
     run.add_argument("--plain", action="store_true", help="set torchrun's variables without it")
     run.add_argument("script", nargs=argparse.REMAINDER, metavar="-- SCRIPT ...")
     commands.add_parser("sweep", help="remove what a lab that was killed has left")
@@ -344,14 +438,11 @@ def main() -> int:
         script = said.script[1:] if said.script[:1] == ["--"] else said.script
         if not script:
             raise ConfigError("nothing to run; write: lab.py run --hosts 4 -- train.py")
-        environment = {}
-        if said.delay is not None:
-            units.seconds(said.delay)
-            environment["NETLAB_DELAY"] = said.delay
-            print(f"delay {said.delay}: by the paced link of programs that ask line()")
+        trip = None if said.delay is None else 2 * units.delay(said.delay)
         rate = None if said.rate == "unlimited" else units.rate(said.rate)
-        with Lab(said.hosts, rate) as lab:
-            traffic = lab.job(script, environment, torchrun=not said.plain, each=said.each)
+        loss = units.share(said.loss)
+        with Lab(said.hosts, rate, trip=trip, loss=loss, congestion=said.congestion) as lab:
+            traffic = lab.job(script, {}, torchrun=not said.plain, each=said.each)
         print("\n".join(traffic.lines()))
 
     return run_program("netlab", work, "all hosts are removed")

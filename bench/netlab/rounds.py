@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from lab import line, own_counters, report
+from lab import own_counters, report
 from torch import nn
 
 import thinwire as tw
@@ -152,12 +152,10 @@ def timed(method: str, said: argparse.Namespace) -> dict[str, Any]:
     torch.manual_seed(0)
     model = Weights(said.params, said.matrices)
     d = sum(weight.numel() for weight in model.w)
-    delay = line()
-    group = None if delay is None else tw.Paced(delay)
     optimizer: Any
     if method in METHODS:
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
-        optimizer = tw.LocalSGD(model, inner, group=group, **METHODS[method])
+        optimizer = tw.LocalSGD(model, inner, **METHODS[method])
     else:
         optimizer = Peer(method, model)
     # The planner's model of coding is that of one vector.

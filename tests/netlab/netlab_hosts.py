@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -45,6 +46,12 @@ def needs_root(test):
     """
     skip = pytest.mark.skipif(not CAN_MAKE_NAMESPACES, reason="needs root, ip netns and tc")
     return skip(pytest.mark.xdist_group("netlab")(test))
+
+
+def needs_relay(test):
+    """Marks a test that starts a lab with delay or loss."""
+    able = shutil.which("cc") is not None and Path("/dev/net/tun").exists()
+    return pytest.mark.skipif(not able, reason="needs cc and /dev/net/tun")(needs_root(test))
 
 
 def popen(*command, **options):
