@@ -98,6 +98,15 @@ def test_fewer_bytes_compares_the_busiest_link_with_ddps(page: Path, tmp_path: P
     assert "uplink figure" in page.read_text()
 
 
+def test_ddps_link_is_the_logs_own_where_it_has_one(tmp_path: Path) -> None:
+    with RunLog("case", 0, {"workers": 4}, tmp_path / "a.jsonl", parameters=1000) as log:
+        log.write("evaluation", step=10, loss=0.1, busiest_link=640, ddp_link=32_000)
+    (series,) = next(iter(tasks_of(read_runs([tmp_path])[0]).values()))
+    assert series.fewer_than_ddp == 50
+    assert report(tmp_path / "a.jsonl", "-o", tmp_path / "r.html") == 0
+    assert not re.search("ddp.link", (tmp_path / "r.html").read_text())
+
+
 def test_the_page_asks_for_nothing_outside_itself(page: Path) -> None:
     text = page.read_text()
     links = re.findall(r'(?:src|href)="([^"]*)"', text)

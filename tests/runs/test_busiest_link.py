@@ -11,7 +11,12 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans
 from thinwire.compress import compressor_of
 from thinwire.exchange.traffic import Sizes
+from thinwire.replica.membership import Membership
+from thinwire.replica.shared_link import link_of
+from thinwire.replica.site import Site
 from thinwire.replica.summary import expected_bytes
+from thinwire.transport import Alone, CommStep, Send
+from thinwire.wire.frame import HEADER, Address, Kind, seal
 
 D, H = 20_000, 4
 
@@ -63,7 +68,7 @@ def test_counts_of_a_release_go_on_to_the_same_figure() -> None:
     whole = workers(2, tw.Ring(), rounds=3).workers[0].stats
     saved = workers(2, tw.Ring()).workers[0].stats.state_dict()
     released = {"framed", "sent", "received", "reduced", "lost", "repairs", "rounds", "gradients"}
-    assert saved.keys() == {*released, "spared", "program", "unknown"}
+    assert saved.keys() == {*released, "spared", "program", "stayed", "unknown"}
     saved = {name: saved[name] for name in released}
     again = workers(2, tw.Ring(), rounds=0)
     again.workers[0].stats.load_state_dict(saved)
@@ -81,6 +86,23 @@ def test_without_a_fixed_number_of_peers_nothing_is_claimed_of_ddp(N: int) -> No
     assert stats.fewer_than_ddp is None
     assert "DDP" not in repr(stats)
     assert repr(stats).endswith("the papers' uplink figure is 320x")
+
+
+def test_a_machine_s_link_leaves_out_what_stays_and_adds_the_other_ranks() -> None:
+    stats, frame = Stats(), seal(Kind.UPDATE, Address(0, 0, 0), bytes(1000 - HEADER))
+    stats.shared = link_of(Membership(Alone(), 0, 4, machines=(0, 0, 1, 1)), 1.0)
+    stats.asked(CommStep(tuple(Send(to, frame, 1000) for to in (1, 2, 3))), 0)
+    stats.count_program(600)
+    assert stats.crossed() == [2000, 0, 300]
+    stats.count_link([5000, 100, 600])
+    stats.count_round(1000, 4, 8)
+    assert (stats.link, stats.ddp_link, stats.sent.total()) == (5600, 4000 * 13, 3000)
+    assert "The link of this machine's 2 ranks carried 9.29 times fewer" in repr(stats)
+
+
+def test_on_one_machine_each_rank_has_a_link_of_its_own() -> None:
+    members = Membership(Alone(), 0, 2, machines=(0, 0), site=Site(0, 2))
+    assert link_of(members, 2.0) == Stats().shared
 
 
 DEFAULT = tw.qsparse_local_sgd()["compressor"]

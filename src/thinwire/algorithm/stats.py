@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from thinwire.base.busiest import fewer_or_more, format_times, ring_bytes, times_fewer
+from thinwire.base.busiest import SharedLink, fewer_or_more, format_times, ring_bytes, times_fewer
 from thinwire.base.host import Bytes
 from thinwire.base.units import format_size
 from thinwire.exchange.bound import HELD
@@ -25,7 +25,7 @@ UP = (
 )
 DOWN = (Kind.REPLY.name, Kind.MEAN.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
 LOST = "LOST"
-NOT_SUMS = ("shares", "held", "witness", "_d", "_N", "_model")
+NOT_SUMS = ("shares", "held", "witness", "shared", "_others", "_d", "_N", "_model")
 PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}
 
 
@@ -42,8 +42,9 @@ counted, from 0 to 1, and for how many rounds in a row."""
 class Stats:
     """Counts the frames of one worker; every figure is a sum of `len(frame)`.
 
-    A worker knows only its own `link`. The run's figure is that of the busiest worker; see
-    `thinwire.base.busiest`. Each rank of a site counts its own part of the link.
+    The attributes count this rank's frames. `link`, `ddp_link` and the text are those of the link
+    that it shares with the other ranks of its machine. The run's figure is that of the busiest
+    link; see `thinwire.base.busiest`.
 
     Attributes:
         framed: bytes of the frames this worker made, by kind. As in the papers, each frame counts
@@ -59,6 +60,9 @@ class Stats:
         spared: by how many bytes DDP's gradients would have been smaller than that, since they
             are sparse or have 16 bits.
         program: bytes that the program's own collectives have put on this worker's link.
+        stayed: the bytes of "sent", "received" and "program" that did not cross the link, or that
+            another rank counts for it.
+        shared: with which ranks this one shares its link.
         unknown: above 0 if the program's or DDP's bytes cannot be told, so that no ratio is given.
         shares: the share with which each rank's update counted in the last round, if there is a
             bound.
@@ -71,6 +75,8 @@ class Stats:
         self.framed: Counter[str] = Counter()
         self.sent: Counter[str] = Counter()
         self.received: Counter[str] = Counter()
+        self.stayed: Counter[str] = Counter()
+        self.shared, self._others = SharedLink(), [0, 0, 0]
         self.reduced = 0
         self.lost = 0
         self.repairs = 0
@@ -97,14 +103,42 @@ class Stats:
         self.spared += (4 * d - gradient) * local_steps
         self._d, self._N = d, N
 
-    def count_program(self, size: int) -> None:
-        """Counts bytes that the program itself has put on the link."""
+    def count_program(self, size: int, sharing: int | None = None) -> None:
+        """Counts bytes that a collective of the program has put on this rank's link.
+
+        Args:
+            size: the bytes.
+            sharing: how many ranks on this link take part, for all of which a ring passes it once;
+                None for all on it, 0 if the collective reaches no other machine.
+        """
         self.program += size
+        self._count_once("program", size, self.shared.ranks if sharing is None else sharing)
 
     def add_start(self, start: Stats) -> None:
-        """Adds the frames that the worker has exchanged before these counters were made."""
+        """Adds the frames of a broadcast among all ranks, from before these counters were made."""
         self.sent.update(start.sent)
         self.received.update(start.received)
+        self._count_once("sent", start.sent.total(), self.shared.ranks)
+        self._count_once("received", start.received.total(), self.shared.ranks)
+
+    def _count_once(self, way: str, size: int, sharing: int) -> None:
+        if sharing != 1:
+            self.stayed[way] += size - (size // sharing if sharing else 0)
+
+    def crossed(self) -> list[int]:
+        """Returns what this rank has put on the link: bytes sent, received, and the program's."""
+        ring = ring_bytes(self.reduced, self._N or self.shared.workers)
+        out, back = (ring * crosses for crosses in self.shared.ring)
+        return [
+            self.sent.total() - self.stayed["sent"] + out,
+            self.received.total() - self.stayed["received"] + back,
+            self.program - self.stayed["program"],
+        ]
+
+    def count_link(self, crossed: Sequence[int]) -> None:
+        """Takes the sum of `crossed` over all ranks that share the link, this one included."""
+        if self.shared.ranks > 1:
+            self._others = [a - b for a, b in zip(crossed, self.crossed(), strict=True)]
 
     def claim_nothing(self) -> None:
         """Notes that this run cannot be compared with DDP."""
@@ -112,26 +146,29 @@ class Stats:
 
     @property
     def link(self) -> int:
-        """Bytes on this worker's link: those sent or those received, whichever are more.
+        """Bytes on this machine's link: those sent or those received, whichever are more.
 
         Start-up and the program's own collectives are included. An all-reduce counts as a ring's.
+        The other ranks of the machine count with what they had sent by the end of the last round.
         """
-        return max(self._both_ways()) + self.program
+        sent, received, program = self.on_link()
+        return max(sent, received) + program
 
-    def _both_ways(self) -> tuple[int, int]:
-        ring = ring_bytes(self.reduced, self._N)
-        return sum(self.sent.values()) + ring, sum(self.received.values()) + ring
+    def on_link(self) -> list[int]:
+        """Returns `crossed` of all ranks together that share this one's link."""
+        return [a + b for a, b in zip(self.crossed(), self._others, strict=True)]
 
     @property
     def ddp_link(self) -> int:
-        """Bytes that DDP would have put on this worker's link in as many steps.
+        """Bytes that DDP would have put on this machine's link in as many steps.
 
         It is 0 until this process has finished a round, and if the number of workers is not fixed:
         with a hub, a bucket or a quorum.
         """
         if self._N < 2:
             return 0
-        return self._model + ring_bytes(self.gradients - self.spared, self._N)
+        own = self._model + ring_bytes(self.gradients - self.spared, self._N)
+        return own if self.shared.site == 1 else round(own * self.shared.replica)
 
     @property
     def fewer_than_ddp(self) -> float | None:
@@ -158,6 +195,8 @@ class Stats:
         for post in ask.sends:
             if post.to != rank:
                 self.sent[category_of(post.frame)] += len(post.frame)
+                if post.to in self.shared.near:
+                    self.stayed["sent"] += len(post.frame)
 
     def answered(self, ask: GroupOp, answer: CommResult, rank: int) -> None:
         """Counts what the answer to a request brings."""
@@ -166,6 +205,8 @@ class Stats:
             for take, frame, kind in zip(ask.recvs, answer, kinds, strict=True):
                 if take.source != rank:
                     self.received[kind] += len(frame)
+                    if take.source in self.shared.near:
+                        self.stayed["received"] += len(frame)
                 if self.witness is not None:
                     self.witness(frame, False)
             self.lost += kinds.count(LOST)
@@ -192,20 +233,20 @@ class Stats:
         return self.gradients / max(self.uplink + self.reduced, 1)
 
     def __repr__(self) -> str:
-        sent, received = map(format_size, self._both_ways())
+        *both, program = self.on_link()
+        sent, received = map(format_size, both)
         text = f"{self.rounds} round{'s' * (self.rounds != 1)}: sent {sent}, received {received}"
-        own = f" The program's own collectives added {format_size(self.program)}." * bool(
-            self.program
-        )
+        own = f" The program's own collectives added {format_size(program)}." * bool(program)
         if self.unknown:
             return f"{text}.{own} What this saves against DDP is not known"
         if (times := self.fewer_than_ddp) is not None:
             return (
-                f"{text}, start-up included.{own} This worker's link carried "
+                f"{text}, start-up included.{own} {self.shared} carried "
                 f"{fewer_or_more(times)} ({format_size(self.ddp_link)} each way)"
             )
+        whose = "worker" if self.shared.site == 1 else "rank"
         return (
-            f"{text}. This worker's own updates were {format_size(self.uplink + self.reduced)}: "
+            f"{text}. This {whose}'s own updates were {format_size(self.uplink + self.reduced)}: "
             f"the papers' uplink figure is {format_times(self.fewer)}x"
         )
 

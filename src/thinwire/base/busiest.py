@@ -1,18 +1,25 @@
 """What "fewer bytes than DDP" means, in every log, report, plan and benchmark.
 
-    a worker's link   the bytes that it sent or those that it received, whichever are more
-    the busiest link  the largest of these among all workers; a master or hub counts as one
+    a machine's link  the bytes that its ranks sent to other machines, or those that they received
+                      from there, whichever are more
+    the busiest link  the largest of these among all machines; a master or hub counts as one
     DDP's link        4 d + steps x 2 (N - 1) / N x 4 d
     times fewer       DDP's link / the busiest link
 
 A link carries both directions at once, and a round ends when the busiest link is done. So this
 figure, unlike a sum or a mean over workers, says how much sooner the bytes are through.
 
+The ranks of a site count as one machine. If a whole run is on one machine, as a demo or a test
+is, each rank counts as a machine.
+
 DDP sums float32 gradients by a ring all-reduce at every step, and broadcasts the model once when it
-starts. Start-up counts on both sides, as a network interface would count it. thinwire sends a first
-model only if the workers' models differ, whereas DDP by default sends it even if they are equal.
-That raises the figure by at most one part in `steps`: 4 % in three rounds of 8 steps. DDP's
-broadcast counts as one copy, the least that any way of broadcasting puts on a link.
+starts. The ring passes each machine's link once. N is the number of workers: for sites that is the
+least that DDP can send, by summing inside each site first.
+
+Start-up counts on both sides, as a network interface would count it. thinwire sends a first model
+only if the workers' models differ, whereas DDP by default sends it even if they are equal. That
+raises the figure by at most one part in `steps`: 4 % in three rounds of 8 steps. DDP's broadcast
+counts as one copy, the least that any way of broadcasting puts on a link.
 
 A live run (`Stats`) also counts the program's own collectives on its link, and not on DDP's, so
 that it claims no saving which they undo. Where DDP would send gradients sparse or in 16 bits, its
@@ -24,6 +31,38 @@ shown only under that name.
 """
 
 from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class SharedLink:
+    """With which ranks a rank shares its link; by default with none.
+
+    Args:
+        near: the workers on its machine, its own included; () if there is no other.
+        site: the number of ranks of each worker.
+        replica: how many times as many parameters a worker has as this rank's part of them.
+        workers: how many the run has; 0 if only its rounds tell.
+        ring: whether what this rank sends in a ring of all workers crosses the link, and whether
+            what it receives does.
+    """
+
+    near: tuple[int, ...] = ()
+    site: int = 1
+    replica: float = 1.0
+    workers: int = 0
+    ring: tuple[bool, bool] = (True, True)
+
+    @property
+    def ranks(self) -> int:
+        """How many ranks share the link."""
+        return max(1, len(self.near)) * self.site
+
+    def __str__(self) -> str:
+        if self.ranks == 1:
+            return "This worker's link"
+        return f"The link of this {'machine' if self.near else 'worker'}'s {self.ranks} ranks"
 
 
 def ring_bytes(n: int, N: int) -> int:

@@ -30,6 +30,7 @@ from thinwire.replica.machines import post_machine, posted_machines
 from thinwire.replica.membership import ON_SEAT, Membership, Seat
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
+from thinwire.replica.shared_link import add_up
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import compare_at_times, compare_copies
 from thinwire.runtime.finish import take_written
@@ -239,7 +240,10 @@ class ProcessGroup(Group):
             return super().keep_written(worker, written)
         if not worker.settings.in_step:
             return False
-        return worker.run_coroutine(take_written(worker, written, worker.members.place))
+        taken = worker.run_coroutine(take_written(worker, written, worker.members.place))
+        if taken:
+            worker.run_coroutine(add_up(worker.members, worker.stats, worker.round))
+        return taken
 
     def leave(self, worker: Worker) -> None:
         if callable(goodbye := getattr(worker.members.transport, "leave", None)):

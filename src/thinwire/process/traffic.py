@@ -47,6 +47,8 @@ class ProgramTraffic:
 
     def __init__(self, worker: Worker, across: Sequence[int]) -> None:
         self._worker, self._across = worker, set(across)
+        near = worker.stats.shared.near if across else ()
+        self._near = {*worker.site.ranks, *(across[rank] for rank in near)}
         self.way_out, self.named, self.heavy = LESS_OFTEN, False, False
         # Since the last step: calls, those on the default group, and bytes.
         self._calls = self._default_calls = self._bytes = 0
@@ -90,12 +92,19 @@ class ProgramTraffic:
         if not self._reaches_others(group):
             return
         size = link_bytes(method, [_size(a) for a in arguments[:2]], group.size())
-        self._worker.stats.count_program(size)
+        self._worker.stats.count_program(size, self._sharing(group))
         self._calls += 1
         self._default_calls += group is dist.group.WORLD
         self._bytes += size
         if not self.named and self._row >= IN_A_ROW - 1 and size > self._largest:
             self._largest, self._line = size, _calling_line()
+
+    def _sharing(self, group: dist.ProcessGroup) -> int:
+        """Returns how many ranks of a group share this one's link; 0 if it has no others."""
+        if self._worker.stats.shared.ranks == 1:
+            return 1
+        ranks = {*dist.get_process_group_ranks(group)}
+        return 0 if ranks <= self._near else len(ranks & self._near)
 
     def _reaches_others(self, group: object) -> bool:
         known = isinstance(group, dist.ProcessGroup) and is_known(group)

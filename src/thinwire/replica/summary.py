@@ -17,6 +17,7 @@ from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Timed
 from thinwire.base.units import format_size
 from thinwire.compress import ByTensor, Compressor, TwoLevel
 from thinwire.replica.settings import Settings
+from thinwire.replica.site import Named, Site
 from thinwire.wire.frame import HEADER
 
 LOG = logging.getLogger("thinwire")
@@ -32,6 +33,12 @@ class Summarized(Protocol):
     def spans(self) -> Spans: ...
 
     @property
+    def site(self) -> Site: ...
+
+    @property
+    def named(self) -> Named: ...
+
+    @property
     def anchor(self) -> Tensor: ...
 
     @property
@@ -40,9 +47,14 @@ class Summarized(Protocol):
 
 def announce(run: Summarized, workers: str) -> Summary:
     """Logs what `workers`, such as "4 workers", are about to send, and later what they sent."""
-    settings, d = run.settings, run.spans.d
+    settings, d = run.settings, sum(p.numel() for _, p in run.named)
     when, C = round_length(settings.H), settings.compressor
-    first, later = (format_size(expected_bytes(c, run.spans)) for c in (C.in_round(0), C.settled))
+    # Each rank of a site sends the update of its part.
+    parts = d / max(1, run.spans.d)
+    sizes = (round(parts * expected_bytes(c, run.spans)) for c in (C.in_round(0), C.settled))
+    first, later = map(format_size, sizes)
+    if run.site.size > 1:
+        workers += f" of {run.site.size} ranks each"
     size = later if first == later else f"{first}, falling to {later} by round {C.changes[-1]}"
     about = "up to" if _may_shrink_much(C, run.spans) else "about"
     LOG.info(

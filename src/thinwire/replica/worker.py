@@ -36,6 +36,7 @@ from thinwire.replica.parameters import (
     summed,
 )
 from thinwire.replica.settings import OWNER, Settings
+from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Named, Site, fail_together
 from thinwire.replica.statistics import shared_buffers
 from thinwire.replica.summary import Summary, announce
@@ -201,6 +202,8 @@ class Worker:
     def lay_out(self, named: Named) -> None:
         """Sets the tensors that the rounds move from now on."""
         settings, spans = self.settings, self.site.spans(named)
+        whole = sum(p.numel() for _, p in named)
+        self.stats.shared = link_of(self.members, whole / max(1, spans.d))
         check_length(spans.sizes, settings.fragments)
         settings.exchange.check(settings.compressor, spans)
         self.spans: Spans = spans
@@ -324,7 +327,7 @@ class Worker:
         """Returns the bytes of this rank's part of the model, and of a gradient, as DDP sends."""
         for _, p in self.named:
             if p.grad is not None and p.grad.is_sparse:
-                self._sparse[id(p)] = flat.sparse_bytes(p.grad)
+                self._sparse[id(p)] = flat.sparse_bytes(p.grad) // self.site.size
         each = [(p, n) for (_, p), n in zip(self.named, self.spans.sizes, strict=True)]
         gradient = (
             self._sparse.get(id(p), n * min(p.element_size(), self._widest)) for p, n in each

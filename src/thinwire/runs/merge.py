@@ -318,7 +318,7 @@ PLACES = ("step", "epoch", "round")
 """Keys that give a line's place in a run, the most reliable first."""
 BYTES = ("uplink", "sent", "busiest_link")
 """Keys of an evaluation that count bytes from the start of a run."""
-COUNTS = (*BYTES, "received", "bits", "seconds", "link_seconds", "tokens", "epoch")
+COUNTS = (*BYTES, "received", "ddp_link", "bits", "seconds", "link_seconds", "tokens", "epoch")
 """Keys of an evaluation whose values only grow."""
 CLASSES = ("header", "index", "scale", "value")
 """Keys of a round whose values only grow: bytes so far by class."""

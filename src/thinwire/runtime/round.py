@@ -47,6 +47,7 @@ from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
 from thinwire.outer import Outer
 from thinwire.replica.membership import Place
+from thinwire.replica.shared_link import added, of_machine
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
 from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
@@ -504,16 +505,19 @@ class Round:
     def _of_site(self, report: RoundReport) -> CommCoroutine[RoundReport]:
         """Returns one report for all ranks of this site together, the same on each of them.
 
-        Price: 2 steps of about a hundred bytes inside the site.
+        It also adds up the bytes of the ranks that share a link.
+
+        Price: 2 steps of about a hundred bytes inside the site, and 2 among a machine's workers.
         """
         worker = self.worker
-        if worker.site.size == 1:
-            return report
+        crossed = yield from of_machine(worker.members, worker.stats, report.round)
         # Sent under the finished round's number, so that nobody takes it for one of the next round.
-        own, at = report.counts(), replace(worker.at_site, round=report.round)
+        at = replace(worker.at_site, round=report.round)
+        own = {**report.counts(), "crossed": crossed}
         infos = yield from all_in_site(own, worker.site, at)
         if any(info.keys() != own.keys() for info in infos):
             raise FrameError(f"in this site, round {report.round}: a rank's counts cannot be read")
+        worker.stats.count_link(added(infos))
         return report.of_all(infos)
 
     def apply(self) -> None:

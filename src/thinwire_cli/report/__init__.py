@@ -92,9 +92,9 @@ def _check_matplotlib() -> None:
 DARK = ("#e8e8e8", "#6cb6ee", "#ff9d5c", "#3fd0a0", "#efa6cf", "#e0c04a", "#9fd0f5", "#c79be6")
 NOTHING = "-"
 COLUMNS = {
-    "busiest link": "the most bytes that one worker sent or received, start-up included",
+    "busiest link": "the most bytes that one machine sent or received, start-up included",
     "fewer bytes": "how many times fewer bytes that is than on each link of DDP, which all-reduces "
-    "float32 gradients over a ring at every step",
+    "gradients over a ring at every step",
     "all traffic": "every byte that a worker or master sent, with copies and replies",
     "uplink": "the updates of all workers, each counted once",
     "papers' uplink figure": "how many times smaller the uplink is than a float32 gradient of each "

@@ -34,7 +34,9 @@ NORMS = {
     "staleness": "Staleness: updates of others that a worker had not received",
 }
 """What is drawn along local steps where it was measured."""
-NO_METRIC = {*AXES, *NORMS, "t", "event", "method", "round", "rounds", "tokens", "setup"}
+NO_METRIC = {
+    *AXES, *NORMS, "t", "event", "method", "round", "rounds", "tokens", "setup", "ddp_link",
+}  # fmt: skip
 PERCENT = ("accuracy", "test_error", "top1", "top5", "error")
 FIRST = ("test_error", "accuracy", "top1", "bits_per_byte", "loss")
 """Metrics that a reader asks for first."""
@@ -153,7 +155,14 @@ class Series:
 
     @property
     def fewer_than_ddp(self) -> float | None:
-        """DDP's link over the busiest link; None if the log lacks that, d or N."""
+        """DDP's link over the busiest link; None if the log lacks what that needs.
+
+        DDP's link is the log's own figure; without one, that of float32 gradients by d and N.
+        """
+        links, ddp = self.last("busiest_link"), self.last("ddp_link")
+        # An edited log may hold anything, and the ratio must stay a finite number.
+        if len(links) == len(ddp) > 0 and all(1 <= n < 2**63 for n in (*links, *ddp)):
+            return times_fewer(mean(links), mean(ddp))
         if (found := self._at_end("busiest_link")) is None:
             return None
         d, N, steps, link = found

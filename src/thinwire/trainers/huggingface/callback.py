@@ -267,7 +267,7 @@ class ThinwireCallback:
     def _add_rounds(self, logs: dict[str, Any]) -> None:
         if self.rounds is not None:
             stats = self.rounds.stats
-            sent = sum(stats.sent.values())
+            sent = stats.on_link()[0]
             logs |= {"rounds": self.rounds.round, "sent_megabytes": round(sent / 1e6, 3)}
             logs["link_megabytes"] = round(stats.link / 1e6, 3)
             if stats.fewer_than_ddp is not None:
