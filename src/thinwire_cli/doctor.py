@@ -72,8 +72,9 @@ def doctor(
     thinwire doctor --node-rank 0 --master-addr 192.168.1.10
     thinwire doctor --node-rank 1 --master-addr 192.168.1.10
 
-    Each says whether they reach each other, how fast the line is, and how to
-    start training there. These options are torchrun's.
+    Each says whether they reach each other, whether the MTU is right, the line's
+    speed, round trip and loss, and how to start training there. These options
+    are torchrun's.
 
     Under torchrun it tests the same lines, and shows the mesh of all ranks:
     which would be a site, whether they reach each other, and the code for it.
@@ -94,7 +95,8 @@ def doctor(
         raise typer.Exit(examine_bucket(bucket, json))
     check_options(master_addr, node_rank, launched())
     if master_addr is not None and node_rank is not None:
-        raise typer.Exit(examine_lines(node_rank, nnodes, master_addr, master_port, json))
+        address = master_addr.strip("[]")  # As an IPv6 address is written in a URL.
+        raise typer.Exit(examine_lines(node_rank, nnodes, address, master_port, json))
     if gpu:
         raise typer.Exit(examine_gpu(json or Path("thinwire-gpu.json")))
     mesh, lines = examined_mesh() if launched() else (None, None)

@@ -1,47 +1,41 @@
-"""The lines between machines: whether they reach each other, both ways, and how fast they are.
+"""The lines between machines: which tests run in which order, and what their results mean.
 
-Plain sockets, no torch: they answer within seconds, and say why a connection fails. Each machine
-listens at the address that Gloo would use there, on a port that the system chooses, as Gloo does.
+Each machine listens at the address that Gloo would use there. A test that fails ends the others,
+and all machines get the same sentence about it.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
 import socket
-import statistics
-import struct
-import sys
-import threading
-import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from thinwire.base.link import PACKET, SEGMENT
-from thinwire.errors import ConfigError
+import thinwire
+from thinwire.base.network import address_towards, interfaces
 from thinwire.version import __version__
+from thinwire_cli.interfaces import (
+    default_address,
+    interface_of,
+    nccl_takes,
+    own_address,
+    resolved_soon,
+)
+from thinwire_cli.probes import Listener, Target, failure_to_reach, measured, packet_sizes, reason
 
+T = TypeVar("T")
 AllGather = Callable[[str, Any], list[Any]]
 """`gather(name, own)` returns the values that all machines give under that name, in their order."""
-CONNECT = 5.0
-"""Seconds for a connection between two machines."""
-SILENT = 30.0
-"""Seconds without a byte after which a test connection is given up."""
-TRIPS = 15
-"""Round trips of one byte; their median is shown."""
-SECONDS = 1.0
-"""For which each direction is measured, and `TRIPS_MORE` round trips more: TCP starts slowly."""
-TRIPS_MORE = 10
-MOST_BYTES = 64_000_000
-"""That cross the line in one direction."""
-PIECE = 1 << 18
 MOST_MEASURED = 8
 """Lines whose speed is measured, one after the other; all connections are tried in any case."""
-SIOCGIFADDR = 0x8915
-"""The ioctl of Linux that asks for the IPv4 address of an interface."""
+AT_ONCE = 16
+"""Machines that one machine calls at the same time."""
+LEAST_MTU_OF_IPV6 = 1280
+"""Linux turns IPv6 off on an interface with a lower MTU."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +52,8 @@ class Machine:
         thinwire: its version.
         files: a digest of thinwire's source files.
         problem: why the others cannot reach it, where it knows that itself.
+        shadowed_by: another address of that interface, which Gloo takes if the interface is named.
+        nccl: its NCCL_SOCKET_IFNAME, if that leaves out the interface.
     """
 
     name: str
@@ -69,6 +65,13 @@ class Machine:
     thinwire: str
     files: str
     problem: str | None
+    shadowed_by: str | None = None
+    nccl: str | None = None
+
+    @property
+    def target(self) -> Target:
+        """Where it answers tests."""
+        return Target(self.address, self.port, self.key)
 
 
 def examined_lines(gather: AllGather, number: int, first: str) -> dict[str, Any]:
@@ -80,48 +83,131 @@ def examined_lines(gather: AllGather, number: int, first: str) -> dict[str, Any]
         first: the address or name of machine 0.
 
     Returns:
-        "ok"; "machines"; "problem", a sentence or None; "lines" from machine 0 to each other, with
-        "round_trip_ms" and the bits per second "to" and "from" it, headers included.
+        "ok"; "machines"; "problem", a sentence or None; "unresolved", the machines on which the
+        name of machine 0 does not lead to it; "lines" from machine 0 to each other, with
+        "round_trip_ms", the bits per second "to" and "from" it, headers included, and for both
+        directions "loss" and "counted" as in `Measured`.
     """
-    theirs = gather("address", address_towards(first) if number else None)
+    theirs = gather("route", address_towards(first) if number else None)
     # A name such as --master-addr boxa often means 127.0.1.1 on that machine itself.
-    towards = first if number else theirs[1]
-    address, problem = own_address(towards)
+    address, problem = own_address(first if number else theirs[1])
     with Listener(address) as listener:
-        own = Machine(
-            socket.gethostname(), address, interface_of(address), default_address(),
-            listener.port, listener.key, __version__, digest_of_files(), problem,
-        )  # fmt: skip
+        own = _introduced(listener.target, problem)
         machines = [Machine(**each) for each in gather("machine", asdict(own))]
-        found: dict[str, Any] = {"ok": False, "machines": [], "lines": []}
-        found["machines"] = [
-            {"name": m.name, "address": m.address, "interface": m.interface, "gloo": m.gloo}
-            for m in machines
-        ]
-        found["problem"] = next((m.problem for m in machines if m.problem), None)
-        if found["problem"] is None:
-            failures = gather(
-                "reached", [None if m == own else failure_to_reach(m) for m in machines]
-            )
-            found["problem"] = unreached(machines, failures) or other_version(machines)
-        if found["problem"] is None:
-            found["lines"] = _measured(gather, number, machines)
-            found["ok"] = True
+        knows = gather("name", not number or machines[0].address in resolved_soon(machines[0].name))
+        problem = (
+            next((m.problem for m in machines if m.problem), None)
+            or other_version(machines)
+            or unreached(machines, gather("reached", _to_each(failure_to_reach, machines, number)))
+            or too_large(machines, gather("packets", _to_each(_packets, machines, number)))
+        )
+        lines, problem = ([], problem) if problem else _measured(gather, number, machines)
         gather("done", None)  # Until then others may still call this machine.
-    return found
+    shown = ("name", "address", "interface", "gloo", "shadowed_by", "nccl")
+    return {
+        "ok": problem is None,
+        "machines": [{field: getattr(m, field) for field in shown} for m in machines],
+        "lines": lines,
+        "problem": problem,
+        "unresolved": [each for each, known in enumerate(knows) if not known],
+    }
 
 
-def _measured(gather: AllGather, number: int, machines: Sequence[Machine]) -> list[dict[str, Any]]:
-    """Returns each line's speed, one direction after the other, so that none disturbs another."""
-    lines = []
+def _introduced(at: Target, problem: str | None) -> Machine:
+    interface, nccl = interface_of(at.address), os.environ.get("NCCL_SOCKET_IFNAME")
+    first = interfaces()[interface][0] if interface else at.address
+    return Machine(
+        socket.gethostname(), at.address, interface, default_address(), at.port, at.key,
+        __version__, digest_of_files(), problem,
+        shadowed_by=None if first == at.address else first,
+        nccl=nccl if nccl and interface and not nccl_takes(nccl, [interface]) else None,
+    )  # fmt: skip
+
+
+def _to_each(
+    test: Callable[[Target], T], machines: Sequence[Machine], number: int
+) -> list[T | None]:
+    """Returns the result of a test of each other machine, and None in this one's place."""
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        return list(pool.map(lambda m: None if m is machines[number] else test(m.target), machines))
+
+
+def _packets(target: Target) -> tuple[int, int] | str | None:
+    """Returns None if full packets arrive; else `packet_sizes`, or why the line has stopped."""
+    try:
+        arrives, sent = packet_sizes(target)
+    except OSError as error:
+        return reason(error)
+    return None if arrives == sent else (arrives, sent)
+
+
+def _measured(
+    gather: AllGather, number: int, machines: Sequence[Machine]
+) -> tuple[list[dict[str, Any]], str | None]:
+    """Returns each line's figures, and why a line has stopped, or None.
+
+    One direction is measured after the other, so that none disturbs another.
+    """
+    lines: list[dict[str, Any]] = []
     for other in range(1, min(len(machines), 1 + MOST_MEASURED)):
         both = []
         for here, there in ((0, other), (other, 0)):
-            own = measured(machines[there]) if number == here else None
+            own: dict[str, Any] | str | None
+            try:
+                own = asdict(measured(machines[there].target)) if number == here else None
+            except OSError as error:
+                own = reason(error)
             both.append(gather(f"measured {here} {there}", own)[here])
-        (trip, incoming), (_, outgoing) = both
-        lines.append({"machine": other, "round_trip_ms": trip, "to": outgoing, "from": incoming})
-    return lines
+            if isinstance(both[-1], str):
+                return lines, _stopped(machines[here], machines[there], both[-1])
+        to, back = both
+        lines.append({
+            "machine": other, "round_trip_ms": min(to["round_trip_ms"], back["round_trip_ms"]),
+            "to": to["rate"], "from": back["rate"],
+            "loss": [to["loss"], back["loss"]], "counted": [to["counted"], back["counted"]],
+        })  # fmt: skip
+    return lines, None
+
+
+def _stopped(here: Machine, there: Machine, why: str) -> str:
+    return (
+        f"{here.name} connected to {there.name} at {there.address}, but then the connection "
+        f"stopped ({why}). The line loses very many packets, or a firewall or a tunnel on it cuts "
+        "connections that carry data. Check these, and run the doctor again"
+    )
+
+
+def too_large(
+    machines: Sequence[Machine], found: Sequence[Sequence[Sequence[int] | str | None]]
+) -> str | None:
+    """Returns which line drops full packets, its MTU and the way out; None where no line does.
+
+    Args:
+        machines: in their order.
+        found: of each machine, what `_packets` returned for each other one.
+    """
+    failed = [(a, b, each) for a, row in enumerate(found) for b, each in enumerate(row) if each]
+    sizes = [(*each, a, b) for a, b, each in failed if not isinstance(each, str)]
+    if not sizes:
+        return next((_stopped(machines[a], machines[b], str(why)) for a, b, why in failed), None)
+    mtu, sent, a, b = min(sizes)
+    here, there = machines[a], machines[b]
+    fact = (
+        f"the MTU is wrong: packets of up to {mtu} bytes pass from {here.name} to {there.name}, "
+        f"but TCP sends {sent}, and these vanish. Training would hang in its first round."
+    )
+    if ":" in there.address and mtu < LEAST_MTU_OF_IPV6:
+        return (
+            f"{fact} IPv6 needs an MTU of {LEAST_MTU_OF_IPV6}: make the tunnel carry that, or use "
+            f"IPv4 addresses and an MTU of {mtu} on both ends"
+        )
+    commands = (
+        f"`sudo ip link set dev {m.interface} mtu {mtu}` on {m.name} ({m.address})"
+        if m.interface
+        else f"set it to {mtu} for the interface with {m.address} on {m.name}"
+        for m in (here, there)
+    )
+    return f"{fact} Lower the MTU on both ends: {', and '.join(commands)}"
 
 
 def unreached(machines: Sequence[Machine], failures: Sequence[Sequence[str | None]]) -> str | None:
@@ -167,220 +253,11 @@ def other_version(machines: Sequence[Machine]) -> str | None:
 
 def digest_of_files() -> str:
     """Returns a digest of thinwire's own source files: commits may share a version's number."""
-    root, digest = Path(__file__).parents[1], hashlib.sha256()
-    for file in sorted(root.rglob("*.py")):
-        digest.update(f"{file.relative_to(root).as_posix()}\n".encode())
-        # Git may write other line ends on another system.
-        digest.update(file.read_bytes().replace(b"\r\n", b"\n"))
+    digest = hashlib.sha256()
+    # Not their parent folder: once installed, that holds all other packages, too.
+    for root in (Path(thinwire.__file__).parent, Path(__file__).parent):
+        for file in sorted(root.rglob("*.py")):
+            digest.update(f"{file.relative_to(root.parent).as_posix()}\n".encode())
+            # Git may write other line ends on another system.
+            digest.update(file.read_bytes().replace(b"\r\n", b"\n"))
     return digest.hexdigest()[:16]
-
-
-def address_towards(host: str) -> str:
-    """Returns this machine's address on the way to a host; sends nothing.
-
-    Raises:
-        ConfigError: the name has no address, or there is no way to it.
-    """
-    try:
-        family, _, _, _, there = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
-    except OSError as error:
-        raise ConfigError(
-            f"{socket.gethostname()} cannot resolve the name {host!r}; give --master-addr an "
-            "address, as `ip address` shows it on the first machine"
-        ) from error
-    with socket.socket(family, socket.SOCK_DGRAM) as asked:
-        try:
-            asked.connect(there)
-        except OSError as error:
-            raise ConfigError(
-                f"{socket.gethostname()} has no route to {host}: {error.strerror}. Look at its "
-                "cable, wireless network or VPN, and at the address"
-            ) from error
-        return str(asked.getsockname()[0])
-
-
-def own_address(towards: str) -> tuple[str, str | None]:
-    """Returns the address at which others reach this machine, and what is wrong with it, or None.
-
-    Args:
-        towards: the address of another machine.
-    """
-    address, wish = address_towards(towards), os.environ.get("GLOO_SOCKET_IFNAME", "")
-    if not wish:
-        return address, None
-    known, name = interfaces(), wish.split(",")[0]
-    if not known:
-        return address, None  # Not on Linux: the system does not say.
-    right = interface_of(address)
-    advice = f"; {towards} is reached by {right}: set GLOO_SOCKET_IFNAME={right} there"
-    here = f"GLOO_SOCKET_IFNAME={wish} on {socket.gethostname()}"
-    if name not in known:
-        return address, f"{here} names no interface with an IPv4 address{advice if right else ''}"
-    if known[name].startswith("127.") and not address.startswith("127."):
-        return address, f"{here} is {known[name]}, which no other machine can reach{advice}"
-    return known[name], None
-
-
-def interfaces() -> dict[str, str]:
-    """Returns the IPv4 address of each interface by its name; nothing outside of Linux."""
-    if sys.platform != "linux":
-        return {}
-    import fcntl
-
-    found = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):  # It has none.
-                request = struct.pack("256s", name.encode()[:15])
-                answer = fcntl.ioctl(asked.fileno(), SIOCGIFADDR, request)
-                found[name] = socket.inet_ntoa(answer[20:24])
-    return found
-
-
-def interface_of(address: str) -> str | None:
-    """Returns the name of the interface that has this address, where the system says so."""
-    return next((name for name, each in interfaces().items() if each == address), None)
-
-
-def default_address() -> str:
-    """Returns the address that Gloo takes where nothing names an interface.
-
-    It is what the host's name means there, if the machine has that address, and else loopback.
-    Debian and Ubuntu write 127.0.1.1 for it into /etc/hosts.
-    """
-    with contextlib.suppress(OSError):
-        for family, kind, _, _, there in socket.getaddrinfo(
-            socket.gethostname(), 0, type=socket.SOCK_STREAM
-        ):
-            with contextlib.suppress(OSError), socket.socket(family, kind) as tried:
-                tried.bind(there)
-                return str(there[0])
-    return "127.0.0.1"
-
-
-class Listener(threading.Thread):
-    """Answers the other machines' tests at an address while a `with` statement runs.
-
-    Args:
-        address: of this machine.
-
-    Attributes:
-        port: which the system chose.
-        key: what a caller must send first, so that no stranger makes it send.
-    """
-
-    def __init__(self, address: str) -> None:
-        super().__init__(name="thinwire-doctor", daemon=True)
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
-        self._socket = socket.create_server((address, 0), family=family)
-        self._socket.settimeout(0.2)  # Closing it does not wake a thread that accepts.
-        self._over = False
-        self.port, self.key = self._socket.getsockname()[1], os.urandom(8).hex()
-
-    def __enter__(self) -> Listener:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._over = True
-
-    def run(self) -> None:
-        """Is the thread's."""
-        with self._socket:
-            while not self._over:
-                with contextlib.suppress(TimeoutError):
-                    connection, _ = self._socket.accept()
-                    threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
-
-    def _answer(self, connection: socket.socket) -> None:
-        # A caller that has seen enough closes the connection.
-        with connection, contextlib.suppress(OSError):
-            connection.settimeout(SILENT)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if _exactly(connection, len(self.key)) != self.key.encode():
-                return
-            for _ in range(TRIPS):
-                connection.sendall(_exactly(connection, 1))
-            _exactly(connection, 1)
-            piece = bytes(PIECE)
-            for _ in range(MOST_BYTES // PIECE):
-                connection.sendall(piece)
-
-
-def failure_to_reach(machine: Machine) -> str | None:
-    """Returns why this machine cannot connect to another, or None where it can."""
-    try:
-        with _called(machine) as connection:
-            connection.sendall(b"?")
-            _exactly(connection, 1)
-    except OSError as error:
-        return reason(error)
-    return None
-
-
-def reason(error: OSError) -> str:
-    """Returns why a connection failed, in a few words."""
-    if isinstance(error, TimeoutError):
-        return f"no answer within {CONNECT:.0f} s"
-    # Python adds the arguments of a call in brackets.
-    return (error.strerror or str(error)).partition(" (while")[0].lower()
-
-
-def measured(machine: Machine) -> tuple[float, float]:
-    """Returns the milliseconds of a round trip, and the bits per second that come from a machine.
-
-    No more than `MOST_BYTES` cross the line, and for a few seconds at most. The first half of the
-    time is left out: TCP starts slowly, and what lies in buffers comes at once.
-    """
-    with _called(machine) as connection:
-        trips = []
-        for _ in range(TRIPS):
-            began = time.perf_counter()
-            connection.sendall(b"?")
-            _exactly(connection, 1)
-            trips.append(time.perf_counter() - began)
-        trip = statistics.median(trips)
-        long, n, marks = SECONDS + TRIPS_MORE * trip, 0, [(time.perf_counter(), 0)]
-        connection.sendall(b"!")
-        buffer = bytearray(PIECE)
-        while got := connection.recv_into(buffer):
-            n += got
-            marks.append((time.perf_counter(), n))
-            if marks[-1][0] - marks[0][0] > long:
-                break
-    return 1000 * trip, rate_of(marks)
-
-
-def rate_of(marks: Sequence[tuple[float, int]]) -> float:
-    """Returns bits per second on the wire, headers included, in the second half of the time.
-
-    Args:
-        marks: seconds, and how many bytes had come by then.
-
-    Example:
-        >>> round(rate_of([(0.0, 0), (1.0, 9_000), (2.0, 1_457_000)]))
-        12112000
-    """
-    (began, _), (ended, n) = marks[0], marks[-1]
-    at, before = next(mark for mark in marks if mark[0] >= (began + ended) / 2)
-    if at == ended:
-        at, before = marks[0]
-    return 8 * (n - before) * (1 + PACKET / SEGMENT) / max(ended - at, 1e-9)
-
-
-def _called(machine: Machine) -> socket.socket:
-    connection = socket.create_connection((machine.address, machine.port), CONNECT)
-    connection.settimeout(SILENT)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connection.sendall(machine.key.encode())
-    return connection
-
-
-def _exactly(connection: socket.socket, n: int) -> bytes:
-    got = b""
-    while len(got) < n:
-        piece = connection.recv(n - len(got))
-        if not piece:
-            raise ConnectionError("the other machine closed the connection")
-        got += piece
-    return got

@@ -11,6 +11,8 @@ from thinwire.errors import ConfigError
 PARAMS, STEP = 100_000_000, 0.5
 """The doctor does not know your model, so it shows settings for this one: a small language model,
 and the seconds of a step on one GPU."""
+HARMFUL_LOSS = 0.002
+"""The share of lost packets from which on the report says what it costs."""
 
 
 def show_lines(found: dict[str, Any], number: int, address: str, port: int, ranks: int = 1) -> None:
@@ -24,36 +26,34 @@ def show_lines(found: dict[str, Any], number: int, address: str, port: int, rank
         ranks: processes of each machine.
     """
     from rich.console import Console
-    from rich.table import Table
+    from rich.text import Text
 
     machines = found["machines"]
-    lines = Table.grid(padding=(0, 2))
-    lines.add_column(style="dim", no_wrap=True)
-    lines.add_column()
+    rows = []
     for each, machine in enumerate(machines):
         where = f" ({machine['interface']})" if machine["interface"] else ""
         here = ", this one" if each == number else ""
-        lines.add_row(f"machine {each}", f"{machine['name']}, {machine['address']}{where}{here}")
+        rows.append((f"machine {each}", f"{machine['name']}, {machine['address']}{where}{here}"))
     if found["problem"]:
-        lines.add_row("connection", f"FAILED: {found['problem']}")
+        rows.append(("connection", f"FAILED: {found['problem']}"))
     else:
-        lines.add_row("connection", "ok: they reach each other, both ways")
+        rows.append(("connection", "ok: they reach each other, both ways, and full packets pass"))
     for line in found["lines"]:
-        lines.add_row("speed", speed(line))
+        rows.append(("speed", speed(line)))
+        rows.append(("loss", loss(line)))
     if len(machines) - 1 > len(found["lines"]) > 0:
-        lines.add_row("", "the lines to further machines were not measured")
+        rows.append(("", "the lines to further machines were not measured"))
+    if found["unresolved"]:
+        rows.append(("names", unresolved(found)))
     console = Console(highlight=False)
-    console.print(lines, markup=False, soft_wrap=True)
+    for label, text in rows:
+        # The terminal wraps these: a command in them can be copied in one piece.
+        console.print(Text.assemble((f"{label:12}", "dim"), text), soft_wrap=True)
     if found["ok"]:
         own = machines[number]
         console.print(f"\nStart training on {own['name']} with:", markup=False)
         _print_code(console, command(found, number, address, port, ranks))
-        if own["gloo"] != own["address"] and own["interface"]:
-            why = (
-                f"Without GLOO_SOCKET_IFNAME torch would use {own['gloo']}, because the hostname "
-                f"{own['name']} resolves to it. The other machines cannot reach that address."
-            )
-            console.print(textwrap.fill(why, 78), markup=False)
+        console.print("\n".join(textwrap.fill(note, 78) for note in notes(own)), markup=False)
         text, code, plan = settings(found, ranks)
         console.print(f"\n{textwrap.fill(text, 78)}", markup=False)
         _print_code(console, code)
@@ -80,10 +80,80 @@ def speed(line: dict[str, Any]) -> str:
     )
 
 
+def loss(line: dict[str, Any]) -> str:
+    """Returns how many packets a line loses, in words.
+
+    Example:
+        >>> loss({"machine": 1, "loss": [0.0, 0.0], "counted": [2000, 2000]})
+        '0.0% of packets from machine 0 to 1, 0.0% back (4000 were sent)'
+    """
+    to, back = line["loss"]
+    if to is None or back is None:
+        return "not measured: the line carries no UDP, which training does not need"
+    text = f"{to:.1%} of packets from machine 0 to {line['machine']}, {back:.1%} back"
+    if not all(line["counted"]):
+        return (
+            f"at most {text}. The line carries no UDP, so these are the packets that TCP sent "
+            "again at full speed"
+        )
+    text += f" ({sum(line['counted'])} were sent)"
+    if max(to, back) >= HARMFUL_LOSS:
+        text += ". That slows TCP down: look for a weak wireless link, or other traffic on the line"
+    return text
+
+
+def unresolved(found: dict[str, Any]) -> str:
+    """Returns which machines do not know the first one's name, and what follows from that."""
+    first, numbers = found["machines"][0], found["unresolved"]
+    others = f"machine{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers))}"
+    return (
+        f"on {others} the name {first['name']} does not resolve to {first['address']}. Write "
+        "addresses, not names. With torchrun's --rdzv-backend c10d, also give each machine its own "
+        "as --local-addr"
+    )
+
+
+def notes(own: dict[str, Any]) -> list[str]:
+    """Returns why a machine's command sets its variables, and what else that machine needs."""
+    if not own["interface"]:
+        return []
+    found = []
+    if own["shadowed_by"]:
+        found.append(
+            f"Do not set GLOO_SOCKET_IFNAME: Gloo would take {own['shadowed_by']}, the first "
+            f"address of {own['interface']}, which was not tested."
+        )
+        if own["gloo"] != own["address"]:
+            found.append(
+                f'For init_process_group("gloo"), make {own["name"]} resolve to {own["address"]} '
+                "in /etc/hosts."
+            )
+    elif own["gloo"] != own["address"]:
+        found.append(
+            f"Without GLOO_SOCKET_IFNAME torch would use {own['gloo']} for "
+            f'init_process_group("gloo"), because the hostname {own["name"]} does not resolve to '
+            f"{own['address']}."
+        )
+    found.append(
+        "NCCL chooses its interface by name, not by route. Without NCCL_SOCKET_IFNAME it may take "
+        "one that does not lead to the other machines, and hang."
+    )
+    if own["nccl"]:
+        found.append(
+            f"NCCL_SOCKET_IFNAME={own['nccl']} is set here, which leaves out {own['interface']}. "
+            "Keep that only if it names another network between these machines."
+        )
+    return found
+
+
 def command(found: dict[str, Any], number: int, address: str, port: int, ranks: int = 1) -> str:
     """Returns the command that starts training on a machine; see `show_lines`."""
-    interface = found["machines"][number]["interface"]
-    name = f"GLOO_SOCKET_IFNAME={interface} " if interface else ""
+    own, name = found["machines"][number], ""
+    if own["interface"]:
+        libraries = ("NCCL",) if own["shadowed_by"] else ("GLOO", "NCCL")
+        name = "".join(f"{library}_SOCKET_IFNAME={own['interface']} " for library in libraries)
+    if ":" in own["address"]:
+        name += "NCCL_SOCKET_FAMILY=AF_INET6 "
     meet = f"--master-addr {address} --master-port {port}"
     return (
         f"{name}torchrun --nnodes {len(found['machines'])} --node-rank {number} "

@@ -8,15 +8,23 @@ import socket
 import time
 from typing import Any
 
+from thinwire.base.network import address_towards, family_of, is_loopback, is_own, resolved
 from thinwire.errors import ConfigError, TransportError
 from thinwire.version import __version__
-from thinwire_cli.line import CONNECT, SILENT, address_towards, interface_of, reason
+from thinwire_cli.interfaces import interface_of
 from thinwire_cli.output import echo
+from thinwire_cli.probes import CONNECT, reason
 
 PATIENCE = 300.0
 """Seconds for the others to start theirs: somebody may have to walk to another room."""
 LONGEST = 1 << 20
 """Bytes of a line that is read here."""
+TESTING = 90.0
+"""Seconds for another machine to finish a test, each of which has a shorter limit of its own."""
+DEAD = 25
+"""Seconds after which a line on which not even the other system answers counts as dead."""
+SEGMENT = 256
+"""Bytes of data in a packet here: the meeting must work on a line that drops full packets."""
 HELLO = "thinwire doctor"
 
 
@@ -66,7 +74,9 @@ class Meeting:
         """
         if self.number:
             self._write(0, [name, own])
-            return list(self._read(0, name))
+            values = list(self._read(0, name))
+            self._connections[0].settimeout(TESTING)
+            return values
         values = [own, *(self._read(other, name) for other in range(1, self.size))]
         for other in range(1, self.size):
             self._write(other, [name, values])
@@ -79,17 +89,19 @@ class Meeting:
 
     def _listen(self) -> None:
         own = address_towards(self.address)
-        there = socket.getaddrinfo(self.address, self.port, type=socket.SOCK_STREAM)[0][4][0]
-        if own != there and not str(there).startswith("127."):
+        meant = resolved(self.address)
+        if not any(map(is_own, meant)):
             raise ConfigError(
                 f"--node-rank 0 is for the machine at --master-addr, and {self.address} is not an "
                 f"address of {socket.gethostname()}, which has {own} ({interface_of(own)}). If "
                 f"this is the first machine, write --master-addr {own} on all; else write "
                 "--node-rank 1 here"
             )
-        family = socket.AF_INET6 if ":" in own else socket.AF_INET
+        # A name may mean an address of the other family on another machine.
+        both = self.address not in meant and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if both else family_of(own)
         try:
-            server = socket.create_server(("", self.port), family=family)
+            server = socket.create_server(("", self.port), family=family, dualstack_ipv6=both)
         except OSError as error:
             raise ConfigError(
                 f"port {self.port} of {socket.gethostname()} cannot be used: {reason(error)}. End "
@@ -98,8 +110,15 @@ class Meeting:
         others = "the other machine" if self.size == 2 else "each other machine"
         number = 1 if self.size == 2 else "NUMBER"
         echo(f"Waiting for {others}. Run there: {self._command(number)}", err=True)
+        if self.address not in meant and is_loopback(own):
+            echo(
+                f"Here the name {self.address} means {meant[0]}, which is loopback. If it does not "
+                "resolve there, write an address that `ip address` shows here in its place.",
+                err=True,
+            )
         until = time.monotonic() + PATIENCE
         with server:
+            _send_small_packets(server)
             server.settimeout(0.5)
             while len(self._connections) < self.size - 1:
                 if time.monotonic() > until:
@@ -127,7 +146,8 @@ class Meeting:
             file.close()
             connection.close()
             return
-        connection.settimeout(SILENT)
+        connection.settimeout(TESTING)
+        _end_if_dead(connection)
         self._connections[number], self._files[number] = connection, file
         self._write(number, [HELLO, __version__])
 
@@ -136,7 +156,7 @@ class Meeting:
         until, announced = time.monotonic() + PATIENCE, False
         while True:
             try:
-                connection = socket.create_connection((self.address, self.port), CONNECT)
+                connection = self._connect()
                 break
             except ConnectionRefusedError as error:
                 if time.monotonic() > until:
@@ -161,11 +181,35 @@ class Meeting:
                     f"right, a firewall drops the connection: let that machine accept TCP from "
                     f"{own} (`sudo ufw allow from {own}`)"
                 ) from error
-        connection.settimeout(SILENT)
+        # Machine 0 accepts one caller at a time, and may have to give up on a stranger first.
+        connection.settimeout(2 * CONNECT)
         self._connections[0] = connection
         self._files[0] = connection.makefile("rw", encoding="utf-8", newline="\n")
         self._write(0, [HELLO, self.number])
         self._read(0, HELLO)
+        _end_if_dead(connection)
+        # Machine 0 sends nothing until all have come.
+        connection.settimeout(TESTING if self.size == 2 else PATIENCE + TESTING)
+
+    def _connect(self) -> socket.socket:
+        """Returns a connection to the first address of machine 0 that accepts one."""
+        errors: list[OSError] = []
+        for family, kind, _, _, there in socket.getaddrinfo(
+            self.address, self.port, type=socket.SOCK_STREAM
+        ):
+            with contextlib.ExitStack() as unless_connected:
+                try:
+                    connection = unless_connected.enter_context(socket.socket(family, kind))
+                    _send_small_packets(connection)
+                    connection.settimeout(CONNECT)
+                    connection.connect(there)
+                except OSError as error:
+                    errors.append(error)
+                    continue
+                unless_connected.pop_all()
+                return connection
+        # A refusal shows that the machine is there, and its doctor may yet start.
+        raise next((e for e in errors if isinstance(e, ConnectionRefusedError)), errors[0])
 
     def _write(self, other: int, message: Any) -> None:
         with contextlib.suppress(OSError):  # Who is gone is found out by the next read.
@@ -173,13 +217,26 @@ class Meeting:
             self._files[other].flush()
 
     def _read(self, other: int, name: str) -> Any:
-        whom = f"machine {other}" if other else f"the program at {self.address}:{self.port}"
+        # Only before its first answer can machine 0 be another program.
+        whom = (
+            f"the program at {self.address}, port {self.port},"
+            if name == HELLO
+            else f"machine {other}"
+        )
         try:
             line = self._files[other].readline(LONGEST)
         except OSError as error:
+            if name == HELLO:
+                raise TransportError(
+                    f"{self.address} accepted a connection to port {self.port}, but sent nothing "
+                    f"({reason(error)}). If the doctor runs there, the line drops packets with "
+                    "data: check firewalls and the tunnel. If not, another program has that port: "
+                    "write another --master-port on all machines"
+                ) from error
             raise TransportError(
-                f"{whom} does not answer ({reason(error)}). If that is not a `thinwire doctor`, "
-                "end it, or write another --master-port on all machines"
+                f"{whom} answered at first, but no longer does ({reason(error)}). Unless its own "
+                "last line names another cause, the line has gone down or loses very many "
+                "packets: check the cable, wireless network or tunnel, and run the doctor again"
             ) from error
         if not line:
             raise TransportError(f"{whom} has ended; its own last line says why")
@@ -193,3 +250,18 @@ class Meeting:
                 "all machines, and end other programs that use this port"
             )
         return value
+
+
+def _send_small_packets(each: socket.socket) -> None:
+    """Limits the packets of both directions; it must be called before the connection is made."""
+    with contextlib.suppress(OSError, AttributeError):  # Not every system allows it.
+        each.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT)
+
+
+def _end_if_dead(connection: socket.socket) -> None:
+    """Makes a wait fail after `DEAD` seconds if the line is dead, though not for a slow machine."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    options = {"KEEPIDLE": 1, "KEEPINTVL": 1, "KEEPCNT": DEAD, "USER_TIMEOUT": 1000 * DEAD}
+    for name, value in options.items():
+        with contextlib.suppress(OSError, AttributeError):  # Not every system has all of them.
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, f"TCP_{name}"), value)

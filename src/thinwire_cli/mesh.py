@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from thinwire.base.network import address_towards
 from thinwire.errors import ConfigError, TransportError
 from thinwire_cli.line import examined_lines
 
@@ -27,6 +28,8 @@ TESTING = 120.0
 """Seconds for another rank to finish its part of the tests, each of which has its own limit."""
 GLANCE = 0.02
 """Seconds between two looks for what other ranks write."""
+PART = 256
+"""Characters that go to the store at a time: it must work on a line that drops full packets."""
 TURNS = 5
 """Sums of one number that are timed, after one that connects."""
 
@@ -149,12 +152,20 @@ def examined_mesh() -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
         `examined_lines` returns, on the first rank of each machine where there are several.
 
     Raises:
+        ConfigError: the name of the first machine does not resolve, or no route leads there.
         TransportError: not all ranks came, or one ended.
     """
     from torch.distributed.distributed_c10d import PrefixStore
     from torch.distributed.rendezvous import rendezvous
 
     address, port = os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"]
+    try:
+        address_towards(address)
+    except ConfigError as error:
+        raise ConfigError(
+            f"{error}. That is MASTER_ADDR: torchrun takes it from --master-addr, or with "
+            "--rdzv-backend c10d from --local-addr, whose default is the hostname"
+        ) from error
     try:
         store, rank, N = next(rendezvous("env://", timeout=timedelta(seconds=COMING)))
         return _examined(PrefixStore("thinwire/doctor", store), rank, N)
@@ -222,10 +233,11 @@ def _lines(store: Store, rank: int, names: Sequence[str]) -> dict[str, Any] | No
             return _gathered(store, f"line {name}", rank, firsts, own)
 
         found = examined_lines(gather, firsts.index(rank), os.environ["MASTER_ADDR"])
-    lines: dict[str, Any] = _gathered(store, "lines", rank, range(len(names)), found)[0]
-    interface = lines["machines"][firsts.index(names.index(names[rank]))]["interface"]
-    if interface is not None:
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
+    own = None if rank else found
+    lines: dict[str, Any] = _gathered(store, "lines", rank, range(len(names)), own)[0]
+    machine = lines["machines"][firsts.index(names.index(names[rank]))]
+    if machine["interface"] and not machine["shadowed_by"]:
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", machine["interface"])
     return lines
 
 
@@ -237,7 +249,12 @@ def _gathered(
     Raises:
         TransportError: one of them does not come; it is named.
     """
-    store.set(f"{name}/{rank}", json.dumps(own))
+    text = json.dumps(own)
+    parts = [text[at : at + PART] for at in range(0, len(text), PART)]
+    for n, part in enumerate(parts):
+        store.set(f"{name}/{rank}/{n}", part)
+        store.check([f"{name}/{rank}/{n}"])  # It waits, so that TCP cannot join two parts.
+    store.set(f"{name}/{rank}", str(len(parts)))
     until = time.monotonic() + patience
     for each in ranks:
         # A blocking wait would end in an error of torch's that names a key and no rank.
@@ -249,7 +266,11 @@ def _gathered(
                     "has another version of thinwire"
                 )
             time.sleep(GLANCE)
-    return [json.loads(store.get(f"{name}/{each}")) for each in ranks]
+
+    def read(key: str) -> Any:
+        return json.loads(b"".join(store.get(f"{key}/{n}") for n in range(int(store.get(key)))))
+
+    return [read(f"{name}/{each}") for each in ranks]
 
 
 def _reach(store: Store, name: str, rank: int, size: int) -> dict[str, Any]:

@@ -22,6 +22,8 @@ from thinwire_cli.line_report import check_options
 
 PAGE = Path(__file__).parents[2] / "docs" / "two-machines.md"
 ADDRESSES = {"attic": "192.168.1.10", "cellar": "192.168.1.11"}
+TUNNEL = {"attic": "fd77::1", "cellar": "fd77::2"}
+"""Their addresses on a second cable, wg0, which has IPv6 only."""
 LIMIT = 240.0
 """Seconds for a command: most of them load torch, which takes minutes on a busy machine."""
 
@@ -62,11 +64,14 @@ class Machines:
             ip("netns", "add", space)
             ip("-n", space, "link", "set", "lo", "up")
             (self.folder / name).write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
-        cable = ("type", "veth", "peer", "name", "eth0", "netns", second)
-        ip("link", "add", "eth0", "netns", first, *cable)
+        for device in ("eth0", "wg0"):
+            cable = ("type", "veth", "peer", "name", device, "netns", second)
+            ip("link", "add", device, "netns", first, *cable)
         for name, space in self.spaces.items():
             ip("-n", space, "address", "add", f"{ADDRESSES[name]}/24", "dev", "eth0")
-            ip("-n", space, "link", "set", "eth0", "up")
+            ip("-n", space, "address", "add", f"{TUNNEL[name]}/64", "dev", "wg0", "nodad")
+            for device in ("eth0", "wg0"):
+                ip("-n", space, "link", "set", device, "up")
 
     def clear(self) -> None:
         """Ends what a failed test has left running."""
@@ -89,7 +94,7 @@ class Machines:
         hosts = self.folder / name
         at_home = f"hostname {name} && mount --bind {hosts} /etc/hosts && {command}"
         bin = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        ours = {k: v for k, v in os.environ.items() if k != "GLOO_SOCKET_IFNAME"}
+        ours = {k: v for k, v in os.environ.items() if not k.endswith("_SOCKET_IFNAME")}
         process = subprocess.Popen(
             ["ip", "netns", "exec", self.spaces[name], "unshare", "--uts", "--mount", "sh", "-c",
              at_home],
@@ -138,6 +143,8 @@ def test_the_doctor_tests_the_line_and_shows_the_commands_of_the_page(machines) 
         assert result.code == 0, result.text
         assert "ok: they reach each other, both ways" in result.text
         assert re.search(r"bit/s from machine 0 to 1, .* back; a round trip takes", result.text)
+        assert "0.0% of packets from machine 0 to 1, 0.0% back" in result.text
+        assert "on machine 1 the name attic does not resolve to 192.168.1.10" in result.text
         assert command in result.text
         assert "torch would use 127.0.1.1" in result.text
         assert "**tw.qsparse_local_sgd(H=" in result.text
@@ -163,6 +170,63 @@ def test_an_interface_that_leads_nowhere_is_named_with_the_right_one(machines) -
 
 
 @pytest.mark.network
+def test_over_ipv6_an_interface_for_nccl_that_leads_nowhere_is_named(machines) -> None:
+    doctor = "thinwire doctor --master-addr fd77::1 --node-rank"
+    started = [
+        machines.start("attic", f"{doctor} 0", GLOO_SOCKET_IFNAME="wg0"),
+        machines.start("cellar", f"{doctor} 1", NCCL_SOCKET_IFNAME="ib"),
+    ]
+    for result in map(ended, started):
+        assert result.code == 1
+        assert "NCCL_SOCKET_IFNAME=ib on cellar names no interface with an address" in result.text
+        assert "fd77::1 is reached by wg0: set NCCL_SOCKET_IFNAME=wg0 there" in result.text
+
+
+@pytest.mark.network
+@pytest.mark.exhaustive
+def test_the_doctors_commands_train_over_ipv6_alone(machines) -> None:
+    doctor = "thinwire doctor --master-addr '[fd77::1]' --node-rank"
+    started = [
+        machines.start("attic", f"{doctor} 0", GLOO_SOCKET_IFNAME="wg0"),
+        machines.start("cellar", f"{doctor} 1", NCCL_SOCKET_IFNAME="eth"),
+    ]
+    results = [ended(process) for process in started]
+    assert [result.code for result in results] == [0, 0], results
+    assert "NCCL_SOCKET_IFNAME=eth is set here, which leaves out wg0" in results[1].text
+    shown = [re.findall(r"with: (GLOO.*? train\.py)", result.text)[0] for result in results]
+    assert "NCCL_SOCKET_IFNAME=wg0 NCCL_SOCKET_FAMILY=AF_INET6 torchrun" in shown[0]
+    for process in [machines.start(*each) for each in zip(TUNNEL, shown, strict=True)]:
+        result = ended(process)
+        assert (result.code, "50 rounds" in result.text) == (0, True), result.text[-3000:]
+
+
+ELASTIC = """
+import sys, torch, thinwire as tw
+from thinwire.elastic import Lighthouse, Quorum
+
+name = sys.argv[1]
+lighthouse = Lighthouse(min_replicas=2, bind="[fd77::1]:29510") if name == "attic" else None
+assert lighthouse is None or lighthouse.address == "http://[fd77::1]:29510"
+model = torch.nn.Linear(4, 1)
+group = Quorum("http://[fd77::1]:29510", N=2, name=name, deadline=10)
+optimizer = tw.LocalSGD(model, torch.optim.SGD(model.parameters(), lr=0.1), group=group, H=1)
+model(torch.randn(4)).backward()
+optimizer.step()
+print("rounds:", optimizer.round)
+optimizer.leave()
+"""
+
+
+@pytest.mark.network
+def test_an_elastic_group_starts_over_ipv6_without_names_or_variables(machines) -> None:
+    pytest.importorskip("torchft")
+    (machines.folder / "elastic.py").write_text(ELASTIC)
+    for process in [machines.start(name, f"python elastic.py {name}") for name in TUNNEL]:
+        result = ended(process)
+        assert (result.code, "rounds: 1" in result.text) == (0, True), result.text[-3000:]
+
+
+@pytest.mark.network
 def test_a_machine_that_can_only_call_is_told_from_one_that_can_be_called(machines) -> None:
     space = machines.spaces["cellar"]
     ip("-n", space, "link", "add", "home0", "type", "veth", "peer", "name", "home1")
@@ -177,7 +241,9 @@ def test_a_machine_that_can_only_call_is_told_from_one_that_can_be_called(machin
 @pytest.mark.network
 def test_two_versions_are_told_apart(machines) -> None:
     other = machines.folder / "other" / "thinwire"
-    shutil.copytree(Path(thinwire.__file__).parent, other, dirs_exist_ok=True)
+    for package in ("thinwire", "thinwire_cli"):
+        source = Path(thinwire.__file__).parents[1] / package
+        shutil.copytree(source, other.parent / package, dirs_exist_ok=True)
     (other / "version.py").write_text('"""Another."""\n\n__version__ = "0.0.1"\n')
     for result in machines.both("thinwire doctor", PYTHONPATH=str(other.parent)):
         assert result.code == 1

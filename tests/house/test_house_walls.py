@@ -26,6 +26,7 @@ IDS = [str(path.relative_to(SRC)) for path in files()]
 LIVE = (
     "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.group",
     "hub",
+    "base.network", "elastic.address",
     "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "bucket.driver",
     "transport.work", "transport.groups", "transport.places", "transport.waits",
     "transport.process_group",

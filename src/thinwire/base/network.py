@@ -2,9 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import socket
+import sys
 
 from thinwire.errors import ConfigError
+
+_PLACES: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+"""Offset and length of the address in a `sockaddr` of each family."""
+
+
+class _Entry(ctypes.Structure):
+    """The first fields of the C library's `struct ifaddrs`."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p), ("name", ctypes.c_char_p), ("flags", ctypes.c_uint),
+        ("address", ctypes.c_void_p),
+    )  # fmt: skip
 
 
 def address_towards(host: str, port: int = 9) -> str:
@@ -41,3 +56,54 @@ def address_towards(host: str, port: int = 9) -> str:
         f"{socket.gethostname()} has no route to {host}: {why and why.strerror}. Look at its "
         "cable, wireless network or VPN, and at the address"
     ) from why
+
+
+def interfaces() -> dict[str, list[str]]:
+    """Returns each interface's IPv4 and IPv6 addresses, in Gloo's order; nothing outside of Linux.
+
+    Link-local IPv6 addresses are left out: every interface has one, and it leads through no router.
+    """
+    if sys.platform != "linux":
+        return {}
+    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)):
+        return {}
+    found: dict[str, list[str]] = {}
+    at = first.value
+    while at:
+        entry = _Entry.from_address(at)
+        family = ctypes.c_ushort.from_address(entry.address).value if entry.address else 0
+        if family in _PLACES:
+            offset, length = _PLACES[family]
+            address = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
+            if not address.startswith("fe80:"):
+                found.setdefault(entry.name.decode(), []).append(address)
+        at = entry.next
+    libc.freeifaddrs(first)
+    return found
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    """Returns whether an address is of IPv4 or of IPv6."""
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def is_loopback(address: str) -> bool:
+    """Returns whether only this machine can reach an address."""
+    return address.startswith("127.") or address == "::1"
+
+
+def is_own(address: str) -> bool:
+    """Returns whether this machine has an address."""
+    with contextlib.suppress(OSError), socket.socket(family_of(address)) as tried:
+        tried.bind((address, 0))
+        return True
+    return False
+
+
+def resolved(name: str) -> list[str]:
+    """Returns the addresses of a name, or none."""
+    try:
+        return [str(each[4][0]) for each in socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)]
+    except (OSError, UnicodeError):
+        return []
