@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import logging
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -20,6 +19,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from thinwire.base.arguments import in_range
 from thinwire.base.encryption import read_key_file
+from thinwire.elastic.address import Address, host_of, in_url, own_address
 from thinwire.elastic.attempts import Elastic, Mean
 from thinwire.elastic.meet import (
     ElasticCoroutine,
@@ -31,7 +31,7 @@ from thinwire.elastic.meet import (
 )
 from thinwire.errors import ConfigError, FrameError, PeerLost, ThinwireError, TransportError
 from thinwire.exchange.consensus import Info
-from thinwire.internals.torchft import set_executor
+from thinwire.internals.torchft import gloo_at, set_executor
 from thinwire.replica.site import Site, all_in_site
 from thinwire.replica.worker import Worker
 from thinwire.transport import DistributedTransport, PrivateTransport, Transport
@@ -67,7 +67,8 @@ class Quorum(Elastic):
             N.
         deadline: seconds that a round waits for a worker's message before it continues without it.
         host: the name or address by which other workers, and other ranks of this one, reach this
-            rank; by default its own host name.
+            rank. By default it is the address of GLOO_SOCKET_IFNAME if that is set, and else this
+            machine's address on the way to the lighthouse.
         key: the key file of the run, a copy on each worker, with which frames between workers are
             encrypted and authenticated; see `thinwire.Private`. None to send them open.
 
@@ -97,13 +98,11 @@ class Quorum(Elastic):
     ) -> None:
         super().__init__(N, name, min_replicas, mean)
         check_installed()
-        if not lighthouse.startswith(("http://", "https://")):
-            raise ConfigError(
-                f"{lighthouse!r} is not a lighthouse's address; write http://host:port"
-            )
+        self._towards = host_of(lighthouse)
         in_range(self, "deadline", deadline, 0.1, 86400.0)
         self._lighthouse, self._deadline = lighthouse, timedelta(seconds=deadline)
-        self._host = socket.gethostname() if host is None else host
+        self._host = None if host is None else host.strip("[]")
+        self._own = Address("", None)
         self._key = None if key is None else read_key_file(key)
         if self._key is not None:
             LOG.info(
@@ -231,7 +230,13 @@ class Quorum(Elastic):
                 time.sleep(PAUSE)
             return QuorumRank(0, 0, False)
         if place is None:
-            raise TransportError("its connections could not be made")
+            cause = self._manager.errored().original_exception
+            raise TransportError(
+                f"its connections could not be made ({_first_line(cause)}). If that repeats, the "
+                f"workers cannot reach each other; this one is announced as {self._own.host}. Give "
+                "each Quorum(host=...) an address of its machine that all others reach, and let "
+                "firewalls accept TCP from them on all ports"
+            )
         return place
 
     def _meet_site(self, worker: Worker) -> None:
@@ -266,15 +271,22 @@ class Quorum(Elastic):
         """Makes this rank's manager; returns why it failed, or an empty string."""
         try:
             self._managed(site)
-        except (RuntimeError, TimeoutError) as error:
+        except (TransportError, RuntimeError, TimeoutError) as error:
             return str(error) or type(error).__name__
         return ""
 
     def _open_store(self) -> None:
-        self._store = TCPStore(
-            self._host, 0, is_master=True, wait_for_workers=False, timeout=self._deadline
-        )
-        self._address = self._host, self._store.port
+        host = self._own.host
+        try:
+            self._store = TCPStore(
+                host, 0, is_master=True, wait_for_workers=False, timeout=self._deadline
+            )
+        except RuntimeError as error:
+            raise TransportError(
+                f"it cannot reach its own store at {host} ({_first_line(error)}). Give "
+                "Quorum(host=...) an address of this machine"
+            ) from error
+        self._address = host, self._store.port
 
     def _next_quorum(self, ask: QuorumRequest, worker: Worker) -> QuorumRank | None:
         manager = self._manager or self._managed(worker.site)
@@ -308,11 +320,15 @@ class Quorum(Elastic):
 
     def _managed(self, site: Site) -> Any:
         from torchft.manager import Manager
-        from torchft.process_group import ProcessGroupGloo
 
+        try:
+            # Chosen for each manager: a tunnel may come up late, or get another address.
+            self._own = own_address(self._towards, self._host)
+        except ConfigError as error:
+            raise TransportError(f"the lighthouse cannot be reached: {error}") from error
         if site.rank == 0:
             self._open_store()
-        self._group = ProcessGroupGloo(timeout=self._deadline)
+        self._group = gloo_at(self._own.gloo, self._deadline)
         self._manager = Manager(
             pg=self._group,
             load_state_dict=None,
@@ -329,7 +345,7 @@ class Quorum(Elastic):
             store_port=self._address[1],
             lighthouse_addr=self._lighthouse,
             replica_id=self.name,
-            hostname=self._host,
+            hostname=in_url(self._own.host),
             checkpoint_transport=_NoCheckpoints(),
         )
         # The manager's own executor has a thread that would keep a terminated process alive until
@@ -373,6 +389,9 @@ class Lighthouse:
         wait: seconds that the first worker to ask waits for others that are alive but slow.
         bind: address and port; port 0 picks a free one.
 
+    Attributes:
+        address: its URL, with the address of `bind`, or the hostname if it listens at all of them.
+
     Raises:
         ConfigError: torchft is not installed, or cannot be imported.
 
@@ -394,6 +413,10 @@ class Lighthouse:
             heartbeat_timeout_ms=int(1000 * HEARTBEAT),
         )
         self.address: str = self._server.address()
+        host = bind.rpartition(":")[0]
+        if host not in ("[::]", "0.0.0.0"):
+            # torchft answers with the hostname, which may mean another address, or none.
+            self.address = f"http://{host}:{self.address.rpartition(':')[2]}"
 
     def close(self) -> None:
         """Stops the lighthouse; workers then wait until there is one again."""
@@ -421,6 +444,11 @@ def check_installed() -> None:
             f"{error}. Install the versions that it needs, such as opentelemetry-sdk below 1.46: "
             "pip install 'thinwire[elastic]'"
         ) from error
+
+
+def _first_line(error: Exception) -> str:
+    """Returns an error of torch's without the stack of C++ that follows it."""
+    return str(error).partition("\n")[0]
 
 
 class _SiteLost(Exception):
