@@ -21,11 +21,11 @@ def in_memory() -> str:
 
 
 class Kept(Run):
-    """N workers, each with snapshots in one folder; each draws noise for its data."""
+    """N workers, each with snapshots in one folder or in its own; each draws noise for its data."""
 
     def __init__(
         self,
-        folder: str | Path,
+        folder: str | Path | list[Path],
         N: int = 2,
         inner: Inner = momentum,
         *,
@@ -41,8 +41,9 @@ class Kept(Run):
         super().__init__(N, inner, (lambda: net(start)) if model is None else model, **arguments)
         self.draws = [torch.Generator().manual_seed(100 * start + rank) for rank in range(N)]
         interval = {"every": every} if every else {"every_steps": every_steps}
+        folders = folder if isinstance(folder, list) else [folder] * N
         self.keepers = [
-            tw.Snapshots(folder, **interval, keep=keep, heed=heed, signals=()) for _ in range(N)
+            tw.Snapshots(each, **interval, keep=keep, heed=heed, signals=()) for each in folders
         ]
         each = zip(self.keepers, self.nets, self.shells, self.draws, strict=True)
         talks = [

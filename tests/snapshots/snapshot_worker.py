@@ -63,6 +63,8 @@ def main() -> None:
         began = snapshots.step
         while snapshots.step < spec["steps"]:
             if [life, rank, snapshots.step] in spec["deaths"]:
+                # With all files of the last round on the disk, the gang resumes bit-identically.
+                snapshots._writing.wait()
                 os.kill(os.getpid(), signal.SIGKILL)
             if [rank, snapshots.step] == spec.get("told"):
                 # Whole or not there: the test reads it as soon as it appears.

@@ -109,7 +109,7 @@ def test_a_rank_that_is_gone_holds_up_nobody_and_its_set_does_not_count(tmp_path
     with pytest.raises(RuntimeError), run.keepers[1]:
         raise RuntimeError
     assert "steps 5 to 6 are lost, because RuntimeError ended the run" in caplog.text
-    assert "start the program again to resume from the snapshot of step 4" in caplog.text
+    assert "this rank's newest snapshot is of step 4: start the program again" in caplog.text
     again = Kept(tmp_path, **METHOD)
     assert again.done == 4
     assert "steps [6] are not on every rank" in caplog.text
@@ -248,11 +248,13 @@ def test_ctrl_c_stops_after_a_snapshot_and_at_once_when_it_comes_twice(tmp_path,
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_another_number_of_workers_resumes_from_the_last_whole_round(tmp_path, caplog) -> None:
-    Kept(tmp_path, **METHOD).steps(6).close()
-    other = Kept(tmp_path, 3, **METHOD)
-    assert other.resumed == [tw.Resumed(4, 1, 2)] * 3
-    assert "steps [6] were saved in the middle of a round of other workers" in caplog.text
+def test_another_number_of_workers_resumes_in_the_middle_of_a_round(tmp_path) -> None:
+    before = Kept(tmp_path, **METHOD).steps(6)
+    before.close()
+    other = Kept(tmp_path, 3, start=1, **METHOD)
+    assert other.resumed == [tw.Resumed(6, 1, 2)] * 3
+    for rank, model in enumerate(other.nets):
+        same_bits(model.state_dict(), before.nets[rank % 2].state_dict())
     other.close()
     same = Kept(tmp_path, **METHOD)
     assert same.done == 6

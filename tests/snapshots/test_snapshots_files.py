@@ -8,6 +8,7 @@ import logging
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from snapshot_cases import Kept, files_of, in_memory
 import thinwire as tw
 from thinwire.snapshots import folder as folders
 from thinwire.snapshots.content import filler, to_plain
-from thinwire.snapshots.folder import File, complete, folder_of
+from thinwire.snapshots.folder import File, folder_of
 
 SETTINGS = {"H": 1, "compressor": tw.TopK(k=2), "exchange": tw.Server()}
 
@@ -56,47 +57,51 @@ def test_a_file_that_is_cut_short_or_altered_is_never_loaded(
     tmp_path: Path, caplog, altered: str, rank: int
 ) -> None:
     calm = kept(in_memory()).steps(6)
-    kept(tmp_path).steps(4).close()
+    (before := kept(tmp_path).steps(4)).close()
     file = tmp_path / File(4, 2, rank).name
     content = bytearray(file.read_bytes())
     content[len(content) // 2] ^= altered == "flipped"
     file.write_bytes({"cut": content[:-7], "flipped": content, "empty": b""}[altered])
     with caplog.at_level(logging.WARNING, "thinwire"):
         again = kept(tmp_path, start=1)
-    assert again.done == 3
+    assert again.done == 4
     assert f"cut short or altered: {file.name}" in caplog.text
+    same_bits(again.shells[rank].anchor, before.shells[rank].anchor)
+    assert not again.shells[rank].residual.any()
+    again.close()
+    (tmp_path / File(4, 2, 1 - rank).name).unlink()
+    again = kept(tmp_path, start=1)
     assert "Continuing from step 3" in caplog.text
     same_bits(whole_state(again.steps(3)), whole_state(calm))
     again.close()
 
 
-def test_a_set_that_lacks_a_rank_is_not_taken_up_and_makes_way(tmp_path: Path, caplog) -> None:
-    kept(tmp_path).steps(4).close()
+def test_a_set_that_lacks_a_rank_wins_if_its_round_is_the_newest(tmp_path: Path, caplog) -> None:
+    (before := kept(tmp_path).steps(4)).close()
     (tmp_path / File(4, 2, 1).name).unlink()
-    with caplog.at_level(logging.WARNING, "thinwire"):
-        again = kept(tmp_path)
-    assert again.done == 3
-    assert "steps [4] are not on every rank" in caplog.text
-    assert File(4, 2, 0).name not in files_of(tmp_path)
+    files = files_of(tmp_path)
+    again = kept(tmp_path, start=1)
     again.close()
+    assert again.done == 4
+    assert "No rank sees the state that rank 1 had at step 4: its residual" in caplog.text
+    same_bits(again.shells[0].residual, before.shells[0].residual)
+    assert files_of(tmp_path) == files
 
 
-def test_without_any_complete_set_every_rank_says_what_is_missing(tmp_path: Path) -> None:
-    kept(tmp_path).steps(4).close()
-    for step in steps_in(tmp_path):
-        (tmp_path / File(step, 2, 1).name).unlink()
-    before = files_of(tmp_path)
-    with pytest.raises(tw.SnapshotError, match=r"none is complete\. ranks \[1\] find no snapshot"):
+def test_if_no_file_can_be_read_every_rank_says_so_and_none_is_removed(tmp_path: Path) -> None:
+    kept(tmp_path).steps(1).close()
+    for name in (before := files_of(tmp_path)):
+        (tmp_path / name).write_bytes(b"cut")
+    with pytest.raises(tw.SnapshotError, match="none can be read: cut short or altered"):
         kept(tmp_path)
     assert files_of(tmp_path) == before
 
 
-def test_the_only_snapshot_is_kept_when_the_other_disk_is_empty(tmp_path: Path) -> None:
-    # Nobody can tell this from a first snapshot that was never complete, so neither starts anew.
+def test_the_only_snapshot_is_resumed_when_the_other_disk_is_empty(tmp_path: Path) -> None:
     kept(tmp_path).steps(1).close()
     (tmp_path / File(1, 2, 0).name).unlink()
-    with pytest.raises(tw.SnapshotError, match=r"none is complete\. ranks \[0\] find no snapshot"):
-        kept(tmp_path)
+    (again := kept(tmp_path)).close()
+    assert again.done == 1
     assert files_of(tmp_path) == [File(1, 2, 1).name]
 
 
@@ -310,7 +315,7 @@ def test_a_snapshot_of_another_version_is_refused(tmp_path: Path, monkeypatch) -
     monkeypatch.setattr("thinwire.snapshots.content.FORMAT", 99)
     kept(tmp_path).steps(2).close()
     monkeypatch.undo()
-    with pytest.raises(tw.ConfigError, match=r"in format 99, by thinwire .* reads formats 1 and 2"):
+    with pytest.raises(tw.ConfigError, match=r"in format 99, by thinwire .* reads formats 1 to 3"):
         kept(tmp_path)
 
 
@@ -347,16 +352,15 @@ def test_no_code_of_a_file_is_run(tmp_path: Path) -> None:
 
     kept(tmp_path).steps(1).close()
     local = folder_of(tmp_path)
-    with local.open(File(1, 2, 0).name) as opened:
-        content = opened.read()
-    head = content[: 8 + int.from_bytes(content[:8], "little")]
 
-    def fill(file):
+    def fill(head: bytes, file) -> None:
         file.write(head)
         torch.save({"model": Evil()}, file)
 
-    for rank in range(2):
-        local.write(File(1, 2, rank).name, fill)
+    for name in files_of(tmp_path):
+        with local.open(name) as opened:
+            content = opened.read()
+        local.write(name, partial(fill, content[: 8 + int.from_bytes(content[:8], "little")]))
     with pytest.raises(tw.SnapshotError, match=r"[Ww]eights"):
         kept(tmp_path)
     assert not (tmp_path / "evil").exists()
@@ -419,16 +423,6 @@ def test_by_url_the_same_files_lie_there(tmp_path: Path) -> None:
     assert "lock" not in folder_of(url).names()
 
 
-def test_a_set_is_complete_where_every_rank_can_read_what_it_needs() -> None:
-    def two(step: int) -> list[File]:
-        return [File(step, 2, r) for r in range(2)]
-
-    own = [[File(5, 2, 0), File(7, 2, 0)], [File(5, 2, 1)]]
-    assert complete(own) == [(5, 2, 1)]
-    assert complete([[*two(5), File(4, 3, r)] for r in range(3)]) == [(5, 2, 1), (4, 3, 1)]
-    assert complete([two(5), two(5), [File(5, 2, 0)]]) == []
-
-
 def test_the_magic_is_this_formats() -> None:
     assert folders.MAGIC == b"twsnap\x00\x01"
 
@@ -458,6 +452,10 @@ def test_on_a_disk_that_is_really_full_the_last_complete_set_is_taken_up(small_d
     assert not [name for name in files_of(small_disk) if name.endswith(".part")]
     with pytest.raises(tw.SnapshotError, match="No space left on device"):
         run.close()
+    for step in steps_in(small_disk):
+        # Else the newest round wins, without the residual of the rank that found no room.
+        if len(found := list(small_disk.glob(f"snapshot-{step:012d}-*"))) == 1:
+            found[0].rename(found[0].with_suffix(".aside"))
     again = kept(small_disk, start=1, keep=9, every=1000)
     assert 1 <= again.done < 8
     same_bits(whole_state(again.steps(9 - again.done)), whole_state(calm))

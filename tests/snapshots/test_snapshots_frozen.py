@@ -20,13 +20,14 @@ def _apart(monkeypatch) -> None:
     monkeypatch.setattr(frozen, "APART", 100)
 
 
-def train(folder: Path, steps: int, models: list[Adapted], merges=()) -> list:
+def train(folder: Path | list[Path], steps: int, models: list[Adapted], merges=()) -> list:
     N = len(models)
     workers = [
         tw.LocalSGD(m, torch.optim.SGD(m.adapter.parameters(), 0.1), group=tw.Seat(r, N), H=2)
         for r, m in enumerate(models)
     ]
-    cluster, kept = tw.LockStep(workers), [tw.Snapshots(folder, every=1) for _ in models]
+    folders = folder if isinstance(folder, list) else [folder] * N
+    cluster, kept = tw.LockStep(workers), [tw.Snapshots(each, every=1) for each in folders]
     try:
         resumed = cluster.run(
             [s.resume_talk(m, w) for s, m, w in zip(kept, models, workers, strict=True)]
@@ -85,8 +86,23 @@ def test_a_missing_file_of_frozen_weights_is_named(tmp_path: Path) -> None:
     train(tmp_path, 2, [Adapted(), Adapted()])
     for file in frozen_files(tmp_path):
         file.unlink()
+    others = [Adapted(), Adapted()]
+    for model in others:
+        model.base.weight.data.zero_()
     with pytest.raises(tw.SnapshotError, match=r"frozen-\w{16}-\*\.tws, which is missing"):
-        train(tmp_path, 4, [Adapted(), Adapted()])
+        train(tmp_path, 4, others)
+    # A program that has loaded the same weights needs no file.
+    assert train(tmp_path, 4, [Adapted(), Adapted()])[0].step == 2
+
+
+def test_frozen_weights_reach_a_new_machine(tmp_path: Path) -> None:
+    first, again = [Adapted(), Adapted()], [Adapted(), Adapted()]
+    train([tmp_path / "lost", tmp_path / "kept"], 4, first)
+    for model in again:
+        model.base.weight.data.zero_()
+    train([tmp_path / "new", tmp_path / "kept"], 4, again)
+    assert same(again[0], first[0].state_dict())
+    assert len(frozen_files(tmp_path / "new")) == 1
 
 
 def test_a_quantized_base_is_compared_and_not_stored(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import close, same_bits
+from runtime_cases import close, dense_mean, same_bits
 from snapshot_cases import Kept, in_memory
 
 import thinwire as tw
@@ -110,34 +110,25 @@ def test_who_was_not_there_draws_what_its_program_draws() -> None:
     after.close()
 
 
-def test_each_workers_own_clock_is_refused_with_the_way_out() -> None:
+def test_workers_of_a_master_restart_their_rounds_from_one_model() -> None:
     folder = in_memory()
     arguments = tw.qsparse_async(H=tw.RandomGaps(3))
-    Kept(folder, 2, **arguments).steps(3).close()
-    with pytest.raises(tw.ConfigError, match=r"has 2 workers.*for each worker its clock.*Resume"):
-        Kept(folder, 3, **arguments)
-    Kept(folder, 2, **arguments).close()
+    (before := Kept(folder, 2, **arguments).steps(7)).close()
+    after = Kept(folder, 3, start=1, **arguments)
+    assert after.resumed == [tw.Resumed(7, 0, 2)] * 3
+    for shell in after.shells:
+        close(shell.agreed, dense_mean([each.agreed for each in before.shells]))
+        assert shell.position == 7
+    after.steps(7).close()
 
 
-def test_the_middle_of_a_round_is_refused_with_the_way_out() -> None:
-    folder = in_memory()
-    arguments = {"H": 2, **SHARED["server"]}
-    run = Kept(folder, 2, **arguments, every=9).steps(3)
-    run.take()
-    run.close()
-    with pytest.raises(tw.ConfigError, match="in the middle of a round, so only 2 workers"):
-        Kept(folder, 3, **arguments)
-    again = Kept(folder, 2, **arguments)
-    assert again.done == 3
-    again.close()
-
-
-def test_a_set_of_another_n_needs_all_its_files(tmp_path: Path, caplog) -> None:
-    Kept(tmp_path, 3, **SHARED["server"]).steps(3).close()
+def test_a_set_of_another_n_keeps_the_residuals_that_are_there(tmp_path: Path, caplog) -> None:
+    (before := Kept(tmp_path, 3, **SHARED["server"]).steps(3)).close()
     (tmp_path / File(3, 3, 2).name).unlink()
     again = Kept(tmp_path, 2, **SHARED["server"])
-    assert again.resumed == [tw.Resumed(2, 2, 3)] * 2
-    assert "steps [3] are not on every rank" in caplog.text
+    assert again.resumed == [tw.Resumed(3, 3, 3)] * 2
+    assert "No rank sees the state that rank 2 had at step 3" in caplog.text
+    close(mean_of(again, "residual"), sum(s.residual for s in before.shells[:2]) / 3)
     # The old sets go when as many new ones are complete.
     for _ in range(5):
         again.steps(1)

@@ -110,10 +110,8 @@ def rough(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
 def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, method) -> None:
     same_bits(bits(rough(method)), calm(method))
     third = said(rough(method), 2)
-    # The second life ended in the local steps after round 8; its snapshot after round 6 was
-    # complete for sure, the one after round 8 is if all ranks had written it.
-    assert {each["began"] for each in third} <= {12, 16}
-    assert len({each["began"] for each in third}) == 1
+    # The second life ended in the local steps after round 8.
+    assert {each["began"] for each in third} == {16}
 
 
 @pytest.mark.network

@@ -116,6 +116,46 @@ def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCor
             flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
 
 
+def stream(
+    size: int,
+    chain: Sequence[int],
+    rank: int,
+    run: int,
+    read: Callable[[int, int], bytes],
+    write: Callable[[int, memoryview], object],
+) -> CommCoroutine[Exception | None]:
+    """Passes bytes from the first rank of a chain to its others; returns this rank's first error.
+
+    After an error the other pieces are still passed on, so that no rank waits for ever.
+
+    Args:
+        size: the number of bytes.
+        chain: some ranks, in the order in which the bytes pass them.
+        rank: this rank, one of them.
+        run: the run's fingerprint.
+        read: on the first rank, returns the bytes low:high.
+        write: on the others, is given each piece in order, after its first byte's place.
+    """
+    if len(chain) < 2 or not size:
+        return None
+    place, errors = chain.index(rank), []
+    pieces = _pieces(torch.empty(size, dtype=torch.uint8, device="meta"))
+
+    def take(number: int, frame: Bytes | None) -> Bytes:
+        at, low = Address(run, number, chain[0], BUFFER_PART), number * PIECE
+        try:
+            if frame is None:
+                return seal_pooled(Kind.VECTOR, at, read(low, low + len(pieces[number])))
+            write(low, host.bytes_of(_values(frame, at, pieces[number])))
+        except Exception as error:
+            errors.append(error)
+        return seal_pooled(Kind.VECTOR, at, b"") if frame is None else frame
+
+    source = chain[place - 1] if place else None
+    yield from _relay(pieces, source, list(chain[place + 1 : place + 2]), take, bool(place))
+    return next(iter(errors), None)
+
+
 def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
     """Overwrites a vector with the mean of all ranks' vectors, and returns it.
 

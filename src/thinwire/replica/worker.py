@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -78,6 +79,7 @@ class Worker:
         frozen_watch: finds writes to `frozen`.
         reads_own: whether `state_dict` of the model returns this worker's own tensors.
         summary: logs the end of the run, on the first rank.
+        lock: held while a round overwrites `state`, so that another thread can copy a whole one.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class Worker:
         self.given, self.inner, self.settings = given, inner, settings
         self.stats, self.unsent = Stats(), Unsent()
         self.summary: Summary | None = None
+        self.lock = threading.RLock()
         self.change: Change | None = None
         self.ahead, self.refused, self.reads_own = False, 0, False
         self.state = RoundState(host.empty(0), {}, {}, 0)

@@ -267,7 +267,7 @@ class Round:
         if confirm is not None:
             pending = yield from confirm(pending)
         # A program that catches Ctrl-C and saves must not find half of a round applied.
-        with in_place.uninterrupted():
+        with in_place.uninterrupted(), self.worker.lock:
             report = self._commit(pending)
         yield from self.broadcast_in_site()
         self.report = yield from self._of_site(report)

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from thinwire.algorithm.stats import RoundReport, Stats
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at, Timed
-from thinwire.errors import ConfigError
+from thinwire.errors import ConfigError, TransportError
 from thinwire.exchange.consensus import Info
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import RoundClock
@@ -62,6 +62,7 @@ class RoundRunner:
     Attributes:
         before_round: called before each round.
         on_begin: called then, too; `before_round` belongs to the program.
+        on_peer_lost: called with a `TransportError`, before it is raised.
         note: given a round's number, returns the numbers that travel with it to all ranks, or None.
             All ranks must set it, and return None in the same rounds.
         noted: the largest of all ranks' numbers in the last round that was applied with any.
@@ -76,6 +77,7 @@ class RoundRunner:
         self.worker, self.group, self.on_round = worker, group, on_round
         self.before_round: Callable[[], None] | None = None
         self.on_begin: list[Callable[[], None]] = []
+        self.on_peer_lost: list[Callable[[Exception], None]] = []
         self.note: Callable[[int], list[int] | None] | None = None
         self.noted: list[int] | None = None
         self.local, self.clock = 0, RoundClock()
@@ -98,7 +100,12 @@ class RoundRunner:
 
     def _run(self, coroutine: WorkCoroutine[R]) -> R:
         worker = self.worker
-        return worker.members.run_coroutine(self._thread.beside(coroutine), worker.stats)
+        try:
+            return worker.members.run_coroutine(self._thread.beside(coroutine), worker.stats)
+        except TransportError as error:
+            for call in self.on_peer_lost:
+                call(error)
+            raise
 
     def notice_changes(self) -> None:
         """Finds what the program has changed in the model since the last local step.
@@ -274,6 +281,13 @@ class RoundRunner:
     def position(self) -> int:
         """Local steps that the run has taken; see `LocalSGD.position`."""
         return self._position.reach(self.run_rounds, self.worker) + self.local
+
+    def position_after(self, rounds: int) -> list[int]:
+        """Returns the entry "position" of a state after so many rounds; later ones may be begun."""
+        counted = self._position
+        rounds = min(rounds, counted.rounds)
+        later = steps_of(range(rounds, counted.rounds), self.worker)
+        return [rounds, max(counted.steps - later, 0), counted.pace]
 
     def count_from(self, rounds: int, steps: int) -> None:
         """Counts the position as if the run had taken these steps in its first so many rounds."""

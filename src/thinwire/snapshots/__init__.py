@@ -1,9 +1,8 @@
 """Snapshots: everything that a run needs to resume, in one file per rank.
 
-There is no manifest. Each rank knows its own files, and the ranks agree on a set that all of them
-have, so the code treats a shared folder and a disk in each machine alike. Files newer than the set
-that a run resumes from are removed: together with new files of the same name they could form a set
-of two histories, although each file is whole.
+There is no manifest. Each rank offers the files that it sees, and the newest round wins, so the
+code treats a shared folder and a disk in each machine alike. Each file names the job that wrote it:
+files of two jobs never form one set, even if they have the same step.
 """
 
 from thinwire.snapshots.draws import Draws

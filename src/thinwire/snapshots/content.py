@@ -6,9 +6,9 @@ import io
 import json
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -19,18 +19,14 @@ from thinwire.base import host
 from thinwire.base.files import Content
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.exchange import Exchange
-from thinwire.exchange.base import ExchangeState
 from thinwire.exchange.consensus import mismatch, mismatch_with_saved
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.frozen import quantized_sums
 from thinwire.replica.parameters import unwrapped
 from thinwire.replica.site import is_sharded
 from thinwire.snapshots.beside import files_beside
-from thinwire.snapshots.draws import Draws
 from thinwire.snapshots.folder import File, Folder, RankFiles, Writer
 from thinwire.snapshots.frozen import (
-    check_quantized,
     digest_of,
     file_of,
     files_with,
@@ -38,8 +34,7 @@ from thinwire.snapshots.frozen import (
     quantized_keys,
     remove_unused,
 )
-from thinwire.snapshots.loader import ResumableLoader
-from thinwire.snapshots.shards import is_part, joined, part_of, spread
+from thinwire.snapshots.shards import is_part, part_of, spread
 from thinwire.version import __version__
 
 LOG = logging.getLogger("thinwire")
@@ -48,6 +43,8 @@ State = dict[str, Any]
 FORMAT = 1
 WITHOUT_FROZEN = 2
 """The format of a snapshot that leaves frozen weights out; see frozen.py."""
+LAST_ROUND = 3
+"""The format of a file that a rank wrote alone: its model is the anchor, whatever "model" holds."""
 LENGTH = 8
 BUFFER = 1 << 20
 
@@ -65,11 +62,13 @@ class RunState:
         model: parameters and buffers.
         optimizer: the rounds, and the inner optimizer.
         parts: everything else, by name.
+        names: "run" and "job", as `Offer` has them.
     """
 
     model: nn.Module
     optimizer: LocalSGD
     parts: Parts
+    names: dict[str, str] = field(default_factory=dict)
 
     def check(self) -> None:
         """Raises a ConfigError if a part cannot be saved."""
@@ -93,21 +92,42 @@ class RunState:
             "settings": self.optimizer.worker.agreed_settings,
             "tensors": self.optimizer.worker.tensors,
             "parts": sorted(self.parts),
+            **self.names,
             **({"files": files} if files else {}),
         }
         # As it will be read back: JSON turns tuples into lists.
         return dict(json.loads(json.dumps(head)))
 
-    def writer(self, files: RankFiles, step: int) -> Callable[[], None]:
-        """Returns a function that writes the run as it is now, after `step` steps."""
+    def writer(
+        self, files: RankFiles, step: int, last_round: State | None = None
+    ) -> Callable[[], None]:
+        """Returns a function that writes copies of the run, after `step` steps.
+
+        Args:
+            files: this rank's files.
+            step: local steps done.
+            last_round: "model", "optimizer" and "parts" of the last finished round, not copied yet;
+                None for the run as it is now.
+        """
         worker, folder = self.optimizer.worker, files.folder
-        # With this worker's local steps: each worker writes its own.
-        model = self._without_quantized(worker.state_of(self.model))
+        held = last_round or {
+            # With this worker's local steps: each worker writes its own.
+            "model": worker.state_of(self.model),
+            "optimizer": self.optimizer.runner.state_dict(copies=False),
+            "parts": {name: state_of_part(part) for name, part in self.parts.items()},
+        }
+        model, rounds = dict(self.without_quantized(held["model"])), held["optimizer"]
         keys = frozen_in(self.model, model, (p for _, p in worker.named))
         frozen = {key: model.pop(key) for key in keys}
-        state, head = self.state(model), self.head(step)
-        # With local steps since the last round, only the same number of workers can resume.
-        head["local"] = state["optimizer"]["local"]
+        state = {
+            # The inner optimizer's entries are in "inner", too; do not copy them twice.
+            "optimizer": to_plain(
+                {name: rounds[name] for name in rounds if name not in rounds["inner"]}, "optimizer"
+            ),
+            "model": to_plain(model, "model", tied={}),
+            "parts": {name: to_plain(part, name) for name, part in held["parts"].items()},
+        }
+        head = self.head(step) | {"local": rounds["local"], "finished": rounds["round"]}
         if quantized := worker.quantized or quantized_sums(self.model):
             head |= {"format": WITHOUT_FROZEN, "quantized": quantized}
         copied = None
@@ -115,10 +135,12 @@ class RunState:
             head |= {"format": WITHOUT_FROZEN, "frozen": digest_of(frozen)}
             if not files_with(folder, head["frozen"]):
                 copied = to_plain(frozen, "model", tied={})
+        if last_round is not None:
+            head |= {"format": LAST_ROUND, "round": rounds["round"]}
 
         def used() -> set[str]:
             there = (File.of(name) for name in folder.names())
-            return {_head_in(files, file).get("frozen", "") for file in there if file}
+            return {head_in(files, file).get("frozen", "") for file in there if file}
 
         def write() -> None:
             if copied is not None:
@@ -131,7 +153,8 @@ class RunState:
 
         return write
 
-    def _without_quantized(self, model: State) -> State:
+    def without_quantized(self, model: State) -> State:
+        """Returns a state of the model without the entries of quantized weights."""
         left_out = quantized_keys(self.model, model)
         return (
             {key: value for key, value in model.items() if key not in left_out}
@@ -139,101 +162,14 @@ class RunState:
             else model
         )
 
-    def is_amid_round(self, files: RankFiles, file: File) -> bool:
-        """Returns whether a snapshot was taken in the middle of a round."""
-        # Earlier versions did not record this; by themselves they took no snapshots there.
-        return bool(_head_in(files, file).get("local"))
-
-    def state(self, model: State) -> State:
-        """Returns copies of everything on the host, with these tensors of the model."""
-        optimizer = self.optimizer.runner.state_dict(copies=False)
-        # These entries are in "inner", too; do not copy them twice.
-        for name in optimizer["inner"]:
-            del optimizer[name]
-        return {
-            "optimizer": to_plain(optimizer, "optimizer"),
-            "model": to_plain(model, "model", tied={}),
-            "parts": states_of(self.parts),
-        }
-
-    def read(self, files: RankFiles, step: int, old: int, parts: int = 1) -> State:
-        """Returns the state for `restore`; changes nothing yet.
-
-        Args:
-            files: this rank's files.
-            step: the set's step.
-            old: the number of workers that wrote it.
-            parts: the number of ranks that each of them had.
-
-        Raises:
-            ConfigError: it is of another model, of other settings or of an unknown format.
-            SnapshotError: a file is not whole.
-        """
-        rank, N = self.optimizer.worker.place
-        site, own = self.optimizer.worker.site, self.head(step)
-        now = self._without_quantized(self.model.state_dict())
-        params = [p for group in self.optimizer.param_groups for p in group["params"]]
-        first = site.rank == rank == 0
-
-        def state_of_worker(number: int) -> State:
-            """Returns the state that this rank's part of a replica had on that worker."""
-            if parts == site.size:
-                whole = number == rank % old
-                return _state_in(files, File(step, old, number, parts, site.rank), whole)
-            each = (File(step, old, number, parts, part) for part in range(parts))
-            states = [_state_in(files, file) for file in each]
-            counts = summed_stats((s["optimizer"] for s in states), site.rank, site.size)
-            state = joined(states, own, params, now)
-            state["optimizer"] |= counts
-            return state
-
-        file = File(step, old, rank % old, parts, site.rank % parts)
-        saved = _head_in(files, file)
-        check_head(saved, own, str(files))
-        if first and (saved["thinwire"], saved["torch"]) != (own["thinwire"], own["torch"]):
-            LOG.warning(
-                "%s was written by thinwire %s and torch %s; the run continues with thinwire %s "
-                "and torch %s, and its numbers may differ slightly from those of a run that "
-                "never stopped",
-                files, saved["thinwire"], saved["torch"], own["thinwire"], own["torch"],
-            )  # fmt: skip
-        state = state_of_worker(rank % old)
-        if "quantized" in saved:
-            sums = self.optimizer.worker.quantized or quantized_sums(self.model)
-            check_quantized(saved["quantized"], sums, str(files))
-        # Snapshots of format 1 hold quantized weights, which cannot be loaded.
-        state["model"] = named_as(now, self._without_quantized(state["model"]))
-        check_model(state["model"], now, str(files))
-        if first and parts != site.size:
-            LOG.warning(
-                "%s: the snapshot has workers of %d ranks each; the run continues with %d ranks "
-                "each", files, parts,
-                site.size,
-            )  # fmt: skip
-        if old == N:
-            return state
-        check_reshard(self.optimizer.exchange, old, N)
-        others = (
-            (state if r == rank % old else state_of_worker(r))["optimizer"] for r in range(old)
-        )
-        state["optimizer"] = reshard(others, old, self.optimizer)
-        if rank >= old:
-            # Two workers must not draw the same numbers: a new one keeps its program's generators.
-            for name, part in self.parts.items():
-                if isinstance(part, ResumableLoader):
-                    state["parts"][name]["start"] = None
-            drawn = {n for n, p in self.parts.items() if isinstance(p, (torch.Generator, Draws))}
-            state["parts"] = {n: s for n, s in state["parts"].items() if n not in drawn}
-        if first:
-            LOG.warning(
-                "%s: the snapshot has %d workers; the run continues with %d. %s; rank r takes "
-                "the inner optimizer, the buffers and the parts of old rank r mod %d",
-                files, old, N, what_is_kept(self.optimizer, old, N), old,
-            )  # fmt: skip
-        return state
+    def frozen(self) -> State:
+        """Returns the model's frozen weights by their keys, if snapshots leave them out."""
+        worker = self.optimizer.worker
+        model = self.without_quantized(worker.state_of(self.model))
+        return {k: model[k] for k in frozen_in(self.model, model, (p for _, p in worker.named))}
 
     def restore(self, state: State) -> None:
-        """Restores the run from the state that `read` returned."""
+        """Restores the run from the state that `read_state` returned."""
         params = [p for group in self.optimizer.param_groups for p in group["params"]]
         inner = state["optimizer"]["inner"]
         inner["state"] = {n: spread(held, params[n]) for n, held in inner["state"].items()}
@@ -241,25 +177,14 @@ class RunState:
         # The optimizer comes first: it may refuse the state, and then nothing has changed.
         self.optimizer.load_state_dict(state["optimizer"])
         model = {name: spread(held, own[name]) for name, held in state["model"].items()}
-        # `read` has compared the keys; only those of quantized weights are missing.
+        # The keys were compared. Those of quantized weights are missing, and of frozen weights that
+        # the model holds already.
         self.model.load_state_dict(model, strict=len(model) == len(own))
         for name, part in state["parts"].items():
             # Some programs also pass the byte counts as a part; the optimizer has restored them.
             if self.parts[name] is not self.optimizer.stats or "stats" not in state["optimizer"]:
                 restore_part(self.parts[name], part)
         self.optimizer.worker.write_anchor()
-
-
-def what_is_kept(optimizer: LocalSGD, old: int, new: int) -> str:
-    """Returns in words what `reshard` keeps."""
-    if not optimizer.exchange.replicates:
-        return "All workers start from the mean of the anchors, with empty residuals"
-    if "residual" not in optimizer.worker.state.exchange_state:
-        return "No worker has a residual"
-    return (
-        f"Residuals are scaled by {new}/{old} and distributed, so that sum(residual)/N stays the "
-        "same"
-    )
 
 
 def filler(head: Head, state: dict[str, Any]) -> Callable[[Writer], None]:
@@ -286,18 +211,16 @@ def filler(head: Head, state: dict[str, Any]) -> Callable[[Writer], None]:
     return fill
 
 
-def _head_in(files: RankFiles, file: File) -> Head:
-    # The checksum was compared when the file was found, and is again before its state is read.
+def head_in(files: RankFiles, file: File) -> Head:
+    """Returns a file's head; its checksum is compared when it is found, and when it is read."""
     with files.open(file, check=False) as content:
         return head_of(content, file, str(files))
 
 
-def _state_in(files: RankFiles, file: File, with_frozen: bool = True) -> State:
+def state_in(files: RankFiles, file: File) -> State:
+    """Returns a file's state, without the frozen weights that it has left out."""
     with files.open(file) as content:
-        head, state = head_of(content, file, str(files)), state_of(content)
-    if with_frozen:
-        state["model"] |= frozen_of(files.folder, head)
-    return state
+        return state_of(content)
 
 
 def frozen_of(folder: Folder, head: Head) -> State:
@@ -362,10 +285,10 @@ def check_head(saved: Head, own: Head, where: str) -> None:
         where: the folder.
     """
     way_out = "give the same, or another folder"
-    if saved["format"] not in (FORMAT, WITHOUT_FROZEN):
+    if saved["format"] not in (FORMAT, WITHOUT_FROZEN, LAST_ROUND):
         raise ConfigError(
             f"{where} is written in format {saved['format']}, by thinwire {saved['thinwire']}; "
-            f"thinwire {own['thinwire']} reads formats {FORMAT} and {WITHOUT_FROZEN}. Install that "
+            f"thinwire {own['thinwire']} reads formats {FORMAT} to {LAST_ROUND}. Install that "
             "version, or give another folder"
         )
     # Name, shape, dtype and part of each; the entries that a rank has of it may change.
@@ -432,107 +355,6 @@ def _length(content: Content) -> int:
     return int.from_bytes(content.between(0, LENGTH), "little")
 
 
-def check_reshard(exchange: Exchange, old: int, new: int) -> None:
-    """Raises a ConfigError if another number of workers cannot resume a run of this exchange."""
-    if exchange.sync_mode != "synchronous":
-        raise ConfigError(
-            f"this snapshot has {old} workers, and {exchange!r} keeps for each worker its clock "
-            f"and what it last received, which cannot be divided among {new} workers. Resume with "
-            f"{old}, or start a new run from the model of the snapshot"
-        )
-
-
-def reshard(states: Iterable[State], old: int, optimizer: LocalSGD) -> State:
-    """Returns this rank's state among N' workers, made from the saved states of all N.
-
-    Each exchange declares what happens to its state; see `StateField`. What is shared out keeps its
-    sum / N: it is scaled by N' / N, and rank r takes the part of the old ranks r, r + N', ... If
-    each worker has its own model, all start again from the mean of the anchors, which such an
-    exchange preserves. Replicas are then equal again.
-
-    Args:
-        states: the states of `LocalSGD`, in rank order.
-        old: N.
-        optimizer: this rank's optimizer, in a group of N' workers.
-
-    Raises:
-        ConfigError: the snapshot was taken in the middle of a round.
-    """
-    rank, new = optimizer.worker.place
-    exchange, own = optimizer.exchange, optimizer.runner.state_dict(copies=False)
-    total, taken = host.zeros(0 if exchange.replicates else len(own["anchor"])), own
-    counts: list[State] = []
-    shared = {
-        name: torch.zeros_like(tensor, device="cpu")
-        for name, tensor in own["mem"].items()
-        if exchange.state_field(name).on_resize == "share_out"
-    }
-    kept: ExchangeState = {}
-    for state in states:
-        number = len(counts)
-        if state["local"]:
-            raise ConfigError(
-                f"this snapshot of {old} workers was taken in the middle of a round, so only {old} "
-                f"workers can resume it. Resume with {old} until a round has ended, or start a new "
-                "run in another folder"
-            )
-        if not exchange.replicates:
-            total += state["anchor"]
-        counts.append({"stats": state["stats"]} if "stats" in state else {})
-        if number == rank % old:
-            taken = state
-        for name in state["mem"]:
-            field = exchange.state_field(name)
-            if name in shared and number % new == rank:
-                shared[name] += state["mem"][name]
-            elif field.on_resize == "keep" and (field.late or name in own["mem"]):
-                kept.setdefault(name, state["mem"][name])
-        # Freed before the next one is read; `enumerate` would keep it, too.
-        del state
-    shared = {name: tensor.mul_(host.float_(new / old)) for name, tensor in shared.items()}
-    mean = total.div_(total.new_full((), old))
-    return {
-        **taken,
-        "anchor": taken["anchor"] if exchange.replicates else mean,
-        "mem": {**own["mem"], **shared, **kept},
-        "settings": own["settings"],
-        "rank": rank,
-        **summed_stats(counts, rank, new),
-    }
-
-
-def summed_stats(states: Iterable[State], rank: int, new: int) -> State:
-    """Returns the byte counts for one of `new` ranks; the sum over all ranks stays the same.
-
-    Args:
-        states: the saved states of the optimizers, in rank order.
-        rank: this rank; it takes the counts of the old ranks rank, rank + new, ...
-        new: the number of ranks now.
-
-    Returns:
-        {"stats": the counts}, or {} if an older version has saved none.
-
-    Example:
-        >>> summed_stats([{"stats": {"sent": {"SAID": n}, "lost": 1}} for n in (1, 2, 4)], 0, 2)
-        {'stats': {'sent': {'SAID': 5}, 'lost': 2}}
-    """
-    each = [state["stats"] for state in states if "stats" in state]
-    if not each:
-        return {}
-    mine = each[rank::new]
-    return {"stats": {name: _sum([counts[name] for counts in mine], like)
-                      for name, like in each[0].items()}}  # fmt: skip
-
-
-def _sum(counts: list[Any], like: Any) -> Any:
-    if not isinstance(like, dict):
-        return sum(counts)
-    total: Counter[str] = Counter()
-    for count in counts:
-        total.update(count)
-    return dict(total)
-
-
 @runtime_checkable
 class Part(Protocol):
     """Anything whose state goes into a snapshot: a scheduler, a sampler, a scaler."""
@@ -557,16 +379,16 @@ def check_parts(parts: Parts) -> None:
                 f"snapshots: {name} is {part!r}; give a torch.Generator, or an object with "
                 "state_dict and load_state_dict"
             )
-    states_of(parts)
+        to_plain(state_of_part(part), name)
 
 
-def states_of(parts: Parts) -> dict[str, Any]:
-    """Returns each part's state by name, copied."""
-    return {name: _state_of(part, name) for name, part in parts.items()}
+def state_of_part(part: Part | torch.Generator) -> Any:
+    """Returns a part's state, which may share memory with the part."""
+    return part.get_state() if isinstance(part, torch.Generator) else part.state_dict()
 
 
 def restore_part(part: Part | torch.Generator, state: Any) -> None:
-    """Restores a part from the state that `states_of` returned for it."""
+    """Restores a part from the state that `state_of_part` returned for it."""
     if isinstance(part, torch.Generator):
         part.set_state(state)
     else:
@@ -613,10 +435,4 @@ def to_plain(value: Any, where: str, tied: dict[Any, Tensor] | None = None) -> A
     raise ConfigError(
         f"snapshots: {where} is a {kind.__name__}, which a snapshot cannot hold, because reading "
         "it back could run code from the file. Let its state_dict return plain data and tensors"
-    )
-
-
-def _state_of(part: Part | torch.Generator, name: str) -> Any:
-    return (
-        part.get_state() if isinstance(part, torch.Generator) else to_plain(part.state_dict(), name)
     )

@@ -1,4 +1,4 @@
-"""The snapshot folder: which files in it form a set, and how a rank reads and writes its own."""
+"""The snapshot folder: the names of its files, and how a rank reads and writes its own."""
 
 from __future__ import annotations
 
@@ -7,16 +7,18 @@ import logging
 import os
 import platform
 import re
+import tempfile
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import IO, Any, Protocol
 
 from thinwire.base.files import Content, NoLocks, content_of, lock, open_lock_of_machine
 from thinwire.base.store import Backend, FolderStore, UrlStore, open_backend
 from thinwire.errors import ConfigError, SnapshotError
+from thinwire.runtime.transfer import reader_of
 
 MAGIC = b"twsnap\x00\x01"
 LOCK = "lock"
@@ -73,53 +75,6 @@ class File:
         return file if file.name == name and rank < N and shard < file.shards else None
 
 
-def needed(files: Iterable[File], rank: int, N: int, shards: int = 1, shard: int = 0) -> list[File]:
-    """Returns which of the files a rank must read to resume from their sets, newest first.
-
-    If the number of workers is the same, that is the rank's own file. If it differs, state is
-    divided anew, and the rank needs every worker's file of the same part of a replica. If replicas
-    had another number of parts, it needs every file.
-
-    Args:
-        files: the files that this rank sees in the folder.
-        rank: this worker's rank.
-        N: the number of workers now.
-        shards: the number of ranks per worker now.
-        shard: this rank's number among them.
-    """
-
-    def is_needed(f: File) -> bool:
-        return f.shards != shards or (f.shard == shard and (f.N != N or f.rank == rank))
-
-    return sorted((f for f in files if is_needed(f)), reverse=True)
-
-
-def complete(seen: Sequence[Iterable[File]], shards: int = 1) -> list[tuple[int, int, int]]:
-    """Returns (step, N', S') of every set that all ranks can resume from, newest first.
-
-    Args:
-        seen: for each rank now, the files that it needs and found whole.
-        shards: ranks per worker; they are next to each other in `seen`.
-    """
-    N = len(seen) // shards
-    each = [set(files) for files in seen]
-    sets = {f.set for files in each for f in files}
-
-    def whole(step: int, old: int, parts: int) -> bool:
-        every = [File(step, old, r, parts, part) for r in range(old) for part in range(parts)]
-        return all(
-            each[rank * shards + shard].issuperset(needed(every, rank, N, shards, shard))
-            for rank in range(N)
-            for shard in range(shards)
-        )
-
-    def newest(found: tuple[int, int, int]) -> tuple[int, bool, int, int]:
-        step, old, parts = found
-        return step, (old, parts) == (N, shards), old, parts
-
-    return sorted((s for s in sets if whole(*s)), key=newest, reverse=True)
-
-
 class RankFiles:
     """Reads, writes and removes the snapshot files of one rank.
 
@@ -138,24 +93,21 @@ class RankFiles:
         self.rank, self.N, self.keep = rank, N, keep
         self.shards, self.shard = shards, shard
         self.complete: list[int] = []
+        self._inherited: set[File] = set()
         self.folder = folder_of(where)
         self.dead, self.claim, self.free = self.folder.dead, self.folder.claim, self.folder.free
 
     def __str__(self) -> str:
         return str(self.folder)
 
-    def look(self) -> tuple[list[File], list[File]]:
-        """Returns the files that this rank needs: first the whole ones, then the damaged ones."""
-        seen: list[File] = []
-        broken: list[File] = []
-        for file in needed(self._files(), self.rank, self.N, self.shards, self.shard):
-            with self.folder.open(file.name) as content:
-                (broken if content is None else seen).append(file)
-        return seen, broken
+    def look(self) -> list[File]:
+        """Returns the files that this rank sees, whoever has written them."""
+        self._inherited = set(self._files())
+        return sorted(self._inherited)
 
     @contextmanager
     def open(self, file: File, check: bool = True) -> Iterator[Content]:
-        """Yields the content of a file that `look` has found whole.
+        """Yields the content of a file that was found whole.
 
         Args:
             file: the file.
@@ -179,17 +131,12 @@ class RankFiles:
         """Returns this rank's file of that step."""
         return File(step, self.N, self.rank, self.shards, self.shard)
 
-    def forget_newer(self, step: int) -> None:
-        """Removes this rank's unfinished files, and those of later steps than this.
-
-        Otherwise they and new files of the same name could form a set of two histories.
-        """
+    def remove_unfinished(self) -> None:
+        """Removes the files that this rank had begun to write when it died."""
         for name in self.folder.names():
-            unfinished = name.endswith(".part")
-            file = File.of(name.removesuffix(".part") + ".tws" if unfinished else name)
-            mine = file is not None and file == self.file(file.step)
-            if mine and file is not None and (unfinished or file.step > step):
-                self.folder.remove(name)
+            file = File.of(name.removesuffix(".part") + ".tws") if name.endswith(".part") else None
+            if file is not None and file == self.file(file.step):
+                self._remove(name)
 
     def completed(self, step: int) -> None:
         """Notes that the set of this step is complete, and removes all but the newest `keep`."""
@@ -197,13 +144,16 @@ class RankFiles:
         if len(self.complete) < self.keep:
             return
         for file in self._files():
-            # Exactly one rank removes each file, also those of a run with other numbers of ranks.
-            whose = file.rank % self.N, file.shard % self.shards
-            if whose == (self.rank, self.shard) and file.step < self.complete[0]:
-                try:
-                    self.folder.remove(file.name)
-                except OSError as error:
-                    LOG.warning("%s: could not remove %s: %s", self, file.name, error)
+            # The rank that wrote a file of an earlier job may be on another machine now, or gone.
+            own = file == self.file(file.step) or file in self._inherited
+            if own and file.step < self.complete[0]:
+                self._remove(file.name)
+
+    def _remove(self, name: str) -> None:
+        try:
+            self.folder.remove(name)
+        except OSError as error:
+            LOG.warning("%s: could not remove %s: %s", self, name, error)
 
     def _files(self) -> list[File]:
         return [file for name in self.folder.names() if (file := File.of(name)) is not None]
@@ -226,10 +176,14 @@ class Folder(ABC):
 
     Args:
         store: holds the files; its folder is made if it is missing. A subclass adds the lock.
+
+    Attributes:
+        received: files of other ranks, by name; they are read as if they were in the folder.
     """
 
     def __init__(self, store: Backend) -> None:
         self.store = store
+        self.received: dict[str, IO[bytes]] = {}
         store.make()
 
     def __str__(self) -> str:
@@ -237,7 +191,7 @@ class Folder(ABC):
 
     def names(self) -> list[str]:
         """Returns the names of the files in it."""
-        return self.store.names("")
+        return list(dict.fromkeys([*self.store.names(""), *self.received]))
 
     def write(self, name: str, fill: Callable[[Writer], None]) -> None:
         """Has `fill` write the file, whole or not at all."""
@@ -255,8 +209,15 @@ class Folder(ABC):
             name: the file's name.
             check: False does not read all of it to compare the checksum.
         """
+        if (file := self.received.get(name)) is not None:
+            yield content_of(reader_of(file), file.seek(0, os.SEEK_END), MAGIC, check)
+            return
         with self.store.reading(name) as (read_at, size):
             yield content_of(read_at, size, MAGIC, check)
+
+    def temporary(self) -> IO[bytes]:
+        """Returns an open file without a name, on the folder's disk if it has one."""
+        return tempfile.TemporaryFile(dir=getattr(self, "path", None))
 
     @abstractmethod
     def dead(self) -> str | None:

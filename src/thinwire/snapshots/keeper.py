@@ -9,11 +9,11 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from torch import nn
@@ -21,18 +21,18 @@ from torch import nn
 from thinwire.base.arguments import whole
 from thinwire.base.location import locate, shown
 from thinwire.base.schedules import Timed
-from thinwire.errors import ConfigError, SnapshotError, ThinwireError
-from thinwire.exchange.consensus import Info, first_problem
+from thinwire.errors import ConfigError, DivergedError, SnapshotError, TransportError
+from thinwire.exchange.consensus import Info
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.consistency import compare_replicas, decide_together
 from thinwire.snapshots.background import BackgroundWriter, StopSignal
 from thinwire.snapshots.content import RunState
 from thinwire.snapshots.export import Kind, agreed_now, write_model
-from thinwire.snapshots.folder import File, RankFiles, complete
+from thinwire.snapshots.folder import RankFiles
 from thinwire.snapshots.interval import ROUNDS, Interval, RoundEnd, WholeSteps, last_end
+from thinwire.snapshots.last_round import LastRound
+from thinwire.snapshots.start import all_or_raise, start
 from thinwire.transport import CommCoroutine
-
-T = TypeVar("T")
 
 LOG = logging.getLogger("thinwire")
 
@@ -56,13 +56,14 @@ class Resumed:
 
 
 class Snapshots:
-    """Keeps a run's newest snapshots in a folder, and resumes the run from the newest complete one.
+    """Keeps a run's newest snapshots in a folder, and resumes from the newest round in any.
 
     Each rank copies its state, and writes it to one file in the background. A file is written whole
     or not at all, has a checksum, and holds only plain data and tensors. A set is complete when all
     ranks have reported that their files are on the disk; only then are older sets removed. If any
     rank gets a preemption signal, all ranks write a snapshot after the same round, and `after_step`
-    returns True.
+    returns True. If that round is far off, or a peer is lost, a rank writes its last finished round
+    at once, without the others.
 
     When the run ends without an error, each rank writes a last snapshot if steps are unsaved.
 
@@ -70,8 +71,7 @@ class Snapshots:
 
     Args:
         folder: a local or mounted folder, or a URL of fsspec. All ranks may share one, or
-            each machine may have its own; to resume with another number of workers, all must share
-            one.
+            each machine may have its own. A rank receives the files that it lacks from a peer.
         every: rounds from one snapshot to the next: with H = 8, 50 rounds are 400 steps. If workers
             send at times of their own (`Asynchronous`), it counts local steps.
         every_steps: local steps from one snapshot to the next, in place of `every`. Each is written
@@ -129,13 +129,13 @@ class Snapshots:
         self._files_of_rank: RankFiles
         self._steps: WholeSteps
         self._resumed_at = 0
-        self._counts: dict[str, Any] = {}
+        self._last_round: LastRound
         self._owner = (0, 0)
         self._earlier_errors: list[int] = []
         self._run: RunState | None = None
 
     def resume(self, model: nn.Module, optimizer: LocalSGD, **parts: Any) -> Resumed | None:
-        """Restores the run from the newest complete snapshot; if there is none, a new run starts.
+        """Restores the run from the newest round that any rank sees; if none does, a run starts.
 
         Every rank must call it, once, before the first step, and `after_step` after every step.
 
@@ -151,9 +151,9 @@ class Snapshots:
 
         Raises:
             ConfigError: another job uses the folder; a snapshot is of another model, of other
-                settings or of an unknown format; a part cannot be saved. All ranks raise it, and no
-                snapshot was changed.
-            SnapshotError: there are snapshots, and none is complete.
+                settings or of an unknown format; ranks see snapshots of different runs; a part
+                cannot be saved. All ranks raise it, and no snapshot was changed.
+            SnapshotError: there are snapshots, and none can be read.
         """
         return optimizer.runner.run_coroutine(self.resume_talk(model, optimizer, **parts))
 
@@ -198,8 +198,8 @@ class Snapshots:
     def close(self) -> None:
         """Writes a last snapshot if steps are unsaved, and releases the folder and the signals.
 
-        No rank waits for another here, so a rank that has died delays none. After an error nothing
-        is written, and the log names the lost steps.
+        No rank waits for another here, so a rank that has died delays none. After an error at most
+        the last finished round is written, and the log names the lost steps.
 
         Raises:
             SnapshotError: this rank's last file could not be written.
@@ -252,6 +252,9 @@ class Snapshots:
         self._writing.wait()
         trouble = self._writing.trouble()
         try:
+            if self._run is not None:
+                self._last_round.close()
+                self._write_last_round(error)
             if self._run is not None and trouble is None:
                 trouble = self._write_rest(self._run, error)
         finally:
@@ -266,12 +269,20 @@ class Snapshots:
                 f"the last snapshot could not be written to {shown(self._where)}: {trouble}"
             )
 
+    def _write_last_round(self, error: BaseException | None) -> None:
+        """Writes the last finished round if the run was cut off, and no last snapshot follows."""
+        asked = self._stop_signal and not self._stop_signal.forced
+        # A collective of the program raises a RuntimeError when a peer is gone.
+        if isinstance(error, (TransportError, RuntimeError)):
+            self._last_round.write(f"ends with {type(error).__name__}")
+        elif asked and not isinstance(error, DivergedError) and (error or self._steps.problem()):
+            self._last_round.write("was asked to stop")
+
     def _write_rest(self, run: RunState, error: BaseException | None) -> str | None:
         """Writes a last snapshot if steps are unsaved; returns what went wrong, or None.
 
         Ranks do not communicate here, since one of them may have died. They have taken the same
-        steps, so all write the same one. If a rank does not, that set is incomplete, and the run
-        resumes from an older one.
+        steps, so all write the same one. If a rank does not, the run resumes without its residual.
         """
         held, files = max(self._resumed_at, self._writing.durable), self._files_of_rank
         well = error is None or (isinstance(error, SystemExit) and not error.code)
@@ -283,12 +294,15 @@ class Snapshots:
         elif self._stop_signal.forced:
             problem = "Ctrl-C was pressed twice"
         if problem is not None:
+            held = max(held, self._last_round.written)
             lost = f"steps {held + 1} to {self.step} are lost" if self.step > held else "stopped"
-            way_out = f"start the program again to resume from the snapshot of step {held}"
+            # Which snapshot is the newest depends on what the other ranks have written.
             way_out = (
-                way_out
+                f"this rank's newest snapshot is of step {held}: start the program again to resume "
+                "from the newest round that any rank has saved"
                 if held
-                else "there is no snapshot yet, so the run starts from the beginning"
+                else "there is no snapshot of this rank yet, so the run starts from the beginning "
+                "unless another rank has one"
             )
             LOG.warning("%s: %s, because %s; %s", files, lost, problem, way_out)
             return None
@@ -311,28 +325,24 @@ class Snapshots:
                 f"Snapshots: every_steps={self.every_steps} with H={optimizer.H!r}: ranks take "
                 "unequal numbers of steps; give every=, which counts rounds"
             )
-        files, dead_job = yield from all_or_raise(optimizer, lambda: self._find_files(run))
-        known = {"job": os.urandom(16).hex(), "dead": dead_job}
-        agreed = yield from decide_together(optimizer.worker, known, one_job, 0, long=True)
-        try:
-            job, dead = agreed["job"], set(agreed["dead"])
-            yield from all_or_raise(optimizer, lambda: files.claim(job, dead))
-            resumed = yield from self._restore(run, files)
-            yield from all_or_raise(optimizer, lambda: files.forget_newer(self.step))
-        except BaseException:
-            files.free()
-            raise
-        self._run, self._files_of_rank, self._steps = run, files, WholeSteps(optimizer)
-        self._resumed_at, self._owner = self.step, (os.getpid(), threading.get_ident())
-        if resumed is None:
-            self._last = last_end(optimizer, self.step, 0)
-        else:
-            # As in a run that never stopped: without the bytes that ranks send to resume.
-            optimizer.stats.load_state_dict(self._counts)
+        site, place = optimizer.worker.site, optimizer.worker.place
+        opened = partial(RankFiles, self._where, *place, self.keep, site.size, site.rank)
+        started = yield from start(run, opened)
+        files, plan = started.files, started.plan
+        resumed = None if plan is None else Resumed(plan.step, optimizer.round, plan.old)
+        self.step = self._resumed_at = self.step if plan is None else plan.step
+        self._last = last_end(optimizer, self.step, optimizer.runner.local if plan else 0)
+        self._steps, self._owner = WholeSteps(optimizer), (os.getpid(), threading.get_ident())
+        self._last_round = LastRound(run, files, self._writing, self._steps, self.step)
+        self._run, self._files_of_rank = run, files
+        if plan is not None and not started.holds:
+            # So the run also survives if the disk that it came from is the next to be lost.
+            self._last_round.write_received()
         errors = sys.exc_info()[1], getattr(sys, "last_value", None)
         self._earlier_errors = [id(error) for error in errors]
         _RUNNING.add(self)
         self._stop_signal.heed()
+        self._last_round.follow(self._stop_signal)
         if _sends_notes(optimizer):
             # It stays set after `close`, which ranks may call at different times.
             optimizer.runner.note = partial(_note, self._stop_signal, self._writing, self.heed)
@@ -341,55 +351,12 @@ class Snapshots:
         self._log_next("there is no snapshot yet" if resumed is None else how)
         return resumed
 
-    def _find_files(self, run: RunState) -> tuple[RankFiles, str | None]:
-        run.check()
-        worker = run.optimizer.worker
-        site = worker.site
-        files = RankFiles(self._where, *worker.place, self.keep, site.size, site.rank)
-        return files, files.dead()
-
-    def _restore(self, run: RunState, files: RankFiles) -> CommCoroutine[Resumed | None]:
-        optimizer = run.optimizer
-        N, is_first = optimizer.worker.place[1], optimizer.worker.members.is_first
-
-        def look() -> tuple[list[File], list[File], list[tuple[int, int, int]]]:
-            seen, broken = files.look()
-            # One file of each set is enough to know.
-            others = {f.set: f for f in seen if f.N != N and is_first}
-            return seen, broken, [s for s, f in others.items() if run.is_amid_round(files, f)]
-
-        seen, broken, amid = yield from all_or_raise(optimizer, look)
-        info = {
-            "amid": amid,
-            "shards": optimizer.worker.site.size,
-            "seen": [astuple(f) for f in seen],
-            "broken": [f.name for f in broken],
-        }
-        verdict = yield from decide_together(optimizer.worker, info, select_snapshot, 0, long=True)
-        if verdict["error"]:
-            raise SnapshotError(f"{files}: {verdict['error']}")
-        if is_first and verdict["note"]:
-            LOG.warning("%s: %s", files, verdict["note"])
-        files.complete = verdict["complete"]
-        if verdict["take"] is None:
-            return None
-        step, old, parts = verdict["take"]
-        state = yield from all_or_raise(optimizer, lambda: run.read(files, step, old, parts))
-
-        def go_on() -> dict[str, Any]:
-            run.restore(state)
-            return optimizer.stats.state_dict()
-
-        self._counts = yield from all_or_raise(optimizer, go_on)
-        self.step = step
-        self._last = last_end(optimizer, step, optimizer.runner.local)
-        return Resumed(step, optimizer.round, old)
-
     def after_step_talk(self) -> CommCoroutine[bool]:
         """Like `after_step`, as a coroutine that the caller drives."""
         # With `Timed` ranks take unequal numbers of steps, and have only their rounds in common.
         timed = isinstance(self._known().H, Timed)
         self.step = self._known().round if timed else self.step + 1
+        self._last_round.stepped(self.step)
         try:
             stop = yield from self._round_ended()
         except SnapshotError:
@@ -498,16 +465,22 @@ class Snapshots:
         # A late round writes the anchor while it runs.
         self._known().runner.finish_begun()
         yield from compare_replicas(self._known().worker)
-        # Wait for the last write before copying, so that memory holds only one set of copies.
-        self._writing.wait()
-        step, files = self.step, self._files_of_rank
-        try:
-            write = self._run.writer(files, step)
-        except (ConfigError, OSError) as error:
-            # The other ranks get this error in the next check.
-            self._writing.fail(error)
-            return
-        self._writing.start(step, write)
+        with self._last_round.lock:
+            # Wait for the last write before copying, so that memory holds only one set of copies.
+            self._writing.wait()
+            try:
+                write = self._run.writer(self._files_of_rank, self.step)
+            except (ConfigError, OSError) as error:
+                # The other ranks get this error in the next check.
+                self._writing.fail(error)
+                return
+            round = self._known().worker.round
+            self._writing.start(self.step, partial(_write_round, write, self._last_round, round))
+
+
+def _write_round(write: Callable[[], None], last: LastRound, round: int) -> None:
+    write()
+    last.round = round
 
 
 def _sends_notes(optimizer: LocalSGD) -> bool:
@@ -522,31 +495,6 @@ def _note(stop: StopSignal, writing: BackgroundWriter, heed: int, round: int) ->
     return [int(bool(stop)), int(writing.has_trouble), -writing.durable]
 
 
-def all_or_raise(optimizer: LocalSGD, act: Callable[[], T]) -> CommCoroutine[T]:
-    """Returns the result of `act`; if it fails on any rank, all ranks raise an error."""
-    done, problem = None, None
-    try:
-        done = act()
-    except Exception as error:
-        problem = error
-    info = {} if problem is None else {
-        "problem": f"{problem}"[:2000] or type(problem).__name__,
-        "config": isinstance(problem, ValueError),
-    }  # fmt: skip
-    verdict = yield from decide_together(optimizer.worker, info, first_problem, 0)
-    if verdict["problem"] is not None:
-        if isinstance(problem, ThinwireError):
-            raise problem
-        kind = ConfigError if verdict["config"] else SnapshotError
-        raise kind(verdict["problem"]) from problem
-    return done  # type: ignore[return-value]
-
-
-def one_job(infos: list[Info]) -> Info:
-    """Returns the name of this job, and the jobs that some rank knows to have died."""
-    return {"job": infos[0]["job"], "dead": [info["dead"] for info in infos if info.get("dead")]}
-
-
 def poll_ranks(infos: list[Info]) -> Info:
     """Returns whether to stop, the newest step that all ranks have on disk, and what went wrong."""
     troubles = [
@@ -559,43 +507,6 @@ def poll_ranks(infos: list[Info]) -> Info:
         "durable": min(info.get("durable", -1) for info in infos),
         "trouble": troubles[0] if troubles else None,
     }
-
-
-def select_snapshot(infos: list[Info]) -> Info:
-    """Returns the set from which all ranks resume, or why there is none."""
-    verdict: Info = {"error": None, "note": None, "take": None, "complete": []}
-    problems = [f"rank {r}: {info['problem']}" for r, info in enumerate(infos) if "problem" in info]
-    if problems:
-        return {**verdict, "error": problems[0]}
-    seen = [[File(*file) for file in info["seen"]] for info in infos]
-    broken = sorted({name for info in infos for name in info["broken"]})
-    shards = infos[0]["shards"]
-    sets = complete(seen, shards)
-    steps = {file.step for files in seen for file in files}
-    # Sets that another number of workers wrote in the middle of a round: only as many can resume.
-    amid = [tuple(found) for found in infos[0].get("amid", ())]
-    if whole_rounds := [found for found in sets if found not in amid]:
-        sets = whole_rounds
-    cut = f"cut short or altered: {', '.join(broken[:4])}. " if broken else ""
-    if sets:
-        newer = {step for step in steps if step > sets[0][0]}
-        within = sorted(newer & {step for step, *_ in amid})
-        lost = sorted(newer - set(within))
-        skipped = f"steps {lost} are not on every rank. " if lost else ""
-        if within:
-            skipped += f"steps {within} were saved in the middle of a round of other workers. "
-        note = f"{cut}{skipped}Continuing from step {sets[0][0]}" if cut or skipped else None
-        own = [step for step, *parted in sets if parted == [len(infos) // shards, shards]]
-        return {**verdict, "take": sets[0], "complete": sorted(own), "note": note}
-    if broken or steps:
-        # Also for a single step: its file may be all that is left of a run whose other disk is new.
-        lacking = [rank for rank, files in enumerate(seen) if not files]
-        missing = f"ranks {lacking} find no snapshot of their own. " if lacking else ""
-        return {**verdict, "error": (
-            f"there are snapshots, and none is complete. {cut}{missing}Bring the files of all "
-            "ranks together in this folder, or start a new run in another"
-        )}  # fmt: skip
-    return verdict
 
 
 @atexit.register

@@ -64,8 +64,8 @@ def joined(
         model: the state of the model as it is now.
 
     Raises:
-        ConfigError: a tensor was not sharded by rows, layers were frozen or unfrozen during the
-            run, or rounds were on their way.
+        ConfigError: a tensor was not sharded by rows, or layers were frozen or unfrozen during the
+            run.
     """
     first = states[own.get("shard", 0) % len(states)]
     rounds, inner = first["optimizer"], first["optimizer"]["inner"]
@@ -75,17 +75,12 @@ def joined(
             "this snapshot was taken after layers were frozen or unfrozen during the run; resume "
             f"with {len(states)} ranks for each worker, as when it was written"
         )
-    if any(state.get("on_way") for state in each):
-        raise ConfigError(
-            f"this snapshot was taken while rounds were on their way; resume with {len(states)} "
-            "ranks for each worker, as when it was written"
-        )
     d = rounds["anchor"].shape
 
     def cut(name: str, part: str, within: str = "") -> Tensor:
         held = [state[within][name] if within else state[name] for state in each]
         old = [entries_of(state["tensors"], part) for state in each]
-        return recut(held, old, entries_of(own["tensors"], part))
+        return recut(held, old, entries_of(own["tensors"], part)).to(held[0].dtype)
 
     def cut_all(within: str) -> State:
         return {

@@ -26,6 +26,8 @@ import torch
 from thinwire.algorithm.ledger import conservation_error
 from thinwire.elastic.history import History
 from thinwire.errors import ThinwireError
+from thinwire.snapshots.content import LAST_ROUND, head_of
+from thinwire.snapshots.folder import File, folder_of
 from thinwire_cli.chaos.baseline import baseline, baseline_accuracies, method, outcome, replayed
 from thinwire_cli.chaos.hosts import Hosts
 from thinwire_cli.chaos.scenario import (
@@ -168,10 +170,13 @@ def _play_group(launcher: Launcher, run: ScenarioRun, data: str) -> None:
             return None
         if not run.scenario.events or not any(run.happened(rank) for rank in range(N)):
             return run.fail(f"its workers ended with {codes}, though nothing had been done to them")
+        snapshots = run.folder / "snapshots"
+        _keep_complete_sets(snapshots)
         for event in itertools.chain.from_iterable(run.happened(rank) for rank in range(N)):
             if event.what in ("flip", "short") and event not in damaged:
                 damaged.add(event)
-                _damage_snapshot(run.folder / "snapshots", event)
+                _damage_snapshot(snapshots, event)
+        _keep_complete_sets(snapshots)
     return run.fail(f"it had to be started {RESTARTS} times")
 
 
@@ -277,6 +282,25 @@ def _run_lighthouse(file: Path, host: str) -> int:
         part.replace(file)
         while True:
             time.sleep(60)
+
+
+def _keep_complete_sets(path: Path) -> None:
+    """Removes the whole files of sets that lack a rank; damaged files stay, and must be noticed.
+
+    The run would resume from such a set without that rank's residual, and a story must end
+    bit-identical to an undisturbed run.
+    """
+    folder, sets = folder_of(path), dict[tuple[int, str], list[str]]()
+    for file in filter(None, map(File.of, folder.names())):
+        with folder.open(file.name) as content:
+            head = None if content is None else head_of(content, file, str(folder))
+        if head is not None and head["format"] == LAST_ROUND:
+            folder.remove(file.name)
+        elif head is not None:
+            sets.setdefault((file.step, head["job"]), []).append(file.name)
+    for names in sets.values():
+        for name in names if len(names) < N else ():
+            folder.remove(name)
 
 
 def _damage_snapshot(folder: Path, event: Event) -> None:
