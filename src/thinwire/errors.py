@@ -60,16 +60,19 @@ class RoundTimeout(TransportError):
     Args:
         rank: the rank that this one waited for; -1 for all others.
         why: the error message of the transport below, such as Gloo.
+        line: what is wrong with a line, if the wait failed because of that.
     """
 
-    def __init__(self, rank: int, why: str) -> None:
+    def __init__(self, rank: int, why: str, line: str | None = None) -> None:
         self.rank = rank
         self.why = why
+        self.line = line
         whom = "all others" if rank == ALL else f"rank {rank}"
-        super().__init__(
-            f"waited too long for {whom}: {why}. If it is only slow, give the process group a "
-            "longer timeout; if you set Watch(deadline=Deadline(hard=...)), raise that one too"
+        slow = (
+            f"{why}. If it is only slow, give the process group a longer timeout; if you set "
+            "Watch(deadline=Deadline(hard=...)), raise that one too"
         )
+        super().__init__(f"waited too long for {whom}: {line or slow}")
 
 
 class NonFiniteError(ThinwireError):

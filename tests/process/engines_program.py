@@ -22,7 +22,7 @@ from torch import nn
 
 import thinwire as tw
 from thinwire.exchange import chain
-from thinwire.transport import CommStep, Send, process_group
+from thinwire.transport import CommStep, Send, lanes, process_group
 
 PATIENCE = 8.0
 IN, OUT, STEPS = 6, 3, 6
@@ -367,17 +367,47 @@ def altered(at: int, speaker: int) -> Callable[[Any, int], Result]:
 FRAMED = {"exchange": tw.Server(tw.NoFeedback()), "compressor": tw.Identity()}
 
 
+def other_engine(patience: float = PATIENCE) -> Any:
+    """Returns a group whose engine is not called Gloo, made after a subgroup of one rank."""
+    if "other" not in dist.Backend.backend_list:
+        dist.Backend.register_backend("other", dist.ProcessGroupGloo, devices=["cpu"])
+    dist.new_group([0])
+    return dist.new_group(backend="other", timeout=timedelta(seconds=patience))
+
+
 def beside_nccl(group: Any, rank: int) -> Result:
-    """A group that is taken for NCCL's: frames must go over one of Gloo, made beside it."""
-    kept = process_group._is_nccl, torch.cuda.current_device
-    process_group._is_nccl, torch.cuda.current_device = (lambda _: True), (lambda: 0)
-    try:
-        optimizer = shell(model := net(), group, exchange=tw.Ring())
-    finally:
-        process_group._is_nccl, torch.cuda.current_device = kept
-    assert optimizer.worker.members.transport._wires is not group
+    """Frames go over a Gloo group that is made in the store, at an address of its own choice."""
+    other = other_engine()
+    with mock.patch.dict(os.environ):
+        os.environ.pop("GLOO_SOCKET_IFNAME", None)
+        optimizer = shell(model := net(), other, exchange=tw.Ring())
+        second = run_in_group(other, net(), exchange=tw.Ring())
+    assert other.name() != "gloo"
     train(model, optimizer, rank, STEPS)
-    return {"anchor": optimizer.anchor}
+    return {"anchor": optimizer.anchor, "second": second["anchor"]}
+
+
+def silent_beside_nccl(group: Any, rank: int) -> Result:
+    return silent(other_engine(SILENT_PATIENCE), rank)
+
+
+def missing_beside_nccl(group: Any, rank: int) -> Result:
+    other = other_engine()
+    if rank != 2:
+        shell(net(), other, watch=tw.Watch(deadline=tw.Deadline(hard=1)))
+    return {}
+
+
+def on_a_long_line(case: Callable[[Any, int], Result]) -> Callable[[Any, int], Result]:
+    """Runs a case as if every line were long: over several lanes, with frames asked for whole."""
+
+    def far(group: Any, rank: int) -> Result:
+        with mock.patch.object(lanes, "FAR", 0.0):
+            probe = shell(net(), group).worker.members.transport
+            assert (probe.far, len(probe._lanes.groups)) == (True, 4)
+            return case(group, rank)
+
+    return far
 
 
 def nan_in_gossip(group: Any, rank: int) -> Result:
@@ -400,6 +430,7 @@ def nan_in_gossip(group: Any, rank: int) -> Result:
 
 CASES: dict[str, Callable[[Any, int], Result]] = {
     "beside nccl": beside_nccl,
+    "missing beside nccl": missing_beside_nccl,
     "nan, gossip": nan_in_gossip,
     "many pieces": many_pieces,
     "long coded": long_coded,
@@ -441,7 +472,17 @@ CASES: dict[str, Callable[[Any, int], Result]] = {
     "altered magic": altered(0, speaker=1),
     "altered length": altered(16, speaker=1),
     "silent": silent,
+    "silent beside nccl": silent_beside_nccl,
 }
+FAR = {
+    "server": (tw.Server(), tw.Identity()),
+    "gather": (tw.Gather(), tw.Identity()),
+    "ring": (tw.Ring(), tw.Identity()),
+    "sharded": (tw.Sharded(), tw.Identity()),
+    "sparse reply": (tw.Server(), SIGNTOPK),
+}
+CASES |= {f"far, {name}": on_a_long_line(large_under(*how)) for name, how in FAR.items()}
+CASES["far, nan"] = on_a_long_line(CASES["nan, large, gather"])
 
 
 def main(names: list[str], folder: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.transport.process_group import LEAST, SPAN, Cutting, Window
+from thinwire.transport.process_group import FAST, LEAST, SPAN, TRIPS, Cutting, Window
 
 cuttings = st.builds(Cutting, st.integers(1, 50), st.integers(1, 50), st.integers(1, 9))
 lengths = st.tuples(st.integers(0, 400), st.integers(0, 400)).map(sorted)
@@ -80,3 +80,22 @@ def test_what_is_larger_than_a_window_is_asked_for_alone() -> None:
     assert not window.open
     window.came(100 * LEAST)
     assert window.open
+
+
+def test_on_a_long_line_a_window_covers_several_trips_from_the_start() -> None:
+    clock = _Clock()
+    window = Window(clock, trip=0.15)
+    assert window.bytes == FAST * TRIPS * 0.15
+    window.ask(LEAST)
+    for _ in range(4 * window.bytes // LEAST + 1):
+        window.ask(LEAST)
+        clock.now += LEAST / 1e7
+        window.came(LEAST)
+    assert abs(window.bytes - 1e7 * (SPAN + TRIPS * 0.15)) <= 1
+
+
+def test_empty_messages_do_not_make_a_line_seem_fast() -> None:
+    window = Window(_Clock())
+    window.ask(100 * LEAST)
+    window.came(100 * LEAST, empty=99 * LEAST)
+    assert (window.bytes, window.asked) == (LEAST, 0)

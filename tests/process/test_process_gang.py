@@ -80,6 +80,31 @@ def test_frames_go_over_gloo_where_an_engine_sums_by_nccl(gang: list[dict[str, A
     ranks = fine(case(gang, "beside nccl"))
     expected = in_one_process(program.net, N, exchange=tw.Ring())
     assert torch.equal(same_on_all(ranks, "anchor"), expected)
+    assert torch.equal(same_on_all(ranks, "second"), expected)
+
+
+def test_beside_another_engine_the_programs_timeout_ends_a_wait(gang) -> None:
+    ranks = case(gang, "silent beside nccl")
+    assert [r["error"] for r in ranks[:2]] == ["RoundTimeout"] * 2, ranks
+    assert all("waited too long for rank 2" in r["message"] for r in ranks[:2])
+
+
+def test_beside_another_engine_a_deadline_ends_the_wait_for_a_missing_rank(gang) -> None:
+    first, second, _ = case(gang, "missing beside nccl")
+    assert (first["error"], second["error"]) == ("RoundTimeout", "RoundTimeout")
+    assert "waited too long for rank 2: it has not made this LocalSGD" in first["message"]
+
+
+@pytest.mark.parametrize("name", program.FAR)
+def test_a_long_line_changes_no_bit(gang, name: str) -> None:
+    exchange, compressor = program.FAR[name]
+    expected = in_one_process(program.wide, N, 2, exchange=exchange, compressor=compressor)
+    assert torch.equal(same_on_all(fine(case(gang, f"far, {name}")), "anchor"), expected)
+
+
+def test_on_a_long_line_the_round_after_a_nan_is_right(gang) -> None:
+    near, far = (fine(case(gang, name)) for name in ("nan, large, gather", "far, nan"))
+    assert torch.equal(same_on_all(far, "params"), same_on_all(near, "params"))
 
 
 def test_in_gossip_all_hear_of_a_nan_and_nobody_waits_for_who_has_stopped(gang) -> None:

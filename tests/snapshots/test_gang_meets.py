@@ -10,7 +10,7 @@ import pytest
 import torch.distributed as dist
 
 import thinwire as tw
-from thinwire.transport.groups import meet
+from thinwire.transport.board import Board, meet
 
 SHORT = timedelta(seconds=20)
 
@@ -18,7 +18,7 @@ SHORT = timedelta(seconds=20)
 def life(path: Path, N: int, number: int) -> list[str]:
     def come(rank: int) -> str:
         store = dist.FileStore(str(path), N)
-        return meet(store, rank, N, f"life-{number}-rank-{rank}", SHORT)
+        return meet(store, rank, N, f"life-{number}-rank-{rank}", SHORT)[0]
 
     with ThreadPoolExecutor(N) as pool:
         # Rank 0 comes last, so that the others read whatever was there before.
@@ -32,9 +32,10 @@ def test_each_life_agrees_on_a_name_of_its_own(tmp_path: Path) -> None:
 
 def test_an_invitation_whose_rank_0_is_gone_is_not_taken(tmp_path: Path) -> None:
     store = dist.FileStore(str(tmp_path / "store"), 2)
-    store.set("thinwire/invitation", "gone")
-    store.set("thinwire/gone/answer/1", "dead")
-    store.set("thinwire/gone/welcome/dead", "")
+    board = Board(store, "thinwire/meetings")
+    board.post("invitation", "gone")
+    board.post("gone/1", ["dead", None])
+    board.post("gone/welcome", [["gone", None], ["dead", None]])
     assert life(tmp_path / "store", 2, 7) == ["life-7-rank-0"] * 2
 
 

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from thinwire.transport import barriers, waits
 from thinwire.transport.barriers import Barriers, current_collective
+from thinwire.transport.lanes import Lanes
 
 
 def test_it_names_the_ranks_that_are_elsewhere_and_again_after_twice_the_time(caplog) -> None:
@@ -81,11 +82,11 @@ def test_a_real_barrier_is_seen_by_the_thread_that_watches_runs(caplog, monkeypa
     gloo, kind = dist.ProcessGroupGloo(store, 0, 2, timeout), dist.ProcessGroup.BackendType.GLOO
     group._set_default_backend(kind)
     group._register_backend(torch.device("cpu"), kind, gloo)
-    progress = waits.Progress("run", "trains", 0, [0, 1], group)
+    progress = waits.Progress("run", "trains", 0, [0, 1], Lanes([group]))
     waits.Waits(store, 0, 2).add(progress)
     dist.barrier(group)
     other.join()
-    progress.group = None
+    progress.lanes = None
     assert caplog.records[0].levelno == logging.WARNING
     assert (
         caplog.messages[0]

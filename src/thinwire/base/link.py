@@ -21,6 +21,8 @@ SEGMENT = 1448
 """Bytes of a frame that one full Ethernet packet carries over TCP: 1500 - 20 (IP) - 32 (TCP)."""
 PACKET = 66
 """Bytes of headers of each packet, as `tc` counts: 14 (Ethernet) + 20 (IP) + 32 (TCP)."""
+FAR = 0.01
+"""Seconds of a round trip from which on a line is long: trips then matter more than queues."""
 MESSAGE = 48
 """Bytes that Gloo puts before each message: six numbers of its TCP pairs, 8 bytes each."""
 _FULL = 1 << 32

@@ -62,6 +62,8 @@ def in_torch(torch: Any) -> None:
     """Makes DDP run rounds, and notices a script that trains without it."""
     if not torch.distributed.is_available():
         return
+    # From now on: a script may prepare its data for long before the DDP line.
+    import_module("thinwire.transport.lines").LINES.start()
     kind, backward, passes = torch.nn.parallel.DistributedDataParallel, torch.autograd.backward, 0
 
     @functools.wraps(kind.__init__)

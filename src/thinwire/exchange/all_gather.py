@@ -12,13 +12,14 @@ RING_ABOVE = 1 << 19
 """Bytes: frames that may be longer go round the ring."""
 
 
-def use_ring(max_bytes: int) -> bool:
+def use_ring(max_bytes: int, far: bool = False) -> bool:
     """Returns whether frames of up to so many bytes go round a ring.
 
     Long frames go to one neighbour and come from the other, which fills every link: two at once to
-    one rank slow each other down. For short ones latency counts, so they are sent directly.
+    one rank slow each other down. For short ones, and on a `far` line, latency counts, so they are
+    sent directly.
     """
-    return max_bytes > RING_ABOVE
+    return max_bytes > RING_ABOVE and not far
 
 
 Overlap = Callable[[dict[int, Bytes]], None]
@@ -30,17 +31,18 @@ def idle(frames: dict[int, Bytes]) -> None:
 
 
 def all_gather(
-    frame: Bytes, rank: int, N: int, max_bytes: int, overlap: Overlap = idle
+    frame: Bytes, rank: int, N: int, max_bytes: int, overlap: Overlap = idle, far: bool = False
 ) -> CommCoroutine[list[Bytes]]:
     """As a coroutine: sends a frame to all, and returns the frames that all sent, in rank order.
 
-    Short ones are sent to each rank, the right neighbour first; long ones go round the ring.
+    They are sent to each rank, the right neighbour first, or go round the ring; see `use_ring`.
     """
-    if use_ring(max_bytes):
+    if use_ring(max_bytes, far):
         return (yield from ring_all_gather(frame, rank, N, max_bytes, overlap))
-    yield from sendrecv(tuple(Send((rank + hop) % N, frame, max_bytes) for hop in range(N)))
-    overlap({rank: frame})
     recvs = tuple(Recv((rank - hop) % N, max_bytes) for hop in range(N))
+    sends = tuple(Send((rank + hop) % N, frame, max_bytes) for hop in range(N))
+    yield from sendrecv(sends, upcoming=recvs)
+    overlap({rank: frame})
     received = yield from sendrecv(recvs=recvs)
     return [received[(rank - other) % N] for other in range(N)]
 

@@ -82,6 +82,7 @@ class RoundContext:
         device: where this worker's vectors live.
         fragments: parts of the model that take turns; the tensors are those of one.
         rate: the measured bytes a second at which frames arrive; 0 if it was not measured.
+        far: whether the line is long, so that frames should take few hops; equal on all ranks.
         changed: whether this worker's program has changed its model, so that no round can run.
         thinned: if later rounds keep fewer entries, the agreed operator and that of this round;
             `compressor` is then the second.
@@ -102,6 +103,7 @@ class RoundContext:
     rate: float = 0.0
     changed: bool = False
     thinned: tuple[Compressor, Compressor] | None = field(default=None, repr=False)
+    far: bool = False
 
     def __post_init__(self) -> None:
         agreed = self.compressor

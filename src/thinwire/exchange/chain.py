@@ -30,6 +30,8 @@ from thinwire.wire.frame import BUFFER_PART, HEADER, WATCH_PART, Address, Kind, 
 
 PIECE = 1 << 21
 """The most bytes of a piece. Each rank of a chain delays the vector by the time of one piece."""
+AHEAD = 16
+"""How many pieces a transport may ask for at a time, as it must to fill a long line."""
 TINY = 256
 """Up to this many bytes the root sends a vector to all others itself, as it does a verdict."""
 LONGEST = 64
@@ -238,7 +240,7 @@ def _relay(
     sends: tuple[Send, ...] = ()
     for number, bound in enumerate(bounds):
         # A transport keeps what it has sent until it is flushed: that would be a second vector.
-        now, upcoming = recvs[number : number + 1], recvs[number + 1 : number + 2]
+        now, upcoming = recvs[number : number + 1], recvs[number + 1 : number + AHEAD]
         frames = (yield CommStep(sends, now, upcoming, flush=True)) if sends or now else []
         assert isinstance(frames, list)
         frame = take(number, frames[0] if frames else None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import ClassVar
 
 import torch
@@ -46,8 +47,9 @@ class Gather(Streaming):
 
     u = delta + m; send C(u) to all; m = u - sent; direction = (sum of sent in rank order) / N.
 
-    Cost: one step; N - 1 steps for frames over 512 KiB. Each rank sends and receives (N - 1) |C|
-    bytes, |C| one frame. Memory: the residual, one d-vector; in a round also the N frames.
+    Cost: one step; on a short line N - 1 steps for frames over 512 KiB. Each rank sends and
+    receives (N - 1) |C| bytes, |C| one frame. Memory: the residual, one d-vector; in a round also
+    the N frames.
 
     Args:
         feedback: `Feedback()` or `NoFeedback()`.
@@ -79,14 +81,14 @@ class Gather(Streaming):
     def traffic(self, at: TrafficContext) -> Traffic:
         sent, r, N = Sized(at.sizes.whole), at.rank, at.N
         n = len(sent)
-        if use_ring(at.sizes.max_bytes(0, at.sizes.d)):
+        if use_ring(at.sizes.max_bytes(0, at.sizes.d), at.far):
             yield from ring_traffic(at)
             return
         yield from sendrecv(tuple(Send((r + hop) % N, sent, n) for hop in range(N)))
         yield from receive(CommStep(recvs=tuple(Recv((r - hop) % N, n) for hop in range(N))), at)
 
     def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
-        return gather_updates(all_gather, u, ctx, self.bound)
+        return gather_updates(partial(all_gather, far=ctx.far), u, ctx, self.bound)
 
 
 def gather_updates(

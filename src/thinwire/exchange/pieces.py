@@ -41,6 +41,8 @@ from thinwire.wire.update import Update
 R = TypeVar("R")
 AHEAD = 16
 """How many of the next receives each step names, so that a transport may begin them early."""
+FAR_AHEAD = 256
+"""The same on a long line, where no more than these would cross in a round trip."""
 HELD = 2
 """A rank holds about so many updates of each entry at the end of a round."""
 
@@ -140,17 +142,18 @@ class RecvQueue:
 
     Args:
         all: in the order in which the round receives them.
+        far: whether the line is long; each step then names more of them.
     """
 
-    def __init__(self, all: Iterable[Recv]) -> None:
-        self._left = deque(all)
+    def __init__(self, all: Iterable[Recv], far: bool = False) -> None:
+        self._left, self._ahead = deque(all), FAR_AHEAD if far else AHEAD
 
     def sendrecv(
         self, count: int = 0, sends: tuple[Send, ...] = (), flush: bool = False
     ) -> CommCoroutine[list[Bytes]]:
         """Yields a step with these sends and the next `count` receives; returns their frames."""
         now = tuple(self._left.popleft() for _ in range(count))
-        frames = yield CommStep(sends, now, tuple(islice(self._left, AHEAD)), flush=flush)
+        frames = yield CommStep(sends, now, tuple(islice(self._left, self._ahead)), flush=flush)
         assert isinstance(frames, list)
         return frames
 

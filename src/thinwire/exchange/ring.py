@@ -205,7 +205,7 @@ def ring_schedule(ctx: RoundContext, pipeline: int) -> tuple[list[list[Piece]], 
     left, hops = (ctx.rank - 1) % ctx.N, [*range(1, ctx.N), *range(ctx.N - 1)]
     segments = [pieces[(ctx.rank - hop) % ctx.N] for hop in hops]
     return pieces, RecvQueue(
-        Recv(left, piece.max_bytes) for segment in segments for piece in segment
+        (Recv(left, piece.max_bytes) for segment in segments for piece in segment), ctx.far
     )
 
 

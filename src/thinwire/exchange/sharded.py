@@ -42,9 +42,9 @@ class Sharded(Streaming):
     density, since the workers have sent different entries. What C' leaves out stays in the owner's
     residual, so ranks keep no other state, and may change their number between two rounds.
 
-    Cost: 2 steps; N steps if a part's frames exceed 512 KiB. Each rank sends and receives
-    (N - 1)/N (|C| + |C'|) bytes in 2 (N - 1) frames or more, |C| a whole update. Memory: the
-    residual, one d-vector; in a round also these frames.
+    Cost: 2 steps; on a short line N steps if a part's frames exceed 512 KiB. Each rank sends and
+    receives (N - 1)/N (|C| + |C'|) bytes in 2 (N - 1) frames or more, |C| a whole update. Memory:
+    the residual, one d-vector; in a round also these frames.
 
     A tensor that is cut by the border of a part or of a frame keeps its largest entries on each
     side. Every rank is trusted with its part, and there is no `bound`.

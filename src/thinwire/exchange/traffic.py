@@ -184,6 +184,7 @@ class TrafficContext:
         seed: of the run.
         sizes: of its frames; where several ranks hold a replica together, of one of them.
         fragments: parts of the model that take turns; the sizes are those of one.
+        far: whether the line is long, so that frames take few hops.
     """
 
     rank: int
@@ -192,6 +193,7 @@ class TrafficContext:
     seed: int
     sizes: Sizes
     fragments: int = 1
+    far: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "sizes", self.sizes.in_round(self.turn))

@@ -55,13 +55,13 @@ class Schedule:
     long: bool
 
     @staticmethod
-    def of(rank: int, d: int, up: Bounds, down: Bounds) -> Schedule:
+    def of(rank: int, d: int, up: Bounds, down: Bounds, far: bool = False) -> Schedule:
         """Returns a rank's schedule for d entries, given the sizes of updates and of means."""
         N, pieces = len(up), range(len(up[0]))
         # Sends to the right, receives from the left, as far away on each side.
         right, left = ([(rank + side * hop) % N for hop in range(1, N)] for side in (1, -1))
         outgoing = [(owner, j) for j in pieces for owner in right]
-        long_up, long_down = (use_ring(max(map(sum, bounds))) for bounds in (up, down))
+        long_up, long_down = (use_ring(max(map(sum, bounds)), far) for bounds in (up, down))
         return Schedule(
             outgoing=outgoing,
             incoming=[(sender, j) for j in pieces for sender in left],
@@ -110,8 +110,8 @@ def two_phase(
     N, r, keeps = ctx.N, ctx.rank, u.residual is not None
     coder, up = PieceCoder(ctx, u), cut(ctx, pipeline)
     down = up if back is None else [[piece.as_mean(back) for piece in own] for own in up]
-    bounds = ([[piece.max_bytes for piece in own] for own in each] for each in (up, down))
-    order = Schedule.of(r, ctx.spans.d, *bounds)
+    most_up, most_down = ([[p.max_bytes for p in own] for own in each] for each in (up, down))
+    order = Schedule.of(r, ctx.spans.d, most_up, most_down, ctx.far)
     throttled = order.ahead < len(up[r])
     recvs = RecvQueue(
         (
@@ -120,7 +120,8 @@ def two_phase(
                 Recv(order.source(g), down[g][j].max_bytes, order.forward_to(g), throttled)
                 for g, j in order.means
             ),
-        )
+        ),
+        ctx.far,
     )
     sent: dict[tuple[int, int], Update | None] = {}
     results: dict[tuple[int, int], Result] = {}
@@ -155,7 +156,7 @@ def two_phase(
         if len(received) == N - 1 and j < last:
             means.append(mean(j))
     # The last mean is computed while the others are on the wire. A rank alone has computed none.
-    flush = is_heavy(sum(piece.max_bytes for piece in up[r]), ctx.spans.d // N)
+    flush = not ctx.far and is_heavy(sum(piece.max_bytes for piece in up[r]), ctx.spans.d // N)
     for j in range(last + 1):
         posts = means[j] if j < len(means) else mean(j)
         if posts:
@@ -174,7 +175,8 @@ def two_phase_traffic(at: TrafficContext, pipeline: int, back: Sizes | None = No
     """Returns the traffic of `two_phase`; `back` has the sizes of the means, if they differ."""
     N, r, both = at.N, at.rank, (at.sizes, back or at.sizes)
     up, down = (_cuts(sizes, N, pipeline) for sizes in both)
-    order = Schedule.of(r, at.sizes.d, *(_cuts(sizes, N, pipeline, most=True) for sizes in both))
+    most_up, most_down = (_cuts(sizes, N, pipeline, most=True) for sizes in both)
+    order = Schedule.of(r, at.sizes.d, most_up, most_down, at.far)
 
     def post(to: int, n: int) -> Send:
         return Send(to, Sized(n), n)

@@ -7,6 +7,7 @@ import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
 from types import FrameType
@@ -319,6 +320,25 @@ def gloo_options(group: Any) -> Any:
     purpose = "make its own process group"
     backend = TORCH.need(group, "_get_backend", purpose)(torch.device("cpu"))
     return TORCH.need(backend, "options", purpose)
+
+
+def new_gloo_options(timeout: timedelta, **device: str) -> Any:
+    """Returns options for a Gloo group at a `hostname` or an `interface`; else at Gloo's choice."""
+    gloo: Any = dist.ProcessGroupGloo
+    options = TORCH.need(gloo, "_Options", "make its own process group")()
+    options._devices = [gloo.create_device(**device) if device else gloo.create_default_device()]
+    options._timeout = timeout
+    return options
+
+
+def timeout_of(group: Any) -> timedelta:
+    """Returns the timeout that a process group was given; 30 minutes if that is not known."""
+    for device in getattr(group, "_device_types", ()):
+        with suppress(AttributeError, RuntimeError):
+            timeout: timedelta = group._get_backend(device).options._timeout
+            return timeout
+    TORCH.warn(f"timeout for its engine {group.name()!r}", "rounds wait for up to 30 minutes")
+    return timedelta(minutes=30)
 
 
 def collectives() -> int:

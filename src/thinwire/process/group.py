@@ -148,8 +148,10 @@ class ProcessGroup(Group):
         with suppress(RuntimeError):
             store = default_store()
             store.set(keys[members.rank], str(checksum))
-            # `set` waits for no answer. After this one, rank 0 finds the key.
-            store.check([keys[members.rank]])
+            # `set` waits for no answer. After this one, rank 0 finds the key. On a long line that
+            # would cost a trip, and the key is there long before the frames that follow it.
+            if not getattr(members.transport, "far", False):
+                store.check([keys[members.rank]])
         return keys
 
     def before_step(self, worker: Worker) -> None:

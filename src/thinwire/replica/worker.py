@@ -447,6 +447,7 @@ class Worker:
             rank, N, self.round, self.key(rank=rank), settings.compressor, spans, run,
             H=settings.H, called=called, device=self.device, fragments=settings.fragments,
             rate=getattr(self.members.transport, "rate", 0.0),
+            far=self.members.fixed and getattr(self.members.transport, "far", False),
         )  # fmt: skip
 
     def capture(self) -> tuple[RoundState, Tensor]:

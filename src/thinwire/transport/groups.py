@@ -4,19 +4,23 @@ In the group that the program gives, only their order distinguishes sums, and th
 any tag itself. With a group of its own, a run's connections carry nothing else: no frames of
 other runs, whose rounds may come in another order, and nothing that the program sends. If a wait in
 it times out, only this run's connections close. Such a group costs a socket for each other rank and
-some milliseconds, and ends with the run: torch keeps no reference to it.
+some round trips, and ends with the run: torch keeps no reference to it.
+
+It is always Gloo's. Beside another engine the ranks meet in the store, and each listens at its
+address towards the master: Gloo's own choice, the host's name, is loopback on many machines.
 """
 
 from __future__ import annotations
 
+import ipaddress
 import logging
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -24,24 +28,34 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.base import host
-from thinwire.errors import ALL, ConfigError, PeerLost, RoundTimeout, TransportError
-from thinwire.internals.torch import gloo_options, store_of
+from thinwire.base.network import address_towards
+from thinwire.errors import ALL, ConfigError, RoundTimeout, TransportError
+from thinwire.internals.torch import gloo_options, new_gloo_options, store_of, timeout_of
+from thinwire.transport.board import Board, meet
+from thinwire.transport.lanes import Lanes, connect, or_peer_lost
+from thinwire.transport.lines import DEAD, LINES
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.waits import Progress, waits_of_this_process
 
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
 LOG = logging.getLogger("thinwire")
-R = TypeVar("R")
 
 MEETING = 0x74770000
 """The tag of the few bytes with which ranks meet in the given group; a program hardly uses it."""
 NAME = 8
 """Bytes of a run's name, and of its number."""
+MARK = 0xA7A7
+"""Starts a run's name. Releases that connect in another way choose all of its bytes at random."""
 GLANCE = 0.25
 """Seconds between two checks whether the others can still come."""
 LATE = 5.0
 """Seconds after which the log names the rank that this one waits for."""
+NCCL_DEFAULT, DEFAULT = timedelta(minutes=10), timedelta(minutes=30)
+"""torch's timeouts for NCCL and for other engines, where a program gives none."""
 
-_BESIDE: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+_SUMS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 _MAKING: WeakKeyDictionary[Any, Progress] = WeakKeyDictionary()
 _UNFINISHED: WeakKeyDictionary[Any, _Meeting] = WeakKeyDictionary()
 
@@ -64,6 +78,7 @@ def own_group(
     # Now, not at the next check: a rank that waits in this meeting would take the records of an
     # earlier deadlock for a new one.
     waits.withdraw()
+    LINES.keep_alive()
     if given not in _MAKING:
         _MAKING[given] = Progress(
             f"new in {given.group_name}", "makes a LocalSGD", given.rank(), ranks
@@ -88,7 +103,7 @@ def own_group(
         making.wait = None
     some = "" if len(ranks) == dist.get_world_size() else f" of ranks {ranks}"
     place = f"is in a round of LocalSGD number {meeting.number}{some}"
-    own = Progress(meeting.run_name, place, given.rank(), ranks, meeting.group)
+    own = Progress(meeting.run_name, place, given.rank(), ranks, meeting.lanes)
     waits.add(own)
     return own
 
@@ -116,30 +131,47 @@ def group_of(given: dist.ProcessGroup | DeviceMesh | None) -> dist.ProcessGroup 
     return cast(dist.ProcessGroup, given.get_group())
 
 
-def group_beside(given: Any, backend: str) -> Any:
-    """Returns a group of the same ranks with another engine or other connections, made only once.
+def nccl_beside(given: Any, name: str) -> Any:
+    """Returns another NCCL group of the same ranks, made only once; all ranks must call this.
 
-    All ranks must make the first call together. The group ends with the default process group.
+    Args:
+        given: a process group that torch knows; the new one ends with it.
+        name: a new one, on which all ranks agree. torch's `new_group` would choose it by how many
+            groups this rank is in, which differs between ranks once the program has a subgroup.
     """
-    groups = _BESIDE.setdefault(given, {})
-    if backend not in groups:
-        ranks = dist.get_process_group_ranks(given)
-        groups[backend] = dist.new_group(ranks, backend=backend, use_local_synchronization=True)
-    return groups[backend]
+    if given not in _SUMS:
+        c10d: Any = dist.distributed_c10d
+        store = c10d.PrefixStore(f"thinwire/{name}/sums", store_of(given))
+        options = c10d.ProcessGroupNCCL.Options()
+        _SUMS[given] = c10d.ProcessGroupNCCL(store, given.rank(), given.size(), options)
+    return _SUMS[given]
 
 
-def or_peer_lost(rank: int, call: Callable[..., R], *arguments: Any) -> R:
-    """Returns what the engine's call returns; if it fails, raises an error that names the rank."""
-    try:
-        return call(*arguments)
-    except RuntimeError as error:
-        why = (str(error).splitlines() or ["no reason given"])[0]
-        # Gloo writes "timed out", and NCCL how long it ran "before timing out".
-        if "timed out" in why.lower() or "timing out" in why:
-            raise RoundTimeout(rank, why) from error
-        if rank == ALL:
-            raise TransportError(f"lost one of the ranks: {why}") from error
-        raise PeerLost(rank, why) from error
+def own_address(store: Any) -> str | None:
+    """Returns this machine's address towards the master; None if there is no way to know it."""
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    if master := getattr(store, "host", None) or os.environ.get("MASTER_ADDR"):
+        with suppress(ConfigError):
+            return address_towards(master)
+    return None
+
+
+def reachable(own: str | None, others: Iterable[str | None]) -> str | None:
+    """Returns the address at which this rank listens, given each rank's `own_address`.
+
+    The master's machine may know its own name as loopback. It then takes its way to another rank.
+
+    Example:
+        >>> reachable("127.0.0.1", ["127.0.0.1"]), reachable("10.0.0.2", ["127.0.0.1"])
+        ('127.0.0.1', '10.0.0.2')
+    """
+
+    def is_public(address: str | None) -> bool:
+        return address is not None and not ipaddress.ip_address(address).is_loopback
+
+    other = next(filter(is_public, others), None)
+    return own if other is None or is_public(own) else address_towards(other)
 
 
 class _Meeting(threading.Thread):
@@ -148,29 +180,31 @@ class _Meeting(threading.Thread):
     Args:
         given: the process group.
         number: the run's number, as this rank counts; all take rank 0's.
+
+    Attributes:
+        awaited: a rank that has not come yet; `ALL` once all have, and are connecting.
     """
 
     def __init__(self, given: Any, number: int) -> None:
         super().__init__(name="thinwire-meeting", daemon=True)
-        # Over Gloo: NCCL has one queue for each pair of ranks, and no tags.
-        self._over = given if given.name() == "gloo" else group_beside(given, "gloo")
-        self._store = store_of(given)
+        self._given, self._store = given, store_of(given)
+        self._ranks, self._timeout = dist.get_process_group_ranks(given), timeout_of(given)
+        if given.name() == "nccl" and self._timeout == NCCL_DEFAULT:
+            # A round may wait for the slowest rank's local steps, and for a slow line.
+            self._timeout = DEFAULT
         self.over = threading.Event()
         self.number, self.run_name, self.awaited = number, "", 0
-        self.group: Any = None
+        self.lanes: Lanes | None = None
         self.error: Exception | None = None
 
     def run(self) -> None:
         """Runs in the thread."""
         try:
-            self._agree()
-            from torch.distributed.distributed_c10d import PrefixStore
-
-            store = PrefixStore(f"thinwire/{self.run_name}", self._store)
-            rank, size = self._over.rank(), self._over.size()
-            # The options hold the timeout and the network device, which can serve many groups.
-            options = gloo_options(self._over)
-            self.group = or_peer_lost(ALL, dist.ProcessGroupGloo, store, rank, size, options)
+            # NCCL has one queue for each pair of ranks, and no tags: ranks cannot meet over it.
+            options = self._meet_over_gloo() if self._given.name() == "gloo" else self._meet()
+            self.awaited = ALL
+            board = Board(self._store, f"thinwire/{self.run_name}")
+            self.lanes = connect(board, self._given.rank(), self._ranks, options, self._timeout)
         except Exception as error:
             self.error = error
         finally:
@@ -178,41 +212,77 @@ class _Meeting(threading.Thread):
 
     def finish(self, making: Progress, hard: timedelta | None, look: Callable[[], None]) -> None:
         """Waits until all ranks have come; raises an error that says why they do not."""
-        waited, warned = 0.0, False
+        waited, warned, dead = 0.0, False, False
         most = float("inf") if hard is None else hard.total_seconds()
         while not self.over.wait(min(GLANCE, most)):
             waited += GLANCE
-            look()
+            fault = LINES.fault(None)
             if making.ended:
                 raise TransportError(making.problem)
             if waited >= most:
-                raise RoundTimeout(self.awaited, "it has not made this LocalSGD")
+                why = "it has not made this LocalSGD" if self.awaited != ALL else "no connection"
+                raise RoundTimeout(self.awaited, why, fault)
+            if fault is not None and waited >= DEAD and not dead:
+                dead = True
+                LOG.warning("rank %d makes a LocalSGD, and %s", making.rank, fault)
+            if self.awaited == ALL:
+                # All have come. Whoever checks on this wait would only keep the store busy.
+                making.wait = None
+                continue
+            look()
             if waited >= LATE and not warned:
                 warned = True
                 LOG.warning(
                     "rank %d makes a LocalSGD, and has waited %.0f s for rank %d to make it too",
                     making.rank, waited, self.awaited,
                 )  # fmt: skip
+        if isinstance(self.error, RoundTimeout) and (fault := LINES.fault(None)):
+            raise RoundTimeout(self.error.rank, self.error.why, fault) from self.error
         if self.error is not None:
             raise self.error
         if making.problem:
             # The others have received the same error, and came for the next run.
             raise TransportError(making.problem)
 
-    def _agree(self) -> None:
-        # A random name: numbers could differ after a rank was interrupted.
-        others, word = range(1, self._over.size()), host.empty(2 * NAME, torch.uint8)
-        if self._over.rank() == 0:
-            self._each(others, self._over.recv, [torch.empty_like(word[:1]) for _ in others])
-            chosen = os.urandom(NAME) + self.number.to_bytes(NAME, "little")
+    def _meet(self) -> Any:
+        """Agrees on the name in the store; returns the options of the new group."""
+        given, rank = self._given, self._given.rank()
+        own = [self.number, own_address(self._store)]
+        self.run_name, each = or_peer_lost(
+            ALL, meet, self._store, rank, given.size(), os.urandom(NAME).hex(), self._timeout, own,
+            lambda rank: setattr(self, "awaited", rank),
+        )  # fmt: skip
+        self.number = each[0][0]
+        if interface := os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]:
+            return new_gloo_options(self._timeout, interface=interface)
+        address = reachable(each[rank][1], (address for _, address in each))
+        return new_gloo_options(self._timeout, **({"hostname": address} if address else {}))
+
+    def _meet_over_gloo(self) -> Any:
+        """Agrees on the name in the given group, which notices a rank that has died."""
+        given, mark = self._given, MARK.to_bytes(2, "little")
+        others, word = range(1, given.size()), host.empty(2 * NAME, torch.uint8)
+        signs = [torch.full_like(word[:1], mark[0]) for _ in others]
+        if given.rank() == 0:
+            self._each(others, given.recv, signs)
+            # A random name: numbers could differ after a rank was interrupted.
+            chosen = mark + os.urandom(NAME - len(mark)) + self.number.to_bytes(NAME, "little")
             word.copy_(torch.frombuffer(bytearray(chosen), dtype=torch.uint8))
-            self._each(others, self._over.send, [word for _ in others])
+            self._each(others, given.send, [word for _ in others])
         else:
-            self._each([0], self._over.send, [word[:1]])
-            self._each([0], self._over.recv, [word])
+            self._each([0], given.send, signs[:1])
+            self._each([0], given.recv, [word])
         chosen = bytes(word.tolist())
+        older = [rank for rank, sign in zip(others, signs, strict=True) if sign != mark[0]]
+        if older := older if chosen.startswith(mark) else [0]:
+            raise ConfigError(
+                f"rank {older[0]} differs from rank {given.rank()} in the version of thinwire: it "
+                "has an older one; install one version everywhere"
+            )
         self.run_name = chosen[:NAME].hex()
         self.number = int.from_bytes(chosen[NAME:], "little")
+        # They hold the timeout and the network device, which can serve many groups.
+        return gloo_options(given)
 
     def _each(self, ranks: Iterable[int], call: Any, words: list[Tensor]) -> None:
         works = [
@@ -222,14 +292,6 @@ class _Meeting(threading.Thread):
         for rank, work in works:
             self.awaited = rank
             or_peer_lost(rank, work.wait)
-
-
-if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
-    from torch.distributed.distributed_c10d import Store
-
-BETWEEN_LOOKS = 0.05
-"""Seconds between two reads of the store; torch logs a warning if a longer wait finds no key."""
 
 
 def init_process_group(backend: str = "gloo", timeout: timedelta = timedelta(minutes=30)) -> None:
@@ -252,7 +314,7 @@ def init_process_group(backend: str = "gloo", timeout: timedelta = timedelta(min
     from torch.distributed.rendezvous import rendezvous
 
     store, rank, N = next(rendezvous("env://", timeout=timeout))
-    name = meet(store, rank, N, os.urandom(8).hex(), timeout)
+    name, _ = meet(store, rank, N, os.urandom(NAME).hex(), timeout)
     dist.init_process_group(
         backend,
         store=PrefixStore(f"thinwire/{name}", store),
@@ -260,46 +322,4 @@ def init_process_group(backend: str = "gloo", timeout: timedelta = timedelta(min
         world_size=N,
         timeout=timeout,
     )
-
-
-def meet(store: Store, rank: int, N: int, own: str, timeout: timedelta) -> str:
-    """Returns a name on which exactly the workers of this start agree, whatever the store holds.
-
-    Rank 0 invites the others under a new name. Each of them answers with a new name of its own. If
-    rank 0 repeats that name, the invitation was not left over from a rank 0 that has stopped.
-
-    Args:
-        store: the store that all share, perhaps with keys of stopped workers.
-        rank: this worker's rank.
-        N: the number of workers.
-        own: a name that nobody has used before.
-        timeout: how long to wait for all workers.
-
-    Raises:
-        TransportError: not all workers came.
-    """
-    deadline = time.monotonic() + timeout.total_seconds()
-    if rank == 0:
-        store.set("thinwire/invitation", own)
-        for other in range(1, N):
-            answer = f"thinwire/{own}/answer/{other}"
-            _wait(store, answer, deadline, f"rank {other}")
-            store.set(f"thinwire/{own}/welcome/{store.get(answer).decode()}", "")
-        return own
-    while True:
-        _wait(store, "thinwire/invitation", deadline, "rank 0")
-        name: str = store.get("thinwire/invitation").decode()
-        store.set(f"thinwire/{name}/answer/{rank}", own)
-        while store.get("thinwire/invitation").decode() == name:
-            if store.check([f"thinwire/{name}/welcome/{own}"]):
-                return name
-            if time.monotonic() > deadline:
-                raise TransportError(f"waited too long for rank 0 to start; rank {rank} is here")
-            time.sleep(BETWEEN_LOOKS)
-
-
-def _wait(store: Store, key: str, deadline: float, whom: str) -> None:
-    while not store.check([key]):
-        if time.monotonic() > deadline:
-            raise TransportError(f"waited too long for {whom} to start")
-        time.sleep(BETWEEN_LOOKS)
+    LINES.keep_alive()

@@ -8,10 +8,8 @@ entries which do not fit writes the problem down for all.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -21,10 +19,9 @@ import torch.distributed as dist
 
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import default_store
+from thinwire.transport.board import Board
 
 LOG = logging.getLogger("thinwire")
-GLANCE = 0.02
-"""Seconds between two reads of the store."""
 PATIENCE = 10.0
 """Seconds to wait for the other ranks' entries; a rank that comes later finds a problem itself."""
 SOON = 1.0
@@ -69,10 +66,7 @@ def check_places(across: Sequence[int], within: Sequence[int]) -> Callable[[], N
     # Workers that torchrun has restarted may find the store that they used before.
     life = f"{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}.{dist.get_world_size()}"
     places_of = f"thinwire/places/{life}/{number}"
-    problem = f"{places_of}/problem"
-
-    def key(rank: int) -> str:
-        return f"{places_of}/{rank}"
+    problem, board = f"{places_of}/problem", Board(store, places_of)
 
     def look() -> None:
         if store.check([problem]):
@@ -80,20 +74,20 @@ def check_places(across: Sequence[int], within: Sequence[int]) -> Callable[[], N
 
     def read(ranks: list[int], patience: float) -> dict[int, Place]:
         """Returns these ranks' places, or nothing if one of them does not write its own in time."""
-        until = time.monotonic() + patience
-        while not store.check([key(rank) for rank in ranks]):
-            look()
-            if time.monotonic() > until:
-                LOG.debug("of ranks %s one has not written its place yet", ranks)
-                return {}
-            time.sleep(GLANCE)
-        entries = (json.loads(store.get(key(rank))) for rank in ranks)
-        return {
-            rank: Place(*(tuple(each) for each in place))
-            for rank, place in zip(ranks, entries, strict=True)
-        }
 
-    store.set(key(dist.get_rank()), json.dumps([list(across), list(within)]))
+        def found(entries: dict[str, Any]) -> dict[int, Place] | None:
+            if "problem" in entries:
+                look()
+            if not all(str(rank) in entries for rank in ranks):
+                return None
+            return {rank: Place(*map(tuple, entries[str(rank)])) for rank in ranks}
+
+        places = board.until(found, patience)
+        if places is None:
+            LOG.debug("of ranks %s one has not written its place yet", ranks)
+        return places or {}
+
+    board.post(str(dist.get_rank()), [list(across), list(within)])
     places = read(list(across), SOON if len(within) == 1 else PATIENCE)
     while len(within) > 1 and places:
         # Add the ranks with which these ones communicate, until there is no new one.
@@ -104,7 +98,11 @@ def check_places(across: Sequence[int], within: Sequence[int]) -> Callable[[], N
         places = places | more if more else {}
     if (found := misplaced(places)) is not None:
         # If several ranks find a problem, all raise what the first has written.
-        raise ConfigError(store.compare_set(problem, "", found).decode())
+        first = store.compare_set(problem, "", found).decode()
+        board.post("problem", True)
+        # An answer shows that the store has the entry, even if this process ends now.
+        board.read()
+        raise ConfigError(first)
     return look
 
 

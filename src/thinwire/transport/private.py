@@ -146,6 +146,11 @@ class PrivateTransport:
         """Bytes per second at which long frames arrived lately; 0 if unknown."""
         return getattr(self._carrier, "rate", 0.0)
 
+    @property
+    def far(self) -> bool:
+        """Whether the line is long; all ranks agree on that."""
+        return getattr(self._carrier, "far", False)
+
     def sendrecv(self, step: CommStep) -> list[Bytes]:
         """Encrypts and sends, waits for all receives, and returns the decrypted frames.
 

@@ -7,6 +7,10 @@ twice for one receive hangs.
 A sender without a limit fills the queues before a slow link until they drop packets, and then
 nothing moves for a second or more. So a frame goes in several messages, each is sent when the
 receiver asks for it, and the receiver asks for one window of them at a time.
+
+On a long line each further request costs a round trip, and waits behind the frames that go the
+other way. There a receiver asks for a whole frame before it knows its length, the window covers
+several trips, and messages take turns on several connections (see `lanes`).
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -27,10 +31,12 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.host import LINE, Bytes
-from thinwire.errors import ALL, ConfigError, FrameError, TransportError
+from thinwire.errors import ALL, ConfigError, FrameError, RoundTimeout, TransportError
 from thinwire.internals.torch import is_known
 from thinwire.transport.base import CommStep, Recv, Send
-from thinwire.transport.groups import group_beside, group_of, or_peer_lost, own_group
+from thinwire.transport.groups import group_of, nccl_beside, own_group
+from thinwire.transport.lanes import Lanes, or_peer_lost
+from thinwire.transport.lines import LINES
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.waits import Kind, Progress
 
@@ -83,23 +89,28 @@ class Cutting:
 LEAST = 1 << 20
 """The smallest window, in bytes."""
 SPAN = 0.08
-"""Seconds: a window holds the bytes received in that time, so it also suffices for a longer
-round trip."""
+"""Seconds: a window holds the bytes received in that time, and on a long line in `TRIPS` more."""
+TRIPS = 8
+FAST = 125e6
+"""Bytes per second that a long line is expected to carry, until that is measured: 1 Gbit/s."""
 
 
 class Window:
-    """How many bytes to ask for at a time: as many as arrive in `SPAN` seconds.
+    """How many bytes to ask for at a time: as many as arrive in `SPAN` seconds and `TRIPS` trips.
 
     Args:
         clock: returns seconds.
+        trip: seconds of a round trip if the line is long, else 0.
 
     Attributes:
         bytes: the window's size.
+        rate: bytes per second at which long frames arrived lately; at least `LEAST` in a `SPAN`.
         asked: bytes that were asked for and have not arrived yet.
     """
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.bytes, self.asked = LEAST, 0
+    def __init__(self, clock: Callable[[], float], trip: float = 0.0) -> None:
+        self.bytes, self.asked = max(LEAST, int(FAST * TRIPS * trip)), 0
+        self.rate, self._span = LEAST / SPAN, SPAN + TRIPS * trip
         self._clock, self._came, self._since = clock, 0, 0.0
 
     @property
@@ -113,15 +124,16 @@ class Window:
             self._came, self._since = 0, self._clock()
         self.asked += n
 
-    def came(self, n: int) -> None:
-        """Counts n bytes, of those asked for, as arrived."""
+    def came(self, n: int, empty: int = 0) -> None:
+        """Counts n bytes of those asked for as arrived, though the frame lacked `empty` of them."""
         self.asked -= n
-        self._came += n
+        self._came += n - empty
         # Over a short time, bytes that had arrived before they were counted would make the link
         # seem fast.
         if self._came >= 4 * self.bytes:
             now = self._clock()
-            self.bytes = max(LEAST, int(self._came * SPAN / max(now - self._since, 1e-6)))
+            rate = self._came / max(now - self._since, 1e-6)
+            self.bytes, self.rate = max(LEAST, int(rate * self._span)), max(LEAST / SPAN, rate)
             self._came, self._since = 0, now
 
 
@@ -145,6 +157,10 @@ MESSAGE = Cutting(first=1 << 18, each=1 << 18, unread=4)
 less. A rank that is in another round, or sends another kind of frame, may exceed `max_bytes`. So a
 receiver always offers room for a whole message, and then refuses such a frame by its header."""
 
+LOOSE = 1 << 26
+"""On a long line a frame with a smaller bound is asked for whole, and filled up with empty
+messages. A larger bound is that of a hello, which is short, or of a frame that takes many trips."""
+
 HELD_BACK = 3
 """How many of the next frames to ask for even if the window is full, if their senders are
 throttled. On a connection that is busy in the other direction a request waits behind the data
@@ -159,7 +175,8 @@ class _Coming:
         take: the request for it.
         room: the memory for its bytes, in whole messages.
         n: its length, once known.
-        asked: messages asked for, of which those in `on_way` have not arrived.
+        asked: messages asked for.
+        on_way: work, number and expected bytes of each that has not arrived.
         whole: whether all its messages have been asked for.
         passed: messages passed on to another rank.
     """
@@ -170,7 +187,7 @@ class _Coming:
     asked: int = 0
     whole: bool = False
     passed: int = 0
-    on_way: deque[tuple[Any, int]] = field(default_factory=deque)
+    on_way: deque[tuple[Any, int, int]] = field(default_factory=deque)
 
 
 _SHARED: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
@@ -225,16 +242,21 @@ class DistributedTransport:
         self._header, self._length = header, length
         self._nccl = _is_nccl(given)
         self._device = torch.device("cuda", torch.cuda.current_device()) if self._nccl else host.CPU
-        self._window = Window(time.monotonic)
         self.awaited: int | None = None
         self._hard = None if hard is None else timedelta(seconds=hard)
-        self._wires, self._tag = given, 0
+        self._lanes, self._tag = Lanes([given]), 0
         self._progress = Progress("", "", self.rank, [])
+        # A group that is used alone is new, and whoever made it expects errors only from its steps.
+        self._unmeasured = alone and self.size > 1
         if self.size > 1 and is_known(given) and not alone:
             self._progress = own_group(given, self._hard, look)
-            self._wires = self._progress.group
+            self._lanes = self._progress.lanes or self._lanes
         elif not alone:
             self._tag = _SHARED[given] = _SHARED.get(given, -1) + 1
+        self._wires, self._window = self._lanes.groups[0], self._new_window()
+        # Both ends count the messages between them, and so know each one's lane.
+        self._sent: Counter[int] = Counter()
+        self._asked: Counter[int] = Counter()
         self._own: deque[Bytes] = deque()
         self._leaving: deque[tuple[Any, Tensor, int, int]] = deque()
         # Sends to ranks that have stopped: kept, since the engine may still read their memory.
@@ -246,13 +268,20 @@ class DistributedTransport:
         """Starts all sends, waits for all receives, and returns the frames in order of `recvs`."""
         self._progress.thread = get_ident()
         try:
+            if self._unmeasured:
+                self._unmeasured = False
+                self._lanes.measure(range(self.size))
+                self._window = self._new_window()
             return self._turn(step)
         except TransportError:
             self._own.clear()
             self._coming.clear()
             self._passed.clear()
-            self._window = Window(time.monotonic)
+            self._window = self._new_window()
             raise
+
+    def _new_window(self) -> Window:
+        return Window(time.monotonic, self._lanes.trip if self.far else 0.0)
 
     def _turn(self, step: CommStep) -> list[Bytes]:
         if step.departed:
@@ -278,7 +307,12 @@ class DistributedTransport:
     @property
     def rate(self) -> float:
         """Bytes per second at which long frames arrived lately; at least what a window holds."""
-        return self._window.bytes / SPAN
+        return self._window.rate
+
+    @property
+    def far(self) -> bool:
+        """Whether the line between some two ranks is long; all ranks agree on that."""
+        return self._lanes.far
 
     def flush(self, patience: float | None = None) -> None:
         """Waits until all frames have been sent. Steps do not, since Gloo sends only on request.
@@ -321,7 +355,7 @@ class DistributedTransport:
             # the same order, since all ranks are here. This wait can be ended, one in NCCL cannot.
             check_in = self._tried(ALL, self._wires.barrier)
             self._wait(check_in, "joined", ALL, number)
-            group = group_beside(self.group, "nccl")
+            group = nccl_beside(self.group, self._progress.run)
         # Without a timeout NCCL's wait only orders the device's work. If a rank is missing, torch
         # then ends this process, and no error tells why.
         most = (self._hard or NCCL_PATIENCE) if self._nccl else None
@@ -343,13 +377,22 @@ class DistributedTransport:
                 f"frame to rank {post.to} has {n} bytes, above its bound {post.max_bytes}"
             )
         frame = shown(post.frame)
-        for cut in MESSAGE.cuts(n, post.max_bytes):
+        for cut in self._cutting(post.max_bytes).cuts(n, post.max_bytes):
             self._send(_piece(frame, cut), post.to)
         self._progress.posted[post.to] += 1
 
     def _send(self, message: Tensor, to: int) -> None:
-        work = self._tried(to, self._wires.send, [message], to, self._tag)
+        work = self._tried(to, self._lane(self._sent, to).send, [message], to, self._tag)
         self._leaving.append((work, message, to, self._progress.posted[to] + 1))
+
+    def _lane(self, messages: Counter[int], rank: int) -> Any:
+        """Counts a message to or from a rank, and returns the group that carries it."""
+        messages[rank] += 1
+        return self._lanes.groups[messages[rank] % len(self._lanes.groups)]
+
+    def _cutting(self, max_bytes: int) -> Cutting:
+        whole = self.far and max_bytes < LOOSE
+        return replace(MESSAGE, unread=LOOSE // MESSAGE.each) if whole else MESSAGE
 
     def _ask(self, ahead: Iterable[Recv]) -> None:
         """Asks for the next frames, in this order, as long as the window is open.
@@ -377,13 +420,15 @@ class DistributedTransport:
         """Asks for a frame's messages: at least one if it is awaited, all that it can if early."""
         max_bytes = frame.take.max_bytes
         n = self._header if frame.n is None else frame.n
-        most, all = MESSAGE.count(n, max_bytes), MESSAGE.count(frame.n or max_bytes, max_bytes)
+        count = self._cutting(max_bytes).count
+        most, all = count(n, max_bytes), count(frame.n or max_bytes, max_bytes)
         while frame.asked < most and (early or self._window.open or (awaited and not frame.on_way)):
             cut = MESSAGE.cut(frame.asked, max_bytes if frame.n is None else n)
             offered = _piece(frame.room, MESSAGE.cut(frame.asked, len(frame.room)))
             source, expected = frame.take.source, cut.stop - cut.start
-            work = self._tried(source, self._wires.recv, [offered], source, self._tag)
-            frame.on_way.append((work, expected))
+            lane = self._lane(self._asked, source)
+            work = self._tried(source, lane.recv, [offered], source, self._tag)
+            frame.on_way.append((work, frame.asked, expected))
             frame.asked += 1
             self._window.ask(expected)
         frame.whole = frame.asked == all
@@ -402,11 +447,14 @@ class DistributedTransport:
         while frame.on_way:
             # They arrive in order. Waiting for each one would wake this thread as many times.
             some = 1 if frame.n is None else (len(frame.on_way) + 1) // 2
-            for work, expected in reversed([frame.on_way.popleft() for _ in range(some)]):
+            came = [frame.on_way.popleft() for _ in range(some)]
+            for work, *_ in reversed(came):
                 self._wait(work, "posted", take.source, number)
-                self._window.came(expected)
             if frame.n is None:
                 frame.n = self._checked(frame)
+            for _, message, expected in came:
+                cut = MESSAGE.cut(message, frame.n)
+                self._window.came(expected, empty=expected - (cut.stop - cut.start))
             if take.forward_to is not None:
                 self._pass_on(frame, frame.n, take.forward_to)
             self._ask(ahead)
@@ -453,6 +501,14 @@ class DistributedTransport:
             self._progress.wait = None
             if self._progress.problem:
                 raise TransportError(self._progress.problem) from error
+            if not isinstance(error, RoundTimeout):
+                raise
+            if len(self._lanes.groups) > 1:
+                # Gloo has closed one lane; the others may wait in another.
+                self._lanes.close()
+            named = self._progress.ranks[rank] if self._progress.ranks and rank != ALL else rank
+            if (fault := LINES.fault(self._lanes.peers, named)) is not None:
+                raise RoundTimeout(rank, error.why, fault) from error.__cause__
             raise
 
 

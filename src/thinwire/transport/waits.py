@@ -21,21 +21,20 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
 from functools import partial
 from itertools import count
 from statistics import median
 from typing import Any, Literal
 from weakref import WeakKeyDictionary, WeakSet
 
-import torch
 import torch.distributed as dist
 
-from thinwire.base import host
 from thinwire.base.watch import WINDOW, Deadline
 from thinwire.errors import ALL
 from thinwire.internals.torch import default_store
 from thinwire.transport.barriers import Barriers, Call, current_collective, listed
+from thinwire.transport.lanes import Lanes
+from thinwire.transport.lines import LINES
 
 LOG = logging.getLogger("thinwire")
 Kind = Literal["made", "posted", "asked", "joined"]
@@ -53,8 +52,6 @@ GRACE = 2
 believes that a rank which closes its connections was lost."""
 LONG = 30.0
 """Seconds after which the log names any wait, and again after twice as many."""
-ENDING = 1
-"""The tag of a message that is never sent."""
 
 
 @dataclass(eq=False)
@@ -66,8 +63,7 @@ class Progress:
         place: what this rank does while it waits there, in words.
         rank: this worker's rank in the run's group.
         ranks: for each worker of that group, its global rank.
-        group: the run's own group, whose connections are closed to end a wait; None if there are
-            none to close.
+        lanes: the run's own connections, which are closed to end a wait; None if it has none.
 
     Attributes:
         made: runs that this rank has begun to make.
@@ -84,7 +80,7 @@ class Progress:
     place: str
     rank: int
     ranks: list[int]
-    group: Any = None
+    lanes: Lanes | None = None
     made: int = 0
     posted: Counter[int] = field(default_factory=Counter)
     asked: Counter[int] = field(default_factory=Counter)
@@ -130,9 +126,16 @@ class Progress:
         own = self.ranks[self.rank]
         whom = [r for r in self.ranks if r != own] if wait[1] == ALL else [self.ranks[wait[1]]]
         LOG.log(
-            level, "rank %d %s, and has waited %.0f s for %s", own, self.place, self._waited,
-            listed(whom),
+            level, "rank %d %s, and has waited %.0f s for %s%s", own, self.place, self._waited,
+            listed(whom), self._of_line(whom[0]),
         )  # fmt: skip
+
+    def _of_line(self, rank: int) -> str:
+        """Returns whether the line explains a wait, as the end of a sentence."""
+        if self.lanes is None or not self.lanes.peers.addresses:
+            return ""
+        fault = LINES.fault(self.lanes.peers, rank)
+        return f": {fault}" if fault else ". All machines answer, so a rank or the line is slow"
 
     def judge(self, problem: str) -> None:
         """Takes the reason why this wait is in vain, or ""; ends the wait when that is certain."""
@@ -151,11 +154,8 @@ class Progress:
     def end(self) -> None:
         """Ends this run's waits, in whatever thread, by closing its connections."""
         self.ended = True
-        if self.group is not None:
-            # Gloo's `abort` ends no wait, but a wait that times out ends all others of its group.
-            other, nothing = int(self.rank == 0), host.empty(1, torch.uint8)
-            with suppress(RuntimeError):
-                self.group.recv([nothing], other, ENDING).wait(timedelta(milliseconds=1))
+        if self.lanes is not None:
+            self.lanes.close()
 
 
 class Waits:
@@ -252,7 +252,7 @@ class Waits:
 
     def _is_needed(self) -> bool:
         with self._lock:
-            runs = any(p.group is not None or p.wait is not None for p in self._runs)
+            runs = any(p.lanes is not None or p.wait is not None for p in self._runs)
             # What the store says of a wait must be taken back, too.
             written = self._written is not None or self._barriers.written
             self._looks = runs or self._marked is not None or written

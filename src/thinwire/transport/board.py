@@ -1,0 +1,156 @@
+"""How ranks find each other through torch's store, in few round trips.
+
+Reading a key of the store takes two round trips, and a client runs one request at a time. So a rank
+that reads a key of every other rank needs 2 N trips, and one that waits for a key blocks all other
+threads. Here all ranks append to one key, and one trip reads everything.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from thinwire.errors import RoundTimeout
+
+R = TypeVar("R")
+Store: Any = getattr(dist, "Store", object)  # Not every build of torch has it.
+PAUSES = (0.002, 0.1)
+"""Seconds between two reads of a board: at first, and at most."""
+NEVER = "-"
+"""No board holds this."""
+
+
+class Board:
+    """Entries that ranks post under one key of a store; of two with one name, the later counts.
+
+    Args:
+        store: the store that all share.
+        key: the board's key.
+
+    Attributes:
+        entries: what this rank has posted and read so far, by name.
+    """
+
+    def __init__(self, store: Any, key: str) -> None:
+        self._store, self._key = store, key
+        self._reading = threading.Lock()
+        self.entries: dict[str, Any] = {}
+
+    def post(self, name: str, value: Any) -> None:
+        """Adds an entry of JSON; waits for no answer."""
+        self._store.append(self._key, json.dumps([name, value]) + "\n")
+        self.entries[name] = value
+
+    def read(self) -> dict[str, Any]:
+        """Reads the board again, in one round trip, and returns its entries."""
+        # Unlike `get`, a comparison that fails returns the value at once, also if there is none.
+        lines = self._store.compare_set(self._key, NEVER, NEVER).decode().split("\n")[:-1]
+        self.entries.update(dict(map(json.loads, lines)))
+        return self.entries
+
+    def until(self, found: Callable[[dict[str, Any]], R | None], seconds: float) -> R | None:
+        """Reads the board until `found` returns something for its entries, or the time is over."""
+        end, pause = time.monotonic() + seconds, PAUSES[0]
+        while True:
+            # Of threads that wait for the same board, one reads it for all.
+            with self._reading:
+                result = found(self.entries)
+                if result is None:
+                    result = found(self.read())
+            if result is not None or time.monotonic() > end:
+                return result
+            time.sleep(pause)
+            pause = min(1.5 * pause, PAUSES[1])
+
+
+class BoardStore(Store):  # type: ignore[misc]
+    """A board as the store through which the ranks of a new Gloo group exchange their addresses.
+
+    Args:
+        board: a new one.
+        prefix: tells this group's entries from those of others on the board.
+        timeout: how long to wait for an entry.
+    """
+
+    def __init__(self, board: Board, prefix: str, timeout: timedelta) -> None:
+        super().__init__()
+        self._board, self._prefix, self._seconds = board, prefix, timeout.total_seconds()
+
+    def set(self, key: str, value: Any) -> None:
+        """Posts bytes."""
+        self._board.post(self._prefix + key, bytes(value).hex())
+
+    def get(self, key: str) -> bytes:
+        """Returns the bytes that a rank has posted, once it has."""
+        found = self._board.until(lambda entries: entries.get(self._prefix + key), self._seconds)
+        if found is None:
+            raise RuntimeError(f"timed out while waiting for the address {key} of a rank")
+        return bytes.fromhex(found)
+
+    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
+        """Waits until all these entries were posted."""
+        for key in keys:
+            self.get(key)
+
+
+def meet(
+    store: Any,
+    rank: int,
+    N: int,
+    name: str,
+    timeout: timedelta,
+    own: Any = None,
+    awaits: Callable[[int], None] = lambda rank: None,
+) -> tuple[str, list[Any]]:
+    """Returns a name on which exactly the ranks of this meeting agree, and what each has brought.
+
+    The store may hold entries of earlier meetings, and of workers that have stopped. So rank 0
+    invites the others under its new name, and each answers with its own. If rank 0 repeats that
+    name, the invitation was not left over.
+
+    Args:
+        store: the store that all share.
+        rank: this rank.
+        N: the number of ranks.
+        name: one that nobody has used before.
+        timeout: how long to wait for all ranks.
+        own: what this rank brings, as JSON.
+        awaits: called with a rank that has not come yet.
+
+    Raises:
+        RoundTimeout: not all ranks came.
+    """
+    board, missing = Board(store, "thinwire/meetings"), [0]
+
+    def answers(entries: dict[str, Any]) -> list[Any] | None:
+        missing[:] = [other for other in range(N) if f"{name}/{other}" not in entries]
+        if missing:
+            awaits(missing[0])
+            return None
+        return [entries[f"{name}/{other}"] for other in range(N)]
+
+    def welcome(entries: dict[str, Any]) -> list[Any] | None:
+        if (invited := entries.get("invitation")) is None:
+            return None
+        came: list[Any] | None = entries.get(f"{invited}/welcome")
+        if came is not None:
+            return came if len(came) == N and came[rank][0] == name else None
+        if entries.get(f"{invited}/{rank}", [None])[0] != name:
+            board.post(f"{invited}/{rank}", [name, own])
+        return None
+
+    if rank == 0:
+        board.post("invitation", name)
+        board.post(f"{name}/0", [name, own])
+    came = board.until(welcome if rank else answers, timeout.total_seconds())
+    if came is None:
+        raise RoundTimeout(missing[0], "it has not come to the rendezvous store")
+    if rank == 0:
+        board.post(f"{name}/welcome", came)
+    return came[0][0], [brought for _, brought in came]

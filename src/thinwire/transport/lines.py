@@ -1,0 +1,298 @@
+"""Keeps this process's connections to other machines alive, and tells when a line is dead.
+
+A firewall forgets a connection that is idle while local steps run, and then drops its packets.
+Neither Gloo, NCCL nor torch's store sends anything against that, and none shows its sockets. So a
+thread finds them among the open files, and turns TCP's keepalive on.
+
+The other machine's kernel answers these probes however slow or stuck its rank is. If nothing
+answers, the line or the machine is dead. The thread never uses the store, which may be behind that
+line. It ends no wait, since the line may return.
+
+This needs Linux; on other systems no connection is found.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import os
+import socket
+import stat
+import struct
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from weakref import WeakSet
+
+LOG = logging.getLogger("thinwire")
+TICK = 2.0
+"""Seconds between two looks at the connections."""
+IDLE, BETWEEN_PROBES, PROBES = 10, 15, 127
+"""Seconds before the first probe, and between unanswered ones; and how many are sent. The kernel
+allows no more, and then gives up after 32 minutes: later than torch's default timeout."""
+NEVER_IDLE = 7200
+"""The system's own wait before a probe. A shorter one was chosen by the socket's owner."""
+DEAD = 45.0
+"""Seconds without an answer after which the log says so; three probes are lost by then."""
+RESENT = 3
+"""A packet that was sent again so often in a row is not just late."""
+ESTABLISHED = 1
+_TCP_INFO = struct.Struct("=BxB49xII88xI")
+"""Of `struct tcp_info`: state, retransmits, last_data_recv, last_ack_recv, min_rtt."""
+
+
+@dataclass(frozen=True)
+class Connection:
+    """A TCP connection to another machine, as the kernel sees it.
+
+    Args:
+        local: this end's address.
+        remote: the other end's.
+        trip: seconds of its shortest round trip.
+        silent: seconds since anything came over it.
+        resent: how often in a row its oldest packet was sent again.
+    """
+
+    local: str
+    remote: str
+    trip: float = 0.0
+    silent: float = 0.0
+    resent: int = 0
+
+
+@dataclass(frozen=True)
+class Fault:
+    """What is wrong with the line to a machine.
+
+    Args:
+        seconds: since anything came.
+        partial: whether the machine still answers on other connections.
+    """
+
+    seconds: float
+    partial: bool = False
+
+    def described(self, machine: str) -> str:
+        """Returns it in words, with what to check."""
+        if self.partial:
+            return (
+                f"a connection to {machine} has carried nothing for {self.seconds:.0f} s, although "
+                "that machine answers on others. A tunnel with a wrong MTU drops large packets in "
+                "this way, and so does a firewall that has forgotten the connection: run "
+                "`thinwire doctor` on both machines"
+            )
+        return (
+            f"nothing has come from {machine} for {self.seconds:.0f} s, not even an answer of its "
+            "kernel: the line or the machine is down, or its address has changed. Check the "
+            "network, the tunnel and that machine"
+        )
+
+
+def fault_of(connections: Sequence[Connection], answering: float) -> Fault | None:
+    """Returns what is wrong with the line that these connections use, or None.
+
+    Args:
+        connections: all to one machine.
+        answering: seconds since that machine was last found silent.
+
+    Example:
+        >>> idle, stuck = Connection("a", "b", silent=8), Connection("a", "b", silent=50, resent=7)
+        >>> fault_of([idle], 600), fault_of([stuck], 600)
+        (None, Fault(seconds=50, partial=False))
+        >>> fault_of([replace(idle, silent=1), stuck], 600)
+        Fault(seconds=50, partial=True)
+    """
+    silent = min(each.silent for each in connections)
+    stuck = max((each.silent for each in connections if each.resent >= RESENT), default=0.0)
+    # Idle connections are silent between two probes, and one of these may get lost.
+    if silent > IDLE + BETWEEN_PROBES + TICK or (stuck and silent >= min(stuck, IDLE + TICK)):
+        return Fault(silent)
+    # After an outage TCP waits up to two minutes before it tries a busy connection again.
+    return Fault(stuck, partial=True) if IDLE + TICK < stuck < answering else None
+
+
+@dataclass(frozen=True, eq=False)
+class Peers:
+    """The other machines of a group; the log names their dead lines for as long as this exists.
+
+    Args:
+        rank: this process's rank.
+        addresses: for each rank on another machine, that machine's addresses.
+    """
+
+    rank: int
+    addresses: Mapping[int, Collection[str]]
+
+
+class Lines:
+    """The lines from this process to other machines, which a thread looks at."""
+
+    def __init__(self) -> None:
+        self._looks = False
+        self._lock = threading.Lock()
+        self._peers: WeakSet[Peers] = WeakSet()
+        self._kept: dict[int, float] = {}
+        self._faults: dict[str, Fault] = {}
+        self._down: dict[str, float] = {}
+        self._named: dict[str, float] = {}
+
+    def keep_alive(self) -> list[Connection]:
+        """Returns the connections to other machines; if there are any, it calls `start`."""
+        if connections := self._connections():
+            self.start()
+        return connections
+
+    def start(self) -> None:
+        """Keeps all connections alive from now on, also those that are made later."""
+        if not self._looks and sys.platform == "linux":
+            self._looks = True
+            threading.Thread(target=self._watch, name="thinwire-lines", daemon=True).start()
+
+    def watch(self, peers: Peers) -> None:
+        """Logs it from now on if the line to one of these machines is dead."""
+        with self._lock:
+            self._peers.add(peers)
+
+    def fault(self, peers: Peers | None, first: int | None = None) -> str | None:
+        """Returns what is wrong with a line, in words, or None.
+
+        Args:
+            peers: the machines that matter; None for all to which this process is connected.
+            first: the rank whose line is named if several have a fault.
+        """
+        faults = self._faults
+        if peers is None:
+            return next((fault.described(address) for address, fault in faults.items()), None)
+        for rank in sorted(peers.addresses, key=lambda rank: rank != first):
+            if (address := _faulty(peers.addresses[rank], faults)) is not None:
+                return faults[address].described(_machine(address, peers))
+        return None
+
+    def look(self, connections: Iterable[Connection], now: float) -> None:
+        """Finds the faults of these connections' lines, and logs long ones and their ends."""
+        by_machine = defaultdict(list)
+        for connection in connections:
+            by_machine[connection.remote].append(connection)
+        faults = {}
+        self._down = {address: self._down.get(address, -float("inf")) for address in by_machine}
+        for address, own in by_machine.items():
+            if (fault := fault_of(own, now - self._down[address])) is not None:
+                faults[address] = fault
+                if not fault.partial and fault.seconds > IDLE + TICK:
+                    self._down[address] = now
+        self._faults = faults
+        with self._lock:
+            groups = list(self._peers)
+        dead = {
+            found: peers
+            for peers in groups
+            for addresses in peers.addresses.values()
+            if (found := _faulty(addresses, faults)) is not None
+        }
+        for address in self._named.keys() - dead.keys():
+            del self._named[address]
+            if address in by_machine and groups:
+                LOG.warning("rank %d: %s answers again", groups[0].rank, address)
+        for address, peers in dead.items():
+            fault = faults[address]
+            if fault.seconds >= max(DEAD, 2 * self._named.get(address, 0.0)):
+                self._named[address] = fault.seconds
+                LOG.warning(
+                    "rank %d: %s. The run continues if the line returns before the timeout",
+                    peers.rank, fault.described(_machine(address, peers)),
+                )  # fmt: skip
+
+    def _watch(self) -> None:
+        while True:
+            time.sleep(TICK)
+            self.look(self._connections(), time.monotonic())
+
+    def _connections(self) -> list[Connection]:
+        """Returns the connections to other machines, and turns keepalive on in new ones."""
+        found, kept, now = [], {}, time.monotonic()
+        with self._lock:
+            for file, inode in _sockets():
+                # Its owner may close it at any time.
+                with suppress(OSError):
+                    if (connection := _examined(file, inode not in self._kept)) is not None:
+                        kept[inode] = self._kept.get(inode, now)
+                        # Before the probes began, silence meant nothing.
+                        silent = min(connection.silent, now - kept[inode])
+                        found.append(replace(connection, silent=silent))
+            self._kept = kept
+        return found
+
+
+LINES = Lines()
+if hasattr(os, "register_at_fork"):
+    # A forked child has no thread, and perhaps a lock that nobody releases.
+    os.register_at_fork(after_in_child=LINES.__init__)  # type: ignore[misc]
+
+
+def _faulty(addresses: Collection[str], faults: dict[str, Fault]) -> str | None:
+    """Returns an address of a machine whose line has a fault, or None."""
+    return next((address for address in addresses if address in faults), None)
+
+
+def _machine(address: str, peers: Peers) -> str:
+    ranks = [str(rank) for rank, addresses in peers.addresses.items() if address in addresses]
+    return f"the machine of rank{'s' * (len(ranks) > 1)} {', '.join(ranks)} ({address})"
+
+
+def _sockets() -> list[tuple[int, int]]:
+    """Returns the file descriptor and the inode of each socket of this process."""
+    found = []
+    with suppress(OSError):
+        for file in map(int, os.listdir("/proc/self/fd")):
+            with suppress(OSError):
+                if stat.S_ISSOCK((status := os.fstat(file)).st_mode):
+                    found.append((file, status.st_ino))
+    return found
+
+
+def _examined(file: int, is_new: bool) -> Connection | None:
+    """Returns a socket's connection if it leads to another machine; keeps a new one alive."""
+    # The socket stays its owner's. With SOCK_NONBLOCK Python leaves its blocking mode alone.
+    borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, file)
+    try:
+        family = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN)
+    finally:
+        borrowed.detach()
+    if family not in (socket.AF_INET, socket.AF_INET6):
+        return None
+    borrowed = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, file)
+    try:
+        info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        state, resent, data, ack, trip = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+        if state != ESTABLISHED:
+            return None
+        local, remote = (_plain(end()[0]) for end in (borrowed.getsockname, borrowed.getpeername))
+        if remote == local or ipaddress.ip_address(remote).is_loopback:
+            return None
+        if is_new:
+            _send_probes(borrowed)
+    finally:
+        borrowed.detach()
+    # The largest number stands for a trip that was never measured.
+    return Connection(local, remote, trip % 0xFFFFFFFF / 1e6, min(data, ack) / 1e3, resent)
+
+
+def _send_probes(over: socket.socket) -> None:
+    tcp, idle = socket.IPPROTO_TCP, socket.TCP_KEEPIDLE
+    is_on = over.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    if is_on and over.getsockopt(tcp, idle) < NEVER_IDLE:
+        return
+    over.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    over.setsockopt(tcp, socket.TCP_KEEPINTVL, BETWEEN_PROBES)
+    over.setsockopt(tcp, socket.TCP_KEEPCNT, PROBES)
+    # Last, since this counts the time that the connection has been idle already.
+    over.setsockopt(tcp, idle, IDLE)
+
+
+def _plain(address: str) -> str:
+    """Returns an address without its zone, and an IPv4 address as such on an IPv6 socket, too."""
+    return address.partition("%")[0].removeprefix("::ffff:" if "." in address else "")
