@@ -31,6 +31,8 @@ def link_of(members: Membership, replica: float) -> SharedLink:
     machines, rank, N = members.machines, members.rank, members.N
     if members.is_simulated or len(set(machines)) == 1:
         return SharedLink()
+    if not machines:
+        return SharedLink((), members.site.size, replica)
     near = tuple(other for other, machine in enumerate(machines) if machine == machines[rank])
     ring = (rank + 1) % N not in near, (rank - 1) % N not in near
     return SharedLink(near if len(near) > 1 else (), members.site.size, replica, N, ring)
