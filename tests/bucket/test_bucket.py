@@ -158,6 +158,27 @@ def test_a_run_over_s3_has_the_bits_of_lock_step(s3: dict[str, Any]) -> None:
     assert newest_model(open_store("s3://runs/a", s3))[0] == ROUNDS
 
 
+@pytest.mark.network
+def test_a_file_goes_to_s3_in_parts_of_one_size(s3: dict[str, Any], monkeypatch) -> None:
+    kind, parts = pytest.importorskip("s3fs").S3File, []
+    call, MiB = kind._call_s3, 1 << 20
+
+    def noted(file: Any, method: str, *given: Any, **named: Any) -> Any:
+        if method == "upload_part":
+            parts.append(len(named["Body"]))
+        return call(file, method, *given, **named)
+
+    def fill(file: Any) -> None:
+        for n in (6, 7, 3):
+            file.write(bytes([n]) * n * MiB)
+
+    monkeypatch.setattr(kind, "_call_s3", noted)
+    store = stores.open_backend("s3://runs/parts", {**s3, "default_block_size": 5 * MiB})
+    store.write("file.tws", b"TEST", fill)
+    assert parts[:-1] == [5 * MiB] * 3
+    assert b"".join(bytes([n]) * n * MiB for n in (6, 7, 3)) in (store.get("file.tws") or b"")
+
+
 def test_a_store_that_is_away_is_waited_for(caplog: pytest.LogCaptureFixture) -> None:
     away = [0]
 

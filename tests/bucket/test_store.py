@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -88,3 +89,42 @@ def test_options_are_never_shown() -> None:
 def test_a_place_that_cannot_be_opened_is_named(where: str, options: Any, words: str) -> None:
     with pytest.raises(tw.ConfigError, match=words):
         open_store(where, options)
+
+
+def _s3_error(status: int, code: str) -> Exception:
+    """Returns what s3fs raises for that answer."""
+    errors = pytest.importorskip("s3fs.errors")
+    answer = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
+    return errors.translate_boto_error(import_module("botocore.exceptions").ClientError(answer, ""))
+
+
+def _fail_second_put(error: Exception) -> None:
+    def trouble(kind: str, key: str) -> None:
+        if kind == "PUT" and LikeS3.requests["PUT"] == 2:
+            raise error
+
+    LikeS3.trouble = staticmethod(trouble)
+
+
+@pytest.mark.parametrize("store", ["likes3://"], indirect=True)
+@pytest.mark.parametrize("answer", [None, (503, "SlowDown"), (400, "IncompleteBody"), (502, "?")])
+@pytest.mark.parametrize("honours", [True, False])
+def test_a_passing_error_is_not_taken_for_a_refusal(store: Store, answer, honours: bool) -> None:
+    LikeS3.honours_create = honours
+    _fail_second_put(error := _s3_error(*answer) if answer else TimeoutError())
+    with pytest.raises(type(error)):
+        store.probe("tried/0")
+    assert store.probe("tried/0") is store.exclusive is honours
+
+
+@pytest.mark.parametrize("store", ["likes3://"], indirect=True)
+@pytest.mark.parametrize("code", ["PreconditionFailed", "AnotherName"])
+def test_status_412_is_a_refusal_under_any_name(store: Store, code: str) -> None:
+    _fail_second_put(_s3_error(412, code))
+    assert store.probe("tried/0")
+
+
+@pytest.mark.parametrize("store", ["likes3://"], indirect=True)
+def test_a_refused_create_does_not_read_the_object(store: Store) -> None:
+    assert [store.create("state/20", data) for data in (b"first", b"second")] == [True, False]
+    assert LikeS3.requests["GET"] == 0

@@ -29,6 +29,8 @@ RANGED = ("s3", "s3a")
 """Protocols whose client reads a range with one request, but asks for the size if given none."""
 UNBOUNDED = 1 << 50
 """An end for such reads."""
+IN_PARTS = ("s3", "s3a")
+"""Protocols whose client cuts a file into parts as it was written, unless told otherwise."""
 TRIES = 100
 """How often a folder is listed anew if something vanishes from it meanwhile."""
 _ONE = threading.RLock()
@@ -150,6 +152,34 @@ def lasts(error: BaseException) -> bool:
         or type(error).__name__ in _REFUSALS
         or str(error).startswith("Forbidden")  # gcsfs raises a plain OSError.
     )
+
+
+def _says_it_exists(error: BaseException) -> bool:
+    """Returns whether a conditional write failed on its condition, and not by chance.
+
+    Example:
+        >>> _says_it_exists(FileExistsError()), _says_it_exists(OSError(errno.EBUSY, "Slow Down"))
+        (True, False)
+    """
+    if isinstance(error, FileExistsError) or type(error).__name__ == "ResourceExistsError":
+        return True
+    # s3fs raises EINVAL for many answers, and keeps botocore's error as the cause.
+    answer = getattr(error.__cause__, "response", None)
+    if isinstance(answer, Mapping):
+        return bool(answer.get("ResponseMetadata", {}).get("HTTPStatusCode") == 412)
+    return getattr(error, "errno", None) == errno.EINVAL or any(
+        getattr(error, name, 0) == 412 for name in ("status", "status_code", "code")
+    )
+
+
+def equal_parts(url: str) -> dict[str, Any]:
+    """Returns fsspec's options for uploads in parts of one size: Cloudflare R2 refuses others.
+
+    Example:
+        >>> equal_parts("s3://runs/a"), equal_parts("runs/a")
+        ({'fixed_upload_size': True}, {})
+    """
+    return {"fixed_upload_size": True} if url.partition("://")[0] in IN_PARTS else {}
 
 
 class EncryptedStore(Store):
@@ -337,7 +367,7 @@ class UrlStore(Backend):
         # A client that others share would keep its old credentials. And s3fs lists a folder once,
         # by default, and never notices new objects.
         fresh = {"use_listings_cache": False} if self._holds_objects else {}
-        self._given = url, {"skip_instance_cache": True, **fresh, **options}
+        self._given = url, {"skip_instance_cache": True, **fresh, **equal_parts(url), **options}
         given = [v for k, v in options.items() if _SECRET.search(k) and isinstance(v, str)]
         self._secrets = [*secrets_in(url), *(secret for secret in given if len(secret) > 3)]
         # memory:// belongs to this process, whose threads could come between look and write.
@@ -385,13 +415,22 @@ class UrlStore(Backend):
             fs.makedirs(self._path, exist_ok=True)
 
     def probe(self, name: str) -> bool:
-        try:
+        if not self.exclusive:
             return super().probe(name)
+        created = False
+        try:
+            self.create(name, b"1")
+            created = True
+            # Not `create`, for which any error means "it exists" once the object is there.
+            with self._client() as fs:
+                fs.pipe_file(self._at(name), b"2", mode="create")
         except Exception as error:
-            if not (self.exclusive and lasts(error)):
+            if created and _says_it_exists(error):
+                return True
+            if not lasts(error):
                 raise
-        # The store or its client knows no conditional writes, if a plain write succeeds.
-        self.put(name, b"1")
+            # The store or its client knows no conditional writes, if a plain write succeeds.
+            self.put(name, b"1")
         self.exclusive = False
         return False
 
@@ -408,7 +447,7 @@ class UrlStore(Backend):
                 return False
             except Exception as error:
                 # Some stores raise another error if the object exists.
-                if lasts(error) or self.get(name) is None:
+                if lasts(error) or not fs.exists(self._at(name)):
                     raise
                 return False
         return True

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from fsspec.implementations.local import LocalFileSystem
 
+from thinwire.base.store import equal_parts
 from thinwire.optimizer import LocalSGD
 from thinwire.trainers.rank_state import OWN_STEPS, of_others, own_state, without_own_state
 
@@ -46,7 +47,8 @@ def write(
     """
     for state in states:
         state[SAVED_AT] = global_step
-    system, path = fsspec.url_to_fs(beside(checkpoint, rank), **(options or {}))
+    own = beside(checkpoint, rank)
+    system, path = fsspec.url_to_fs(own, **{**equal_parts(own), **(options or {})})
     system.makedirs(posixpath.dirname(path), exist_ok=True)
     if not isinstance(system, LocalFileSystem):
         # A store shows a file only when all of it is there.
