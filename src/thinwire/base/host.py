@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from itertools import count
 from typing import Any, TypeVar
+from weakref import ref
 
 import numpy as np
 import torch
@@ -74,21 +76,41 @@ PINNED, MOST_PINNED = 1 << 16, 1 << 27
 """For copies between these sizes, in bytes, a device needs pinned memory to work while the host
 continues. Smaller ones the driver takes at once; for larger ones torch, which keeps all pinned
 memory, would lock as much of it for good."""
+ALL_PINNED = 1 << 29
+"""Bytes of pinned memory that thinwire makes torch hold, of all sizes together."""
+
+_pinned: dict[int, list[ref[torch.UntypedStorage]]] = {}
+"""For each size of block, the last user of each block that torch holds; a dead one's is free."""
+_pinning = threading.Lock()
 
 
 def pinned(size: int) -> Tensor:
     """Returns (size,) uint8, uninitialised, from which a device copies while the host continues.
 
-    Torch keeps this memory and reuses it, but not before such copies are done. If the system has no
-    pinned memory left, or no device, or for more than `MOST_PINNED`, this is ordinary memory, and
-    the host waits for the copy.
+    Torch rounds it up to a power of two, keeps it and reuses it, but not before such copies are
+    done. If the system has no pinned memory left, or no device, or beyond `MOST_PINNED` or
+    `ALL_PINNED`, this is ordinary memory, and the host waits for the copy.
     """
-    if size > MOST_PINNED:
-        return empty(size, torch.uint8)
-    try:
-        return torch.empty(size, dtype=torch.uint8, device=CPU, pin_memory=True)
-    except RuntimeError:
-        return empty(size, torch.uint8)
+    with _pinning, suppress(RuntimeError):
+        if size <= MOST_PINNED and (block := _block_for(size)):
+            tensor = torch.empty(block, dtype=torch.uint8, device=CPU, pin_memory=True)
+            users, user = _pinned.setdefault(block, []), ref(tensor.untyped_storage())
+            if (free := next((n for n, last in enumerate(users) if last() is None), -1)) < 0:
+                users.append(user)
+            else:
+                users[free] = user
+            return tensor[:size]
+    return empty(size, torch.uint8)
+
+
+def _block_for(size: int) -> int:
+    """Returns the size of a pinned block that is free or may be added, or 0 if there is none."""
+    fitting = 1 << max(0, size - 1).bit_length()
+    if fitting + sum(block * len(users) for block, users in _pinned.items()) <= ALL_PINNED:
+        return fitting
+    # A larger one will do: the first rounds, which send most, must not use up the room for good.
+    free = (block for block, users in _pinned.items() if any(last() is None for last in users))
+    return min((block for block in free if block >= fitting), default=0)
 
 
 def _in_pinned(tensor: Tensor) -> Tensor:

@@ -204,7 +204,8 @@ def _sum(tensor: Tensor) -> int:
 def _on_host(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     """Returns the tensors on the host; tied ones stay tied, and so are stored once."""
     moved = {id(t): t for t in tensors.values()}
-    moved = {key: host.to_cpu(t.detach()) for key, t in moved.items()}
+    # Not into pinned memory, which rounds need and torch never gives back.
+    moved = {key: t.detach().to(host.CPU) for key, t in moved.items()}
     return {name: moved[id(t)] for name, t in tensors.items()}
 
 
