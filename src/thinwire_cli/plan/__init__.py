@@ -393,7 +393,9 @@ def show_isotropic(found: IsotropicPlan, job: Job, tokens: int) -> None:
         "default's bytes and reaches a lower loss (recipes/gpt). With steps of "
         f"{tokens:,} tokens its outer step adds about {units.format_seconds(found.seconds)} to a "
         f"round, and {size(found.peak_bytes)} beside a copy of the largest tensor. With "
-        f"H = {found.H} the machines are {busy(found.utilisation)} busy."
+        f"H = {found.H} the machines are {busy(found.utilisation)} busy. That time is estimated "
+        "from a CPU, and is too low for a GPU that trains in bfloat16, perhaps 30 times: measure a "
+        "round there."
     )
     console.print(textwrap.fill(text, 78))
     lines = textwrap.indent(lines_of(f"**tw.isoloco(H={found.H})", job), "    ")
