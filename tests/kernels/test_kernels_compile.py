@@ -132,7 +132,9 @@ def _compile_all(target: str = "90") -> dict[str, str]:
         types = {n: _type(x) for n, x in zip(function.arg_names, given, strict=False)}
         types |= dict.fromkeys(constants, "constexpr")
         aligned = {
-            (i,): [["tt.divisibility", 16]] for i, t in enumerate(types.values()) if t[0] == "*"
+            (i,): [["tt.divisibility", 16]]
+            for i, t in enumerate(types.values())
+            if t[0] == "*" and not function.params[i].do_not_specialize
         }
         source = ASTSource(function, types, constants, aligned)
         options = {"enable_fp_fusion": False, "num_warps": warps}

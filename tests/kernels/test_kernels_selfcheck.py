@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ import torch
 
 from thinwire import kernels
 from thinwire.base import host
+from thinwire.errors import ConfigError
 from thinwire.kernels import selfcheck
 from thinwire.kernels.selfcheck import trials
 
@@ -25,6 +27,8 @@ import impostor
 from impostor import CUDA
 
 from thinwire.kernels import gpu
+from thinwire.kernels.gpu import select, support
+from thinwire.kernels.gpu.support import Aligned, Number, Pointer
 
 pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value):RuntimeWarning")
 
@@ -55,6 +59,66 @@ def test_a_device_whose_kernels_agree_is_used(caplog: pytest.LogCaptureFixture) 
 def test_every_operation_that_runs_on_a_device_is_tried() -> None:
     on_cpu = {"encode_codes", "decode_codes", *gpu.CPU_FALLBACK}
     assert set(trials()) == set(kernels.OPERATIONS) - on_cpu
+
+
+@pytest.mark.slow
+def test_every_variant_that_the_default_compiles_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+    launched: set[tuple[object, ...]] = set()
+
+    def note(function: Any, programs: int, *given: Any, **constants: Any) -> None:
+        # Triton compiles for the constants, the types, and the alignment of some pointers.
+        kinds = function.fn.__annotations__.values()
+        pointers = tuple(
+            (x.dtype, kind == "Aligned" and x.storage_offset() * x.element_size() % 16 > 0)
+            for x, kind in zip(given, kinds, strict=False)
+            if isinstance(x, torch.Tensor)
+        )
+        if programs:
+            launched.add((function.fn.__name__, *sorted(constants.items()), pointers))
+
+    monkeypatch.setattr(impostor, "count_launch", note)
+    with impostor.impostor(interpreted=False):
+        for _, trial in (*trials().items(), *selfcheck.variants()):
+            # Kernels are only noted here, so the host may refuse what they have left.
+            with contextlib.suppress(RuntimeError):
+                trial(kernels.active(CUDA), lambda tensor: tensor.to(CUDA, copy=True))
+        tried = launched.copy()
+        launched.clear()
+        odd = [[(7,), (n,)] for n in (33, 201, 777, 3001, 8001)]
+        for shapes in (*odd, [(3,), (301, 301), (9001,), (5, 7)]):
+            list(impostor.rounds_of_the_default(shapes, 2))
+        with impostor.as_large_models():
+            for N in (2, 5):
+                list(impostor.rounds_of_the_default([(3,), (101, 101), (901,), (5, 7)], N))
+    assert len(launched) > 30
+    assert launched - tried == set()
+
+
+def test_only_a_pointer_that_is_marked_is_compiled_for_each_alignment(monkeypatch) -> None:
+    def function(a: Pointer, n: Number, b: Aligned) -> None: ...
+
+    monkeypatch.setattr(support.triton, "jit", lambda _, do_not_specialize: do_not_specialize)
+    assert support.kernel(function) == ["a", "n"]
+
+
+def test_a_kernel_that_fails_on_long_groups_alone_is_noticed(monkeypatch) -> None:
+    monkeypatch.setattr(selfcheck, "trials", lambda *_: {})
+    monkeypatch.setattr(selfcheck, "HELD", selfcheck.HELD[-1:])
+    monkeypatch.setattr(select, "_select_by_digits", failing(RuntimeError("out of resources")))
+    table = kernels._table("gpu", host.CPU)
+    assert selfcheck.fault(table, torch.clone).startswith("topk of 8193 entries fails: Runtime")
+
+
+def test_a_variant_that_fails_in_a_round_names_itself_and_the_way_out() -> None:
+    class Broken:
+        __name__ = "_sift"
+
+        def __getitem__(self, grid: object) -> Any:
+            return failing(OSError(28, "No space left on device"))
+
+    words = r"_sift with \{'SIZE': 64\} fails on cpu: .*TRITON_CACHE_DIR.*use\(.cpu.\)"
+    with pytest.raises(ConfigError, match=words):
+        support.launch(Broken(), 1, torch.ones(1), SIZE=64)
 
 
 @pytest.mark.parametrize(

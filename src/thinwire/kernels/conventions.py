@@ -41,6 +41,9 @@ PAIR = 64
 MIX = (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9)
 """Odd numbers by which an entry's bits and place are spread over 64 bits."""
 
+HELD = (64, 256, 1024, 4096, 8192)
+"""A program on a device selects from a short group in one step, with room for so many entries. Each
+size is compiled, and tested by the self-check; longer groups take other kernels."""
 LLOYD_ROUNDS = 12
 """The most rounds in which Lloyd's iteration looks for the threshold between two levels."""
 LLOYD_STILL = 2.0**-10

@@ -5,13 +5,14 @@ give other bits than the CPU. Rounds then run on the host, with the same results
 
 The test vector has few entries, all of kinds that devices or their compilers are known to get
 wrong: subnormals, which they may take for zero, zeros of both signs, ties, and products whose sum
-differs when it is rounded once.
+differs when it is rounded once. Triton compiles a kernel again for each set of constants, so more
+trials follow, with all that the default's rounds use for groups of other lengths.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from subprocess import CalledProcessError
 from typing import Any
@@ -24,7 +25,7 @@ from thinwire.base import host
 from thinwire.base.flat import starts_of
 from thinwire.errors import ConfigError
 from thinwire.kernels import Entries, PendingUpdate, reference
-from thinwire.kernels.conventions import PARAM_DTYPES
+from thinwire.kernels.conventions import CHUNK, HELD, PARAM_DTYPES
 from thinwire.kernels.masks import mask_of
 
 Send = Callable[[Tensor], Tensor]
@@ -172,6 +173,37 @@ def trials(
     }
 
 
+def variants() -> Iterator[tuple[str, Trial]]:
+    """Yields more trials, by name, whose kernels depend on the length of a group or of a code."""
+    for longest in (*HELD, HELD[-1] + 1):
+        yield from _selections(longest)
+    # The second group is summed in two pieces. The first has only zeros, and so takes one pass.
+    v, starts = host.zeros(CHUNK + 500), host.ints([0, CHUNK - 500, CHUNK + 500])
+    v[-STARTS[-1] :] = vector()
+    yield "two_levels of several pieces", lambda table, to: table.two_levels(to(v), starts)
+    codes = torch.arange(1000, dtype=torch.int32, device=host.CPU) // 3 % 4
+    packed = reference.pack(codes, 2)
+    yield "pack of 2 bits", lambda table, to: table.pack(to(codes), 2)
+    yield "unpack of 2 bits", lambda table, to: table.unpack(to(packed), len(codes), 2)
+
+
+def _selections(longest: int) -> Iterator[tuple[str, Trial]]:
+    v = vector().repeat(longest // STARTS[-1] + 1)[:longest]
+    starts, counts = host.ints([0, longest]), host.ints([longest // 20])
+
+    def topk_pending(table: Any, to: Send) -> Any:
+        pending = PendingUpdate(to(v), (to(v.flip(0)),), to(v * 0.1), 0.9)
+        return table.topk_pending(pending, starts, counts)
+
+    def keep_largest(table: Any, to: Send) -> Any:
+        x = to(v)
+        return table.keep_largest(x, starts, 10 * counts), x[: 10 * int(counts)]
+
+    yield f"topk of {longest} entries", lambda table, to: table.topk(to(v), starts, counts)
+    yield f"topk_pending of {longest} entries", topk_pending
+    yield f"keep_largest of {longest} entries", keep_largest
+
+
 def usable(device: torch.device) -> torch.device:
     """Returns the device that runs rounds over vectors on this one: the same, or the host.
 
@@ -200,11 +232,14 @@ def fault(
     """
     operation = "Triton"
     try:
-        for operation, trial in trials(v, starts, defined).items():
+        more = variants() if v is None else ()
+        for operation, trial in (*trials(v, starts, defined).items(), *more):
             if _bits(trial(table, to)) != _bits(trial(defined, Tensor.clone)):
                 return f"{operation} is not bit-identical to the CPU, {_triton()}"
     except Exception as error:  # Whatever a compiler, a driver or a full disk may raise.
-        return f"{operation} fails: {_summary(error)}"
+        # `launch` adds what to do in a round; here the host takes over by itself.
+        cause = error.__cause__ if isinstance(error, ConfigError) else None
+        return f"{operation} fails: {summary(cause or error)}"
     return ""
 
 
@@ -223,7 +258,7 @@ def failure(device: torch.device) -> str:
     except ConfigError as error:
         return str(error)
     except Exception as error:
-        return f"Triton fails: {_summary(error)}"
+        return f"Triton fails: {summary(error)}"
     return fault(table, lambda tensor: tensor.to(device, copy=True))
 
 
@@ -234,7 +269,7 @@ def _bits(answer: Any) -> Any:
     return bytes(host.bytes_of(answer)) if isinstance(answer, Tensor) else answer
 
 
-def _summary(error: Exception) -> str:
+def summary(error: BaseException) -> str:
     """Returns an error in one line, with a hint at its cause."""
     text = f"{type(error).__name__}: {' '.join(str(error).split())[:500]}"
     if isinstance(error, CalledProcessError):

@@ -18,6 +18,7 @@ from thinwire.kernels.gpu.support import (
     BLOCK,
     LANES,
     TILE,
+    Aligned,
     Number,
     Pointer,
     bounds,
@@ -225,7 +226,7 @@ def unpack(data: torch.Tensor, n: int, width: int) -> torch.Tensor:
 
 
 @kernel
-def _largest(packed: Pointer, n: Number, out: Pointer, WIDTH: tl.constexpr) -> None:
+def _largest(packed: Aligned, n: Number, out: Pointer, WIDTH: tl.constexpr) -> None:
     block = tl.program_id(0)
     code = get(packed, block.to(tl.int64) * BLOCK, tl.arange(0, BLOCK), BLOCK, WIDTH)
     tl.store(out + block, tl.max(code, 0))

@@ -23,7 +23,7 @@ from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import PendingUpdate
 from thinwire.kernels.gpu.pending import Places, formed, owners_of, pending_source, tensor_pieces
-from thinwire.kernels.gpu.support import TILE, Number, Pointer, kernel, launch, only_if
+from thinwire.kernels.gpu.support import TILE, Aligned, Number, Pointer, kernel, launch, only_if
 from thinwire.kernels.gpu.vectors import halves, word
 from thinwire.kernels.reference.vectors import Key
 
@@ -91,7 +91,7 @@ def _count_digits(
 
 
 @kernel
-def _decide(found: Pointer, asked: Pointer, thresholds: Pointer, SHIFT: tl.constexpr) -> None:
+def _decide(found: Aligned, asked: Pointer, thresholds: Pointer, SHIFT: tl.constexpr) -> None:
     """Adds a digit to a group's threshold, and clears the counts for the next one."""
     g = tl.program_id(0)
     digit = tl.arange(0, _BINS)
@@ -186,7 +186,7 @@ def _select_group(
         tl.store(values + to, x, mask=kept)
 
 
-LONGEST_HELD = 1 << 13
+LONGEST_HELD = conventions.HELD[-1]
 """Entries of the longest group that a program holds at once."""
 Source = tuple[torch.Tensor, int, int, torch.Tensor, int, torch.Tensor, float]
 """The first arguments of `entries`: a vector or an anchor, a key, and the rest of what is pending.
@@ -238,7 +238,7 @@ def _select_held(
 
 def _held(longest: int) -> dict[str, int]:
     """Returns the size and the warps of a program that holds a group of so many entries."""
-    size = max(64, 1 << (longest - 1).bit_length())
+    size = next(size for size in conventions.HELD if size >= longest)
     return {"SIZE": size, "warps": max(1, min(16, size // 256))}
 
 

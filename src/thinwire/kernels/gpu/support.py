@@ -17,11 +17,15 @@ import triton
 import triton.language as tl
 
 from thinwire.base import host
+from thinwire.errors import ConfigError
 from thinwire.kernels import conventions
+from thinwire.kernels.selfcheck import summary
 
 # Triton infers the types inside a kernel; as annotations it accepts only its own names.
 Number: TypeAlias = tl.tensor
 Pointer: TypeAlias = tl.pointer_type
+Aligned: TypeAlias = tl.pointer_type
+"""A pointer from which a kernel loads 16 bytes at a time if its address allows that."""
 
 BLOCK: tl.constexpr = tl.constexpr(conventions.BLOCK)
 LANES: tl.constexpr = tl.constexpr(conventions.LANES)
@@ -37,9 +41,11 @@ def kernel(function: _F) -> _F:
     """Compiles a function for the device on its first call.
 
     A `Number` parameter is not specialised: otherwise each new key would compile the kernel again.
+    Nor is a `Pointer`: each alignment would be a variant that the self-check has not seen, and a
+    load whose mask depends on a `Number` is not vectorised anyway.
     """
     given = inspect.signature(function).parameters
-    plain = [name for name, p in given.items() if p.annotation == "Number"]
+    plain = [name for name, p in given.items() if p.annotation in ("Number", "Pointer")]
     return cast(_F, triton.jit(function, do_not_specialize=plain))
 
 
@@ -60,6 +66,9 @@ def launch(
         warps: groups of 32 threads that run one program: enough for its data to fit in registers,
             and no more than it has entries for.
         **constants: its compile-time constants.
+
+    Raises:
+        ConfigError: this variant of the kernel does not compile or start.
     """
     if not programs:
         return
@@ -67,7 +76,15 @@ def launch(
     with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
         # A contracted multiply-add would round once where the definition rounds twice.
         run = cast(Any, function)[(programs,)]
-        run(*given, **constants, enable_fp_fusion=False, num_warps=warps)
+        try:
+            run(*given, **constants, enable_fp_fusion=False, num_warps=warps)
+        except Exception as error:  # Whatever a compiler, a driver or a full disk may raise.
+            # The host cannot take over here: earlier kernels may have changed the vectors.
+            raise ConfigError(
+                f"the kernel {function.__name__} with {constants or 'no constants'} fails on "
+                f"{device}: {summary(error)}. To compute on the host, with the same results, "
+                'resume the run inside `with thinwire.kernels.use("cpu"):`'
+            ) from error
 
 
 def programs(n: int, size: int) -> int:
