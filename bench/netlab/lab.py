@@ -184,16 +184,20 @@ class Lab:
         """Returns the IP address of a host."""
         return f"{NET}.{host + 1}"
 
+    def enter(self, host: int) -> None:
+        """Moves the calling thread to a host, and with it the threads that it starts later."""
+        with Path("/run/netns", self.names[host]).open() as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
+                raise OSError(ctypes.get_errno(), f"cannot enter {self.names[host]}")
+
     def socket(self, host: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
         """Returns a new socket of a host, for use in this process."""
 
         def make() -> socket.socket:
-            with Path("/run/netns", self.names[host]).open() as namespace:
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
-                    raise OSError(ctypes.get_errno(), f"cannot enter {self.names[host]}")
+            self.enter(host)
             return socket.socket(socket.AF_INET, kind)
 
-        # Only the thread that enters a namespace is in it, and a socket stays where it was made.
+        # A socket stays in the namespace in which it was made.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(make).result()
 

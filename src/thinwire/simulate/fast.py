@@ -47,6 +47,7 @@ def run_compiled(
     compute: Compute,
     on_rounds: Callable[[int], None],
     shards: int = 1,
+    far: bool = False,
 ) -> Outcome | None:
     """Runs a `sized_worker` on each rank; returns None if only `VirtualTime` can run them.
 
@@ -59,6 +60,7 @@ def run_compiled(
         compute: how long a step takes, and the seed of the run.
         on_rounds: called now and then with the number of rounds that all workers have finished.
         shards: ranks of a worker, whose frames leave together.
+        far: whether frames take the few hops that they do on a long line.
     """
     N = len(links)
     if any(link.jitter or link.loss or link.drop for link in links):
@@ -73,7 +75,7 @@ def run_compiled(
     firsts = {name: round for round, name in reversed(list(enumerate(names)))}
     scripts: list[Script] = []
     for round in firsts.values():
-        script = script_of(exchange, sizes, N, round, compute.seed, shards)
+        script = script_of(exchange, sizes, N, round, compute.seed, shards, far)
         if script is None:
             return None
         scripts.append(script)
@@ -153,7 +155,13 @@ def repeats(exchange: Exchange, N: int, round: int) -> Hashable:
 
 @lru_cache(maxsize=2)
 def script_of(
-    exchange: Exchange, sizes: Sizes, N: int, round: int, seed: int, shards: int = 1
+    exchange: Exchange,
+    sizes: Sizes,
+    N: int,
+    round: int,
+    seed: int,
+    shards: int = 1,
+    far: bool = False,
 ) -> Script | None:
     """Returns what all N workers send in that round; None if a frame is received after the round.
 
@@ -164,14 +172,15 @@ def script_of(
         round: which round.
         seed: of the run.
         shards: ranks of a worker.
+        far: whether frames take the few hops that they do on a long line.
     """
     first, counts, sums = array("q", [0]), array("q"), array("q")
     senders, to, n = array("q"), array("q"), array("q")
     receivers, source, turn_of, taken = array("q"), array("q"), array("q"), array("q")
     for rank in range(N):
         turn = -1
-        at = TrafficContext(rank, N, round, seed, sizes)
-        for turn, ask in enumerate(_asks(traffic_of(exchange, at, shards))):
+        at = TrafficContext(rank, N, round, seed, sizes, far=far)
+        for turn, ask in enumerate(asks_of(traffic_of(exchange, at, shards))):
             assert not isinstance(ask, SiteOp)
             sends, recvs = ((), ()) if isinstance(ask, AllReduceOp) else (ask.sends, ask.recvs)
             sums.append(ask.vector.nbytes if isinstance(ask, AllReduceOp) else -1)
@@ -204,7 +213,8 @@ def _ints(values: array[int]) -> Ints:
     return np.array(values, np.int64)
 
 
-def _asks(coroutine: Traffic) -> Iterator[CommOp]:
+def asks_of(coroutine: Traffic) -> Iterator[CommOp]:
+    """Yields the requests of a worker's traffic in a round, without running the other workers."""
     try:
         ask = next(coroutine)
         while True:

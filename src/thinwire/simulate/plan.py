@@ -1,15 +1,16 @@
 """Plan: an estimate of what each method would cost over a given link.
 
-seconds of a round = H step + talk + code
+seconds of a round = H step + talk + tcp + code
 talk   the round's frames in virtual time: bytes with headers at line rate; one latency a step;
        `message` s of software a frame
+tcp    what slow start, the send buffer and loss add to that on a long line; see `simulate.tcp`
 code   what coding adds to that: `own` s an entry before a round's first frame, and `decode` s an
        entry for each message that arrives, when it arrives
 utilisation = H step / seconds of a round
 
 Chooses H, lateness, fragments and density that keep machines busy while rounds are on their way.
 
-seconds of a round of a fragment = talk + code, as in a plan for an F-th of the model
+seconds of a round of a fragment = talk + tcp + code, as in a plan for an F-th of the model
 late      the local steps in that time, and a tenth more
 H         at least 4 late, since up to H / 4 costs no accuracy; and F rounds must fit into H steps
 density   the greatest for which that H is enough: bytes that the link has time for cost nothing
@@ -28,7 +29,7 @@ from thinwire.base import host
 from thinwire.base.arguments import whole
 from thinwire.base.busiest import ddp_link, ring_bytes
 from thinwire.base.flat import Spans
-from thinwire.base.link import Link
+from thinwire.base.link import FAR, Link
 from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Compressor, Identity, TopK, TwoLevel
 from thinwire.errors import ConfigError
@@ -43,7 +44,8 @@ from thinwire.exchange import (
     Server,
     Sharded,
 )
-from thinwire.exchange.traffic import TENSOR, Sizes
+from thinwire.exchange.statistics import DIRECT, OWNERS
+from thinwire.exchange.traffic import TENSOR, Sizes, TrafficContext
 from thinwire.outer import Average
 from thinwire.presets import (
     Preset,
@@ -58,6 +60,7 @@ from thinwire.presets import (
 )
 from thinwire.replica.summary import expected_bytes
 from thinwire.simulate.run import Method, run_sizes
+from thinwire.simulate.tcp import busiest_connection, stall
 from thinwire.simulate.virtual_time import Compute
 from thinwire.wire.update import ROOM
 
@@ -118,13 +121,14 @@ class Job:
         params: d.
         step: seconds of a local step without communication, while all workers compute.
         workers: N.
-        link: of each.
+        link: of each; its loss slows TCP down.
         utilisation: the part of the time that machines shall compute.
         message: seconds that software adds to each latency.
         coding: by a method's name, for those where it is known.
         cores: of the machine on which all workers run; None if each has its own.
         shards: ranks of a worker, which hold one replica together and share its link.
         steps: local steps that each worker takes in the whole run.
+        channels: of all the model's BatchNorm layers together; rounds share their statistics.
 
     Raises:
         ConfigError: a number is out of range.
@@ -140,10 +144,12 @@ class Job:
     cores: int | None = None
     shards: int = 1
     steps: int = USUAL_STEPS
+    channels: int = 0
 
     def __post_init__(self) -> None:
         check_shards(self.shards, self.params)
         whole(self, "steps", self.steps, 1, 1 << 40)
+        whole(self, "channels", self.channels, 0, 1 << 40)
         if self.cores is not None and self.shards > 1:
             raise ConfigError(
                 f"--cores says that all workers run on one machine, where {self.shards} ranks of "
@@ -185,6 +191,26 @@ class Job:
         return ddp_link(self.params, self.workers, self.steps)
 
     @property
+    def statistics(self) -> int:
+        """Bytes that BatchNorm's means and variances add to the busiest link in a round."""
+        N, b = self.workers, 2 * 4 * self.channels
+        if N <= DIRECT:
+            return (N - 1) * b
+        # An owner sends its layers' means to all, and its own statistics of the other layers.
+        owners = min(N, OWNERS)
+        return (N - 1 + owners - 1) * b // owners
+
+    @property
+    def far(self) -> bool:
+        """Whether the transport takes the line for a long one."""
+        return 2 * self.link.latency >= FAR
+
+    @property
+    def links(self) -> list[Link]:
+        """The workers' links in virtual time, which leaves their loss to `simulate.tcp`."""
+        return [replace(self.link, latency=self.link.latency + self.message, loss=0)] * self.workers
+
+    @property
     def part(self) -> int:
         """Parameters that one rank holds."""
         return math.ceil(self.params / self.shards)
@@ -215,6 +241,7 @@ class Cost:
         kept: bytes that a rank keeps from round to round beside the model.
         peak: further bytes while its densest round runs.
         exact: whether sizes are exact, not expected.
+        tcp: seconds that TCP adds to `talk`, since it cannot fill a long line.
     """
 
     option: Option
@@ -227,11 +254,17 @@ class Cost:
     kept: int
     peak: int
     exact: bool
+    tcp: float = 0.0
+
+    @property
+    def wire(self) -> float:
+        """Seconds that a round waits for the line."""
+        return self.talk + self.tcp
 
     @property
     def pause(self) -> float:
         """Seconds of a round in which no local step runs."""
-        return self.talk + self.code
+        return self.wire + self.code
 
     @property
     def possible(self) -> bool:
@@ -267,13 +300,13 @@ def cost(option: Option, job: Job) -> Cost:
         >>> ring = next(o for o in options() if o.name == "8-bit ring")
         >>> found = cost(ring, Job(1_100_000_000, 0.8, 16, Link(2e8, 0.04)))
         >>> round(found.talk, 1), found.H_needed
-        (86.7, 976)
+        (86.7, 977)
     """
     preset, N = option.preset, job.workers
     sizes = Sizes(option.settled["compressor"], job.part)
     H = preset["H"] if isinstance(preset["H"], int) else 1
-    method = Method(preset["exchange"], sizes, H, job.shards)
-    links = [replace(job.link, latency=job.link.latency + job.message)] * N
+    method = Method(preset["exchange"], sizes, H, job.shards, far=job.far)
+    links = job.links
     silent = Compute(job.step * min(1.0, (job.cores or N) / N), cores=job.cores)
     seconds, sent, received = _settled(method, links, silent)
     talk, code = seconds - H * job.step, 0.0
@@ -283,9 +316,34 @@ def cost(option: Option, job: Job) -> Cost:
         coded = job.coding[option.name].on(silent, sizes, job.shards)
         # Workers that share cores drift, and a few rounds may happen to end a little sooner.
         code = max(0.0, _settled(method, links, coded)[0] - seconds)
-    needed = job.H_for(talk + code)
     kept, peak = memory(preset, job.part, N, max(received) // job.shards)
-    return Cost(option, max(sent), max(received), talk, code, H, needed, kept, peak, sizes.exact)
+    tcp = _tcp(method, job, talk, math.inf if option.chooses_H else job.step)
+    if job.channels:
+        talk += job.link.seconds(job.statistics) + job.link.latency * (N > DIRECT)
+    out, back = (max(each) + job.statistics for each in (sent, received))
+    needed = job.H_for(talk + tcp + code)
+    return Cost(option, out, back, talk, code, H, needed, kept, peak, sizes.exact, tcp)
+
+
+def _tcp(method: Method, job: Job, talk: float, idle: float) -> float:
+    """Returns the seconds that TCP adds to a round, by the busiest connection of a rank.
+
+    Args:
+        method: what the workers send.
+        job: on which links.
+        talk: the round's seconds without TCP.
+        idle: seconds between two rounds.
+    """
+    N, most = job.workers, 0.0
+    # Rank 0 may be a master, and the last one stands for all others.
+    for rank in (0, N - 1):
+        at = TrafficContext(rank, N, 1, 0, method.sizes, far=method.far)
+        own, n = busiest_connection(method.exchange.traffic(at), at)
+        if n:
+            most = max(most, stall(n, n / (own * job.shards), job.link, idle))
+            line = job.link.seconds(own * job.shards) + job.link.latency
+    # Windows also open while a round waits between its steps.
+    return max(0.0, most - max(0.0, talk - line)) if most else 0.0
 
 
 @lru_cache
@@ -334,9 +392,9 @@ def totals(cost: Cost, H: int, job: Job) -> tuple[float, float]:
     """
     rounds, preset = max(1, job.steps // H), cost.option.preset
     early = early_rounds(preset["compressor"], preset["exchange"], job.workers, rounds)
-    more = early * (cost.talk + cost.code)
-    seconds = rounds * cost.seconds(H, job.step) + more
-    return seconds, (rounds + early) * max(cost.sent, cost.received)
+    seconds = rounds * cost.seconds(H, job.step) + early * cost.pause
+    link = max(cost.sent, cost.received)
+    return seconds, rounds * link + early * (link - job.statistics)
 
 
 def _settled(
@@ -648,14 +706,13 @@ def _steps(option: Option, job: Job, F: int) -> int:
 def _utilisation(option: Option, job: Job, H: int, late: int, F: int) -> float:
     C = option.settled["compressor"]
     sizes, turn = Sizes(C, job.part), Sizes(C, max(1, job.part // F))
-    method = Method(option.preset["exchange"], sizes, H, job.shards, late, F)
-    links = [replace(job.link, latency=job.link.latency + job.message)] * job.workers
+    method = Method(option.preset["exchange"], sizes, H, job.shards, late, F, job.far)
     compute = Compute(
         job.step * min(1.0, (job.cores or job.workers) / job.workers), cores=job.cores
     )
     if option.name in job.coding:
         compute = job.coding[option.name].on(compute, turn, job.shards)
-    first, both = (run_sizes(method, links, n * F, compute) for n in (2, 2 + LOOKED_AT))
+    first, both = (run_sizes(method, job.links, n * F, compute) for n in (2, 2 + LOOKED_AT))
     return LOOKED_AT * H * job.step / (both.now - first.now)
 
 

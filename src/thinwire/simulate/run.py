@@ -55,6 +55,7 @@ class Method:
         shards: how many ranks hold a replica together; their frames leave as one.
         late: local steps that go on while a round is on its way; see `LocalSGD`.
         fragments: parts of the model that take turns.
+        far: whether frames take the few hops that they do on a long line.
     """
 
     exchange: Exchange
@@ -63,6 +64,7 @@ class Method:
     shards: int = 1
     late: int = 0
     fragments: int = 1
+    far: bool = False
 
     def of_round(self, round: int) -> Sizes:
         """Returns the sizes of the frames of that round, of the part whose turn it is."""
@@ -106,10 +108,10 @@ def run_sizes(
         (0.094, 15816)
     """
     check_frames(method, len(links), compute.seed)
-    what, S = (method.exchange, method.sizes), method.shards
+    what, S, far = (method.exchange, method.sizes), method.shards, method.far
     overlapped = method.late or method.fragments > 1
     if timeline is None and not overlapped:
-        fast = run_compiled(*what, links, method.H, rounds, compute, on_rounds, S)
+        fast = run_compiled(*what, links, method.H, rounds, compute, on_rounds, S, far)
         if fast is not None:
             return replace(fast, frames=S * fast.frames)
     N, did = len(links), _All(len(links), on_rounds)
@@ -117,7 +119,8 @@ def run_sizes(
         programs = [late_sized_worker(method, (rank, N), rounds, compute, did) for rank in range(N)]
     else:
         programs = [
-            sized_worker(*what, (rank, N), method.H, rounds, compute, did, S) for rank in range(N)
+            sized_worker(*what, (rank, N), method.H, rounds, compute, did, S, far)
+            for rank in range(N)
         ]
     cores = Cores(compute.cores)
     outcome = _ended(VirtualTime(programs, links, None, compute.seed, timeline, cores))
@@ -297,6 +300,7 @@ def sized_worker(
     compute: Compute,
     on_round: OnRound,
     shards: int = 1,
+    far: bool = False,
 ) -> Program[None]:
     """The program of a worker as in `trains`, without tensors: its frames have a size only.
 
@@ -309,6 +313,7 @@ def sized_worker(
         compute: how long a step takes, and the seed of the run.
         on_round: called after each round.
         shards: as in `Method`.
+        far: as in `Method`.
     """
     rank, N = seat
     step = 0
@@ -316,7 +321,7 @@ def sized_worker(
         steps = compute.steps_of_round(H, round, rank, step)
         yield Busy(compute.steps(rank, step, steps))
         step += steps
-        at = TrafficContext(rank, N, round, compute.seed, sizes)
+        at = TrafficContext(rank, N, round, compute.seed, sizes, far=far)
         coroutine = traffic_of(exchange, at, shards)
         yield from _coded(coroutine, rank, compute)
         on_round(rank, round)
@@ -347,7 +352,7 @@ def late_sized_worker(
             applied += 1
             on_round(rank, round)
         while local >= steps_to(begun, H_at(method.H, begun // F), F):
-            at = TrafficContext(rank, N, begun, compute.seed, method.of_round(begun), F)
+            at = TrafficContext(rank, N, begun, compute.seed, method.of_round(begun), F, method.far)
             coded = _coded(traffic_of(method.exchange, at, method.shards), rank, compute)
             round, begun, local = begun, begun + 1, 0
             if method.late:

@@ -87,6 +87,11 @@ class Lanes:
                 group.recv([nothing], other, ENDING).wait(timedelta(milliseconds=1))
 
 
+def lanes_of(N: int) -> int:
+    """Returns how many connections each pair of N ranks has on a long line."""
+    return max(1, STREAMS // (N - 1))
+
+
 def connect(
     board: Board, rank: int, ranks: Sequence[int], options: Any, timeout: timedelta
 ) -> Lanes:
@@ -102,7 +107,7 @@ def connect(
     Raises:
         TransportError: a rank cannot be reached.
     """
-    count = max(1, STREAMS // (len(ranks) - 1))
+    count = lanes_of(len(ranks))
     stores = [BoardStore(board, f"{lane}/", timeout) for lane in range(count)]
 
     def lane(store: BoardStore) -> Any:

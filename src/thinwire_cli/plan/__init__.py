@@ -52,22 +52,38 @@ def plan(
     ] = "4096",
     workers: Annotated[
         str | None,
-        typer.Option(help="Number of workers. With --measure it is taken from torchrun."),
+        typer.Option(
+            help="Number of machines; each is one worker. With --measure it is taken from torchrun."
+        ),
     ] = None,
     shards: Annotated[
         int,
         typer.Option(
-            help="How many GPUs each worker has: they hold one copy of the model together, and "
-            "share the worker's line."
+            "--gpus",
+            "--shards",
+            help="How many GPUs each machine has. They form one worker, and each sends its share "
+            "of the update over the machine's line.",
         ),
     ] = 1,
     bandwidth: Annotated[
-        str | None, typer.Option(help="Speed of each worker's line, each way: 200mbit, 25MB/s.")
+        str | None, typer.Option(help="Speed of each machine's line, each way: 200mbit, 25MB/s.")
     ] = None,
     latency: Annotated[
         str | None,
         typer.Option(
-            help="Time from one worker to another, one way: 40ms. Without it the plan assumes 20ms."
+            help="Time between two machines, one way: 40ms. Without it the plan assumes 20ms."
+        ),
+    ] = None,
+    loss: Annotated[
+        str | None,
+        typer.Option(help="Share of packets that the line loses, as the doctor reports it: 0.1%."),
+    ] = None,
+    batchnorm: Annotated[
+        str | None,
+        typer.Option(
+            metavar="CHANNELS",
+            help="How many channels the model's BatchNorm layers have together: 26560. Each round "
+            "sends their statistics uncompressed.",
         ),
     ] = None,
     utilisation: Annotated[
@@ -136,20 +152,18 @@ def plan(
 
     batch = units.count(tokens, "4096 or 32k")
     length = USUAL_STEPS if steps is None else units.count(steps, "936 or 50k")
+    channels = 0 if batchnorm is None else units.count(batchnorm, "26560")
     if measure:
         shown = {"--workers": workers, "--bandwidth": bandwidth, "--latency": latency}
-        check_measured(shown, step_time, step_from)
+        check_measured({**shown, "--loss": loss}, step_time, step_from)
         found = measured_job(d, asked, step, step_from, coding)
         if found is None:
             return  # another rank prints
-        job = replace(found, cores=cores, shards=shards, steps=length)
+        job = replace(found, cores=cores, shards=shards, steps=length, channels=channels)
     else:
-        job = replace(
-            given(d, asked, step, workers, bandwidth, latency, step_from),
-            cores=cores,
-            shards=shards,
-            steps=length,
-        )
+        job = given(d, asked, step, workers, bandwidth, latency, step_from)
+        link = replace(job.link, loss=units.share(loss or "0"))
+        job = replace(job, link=link, cores=cores, shards=shards, steps=length, channels=channels)
         if coding:
             from thinwire_cli.plan.measure import measured_coding
 
@@ -301,6 +315,7 @@ def facts(job: Job) -> dict[str, Any]:
         "coding": {k: {"own": v.own, "hear": v.decode} for k, v in job.coding.items()},
         "cores": job.cores,
         "steps": job.steps,
+        **({"batchnorm_channels": job.channels} if job.channels else {}),
     }
 
 
@@ -312,6 +327,7 @@ def record(cost: Cost, job: Job) -> dict[str, Any]:
         "heard_bytes": cost.received,
         "sizes": "exact" if cost.exact else "expected",
         "talk_seconds": cost.talk,
+        "tcp_seconds": cost.tcp,
         "code_seconds": cost.code,
         "H": cost.H,
         "seconds_per_round": cost.seconds(cost.H, job.step),
@@ -344,7 +360,8 @@ WELL_TRIED = 16
 """Local steps a round up to which the project's own runs lose little accuracy."""
 CAPTION = """\
 link: bytes on the busiest link in a round: sent or received, whichever is more.
-wire: time on the wire in a round, with the headers of Ethernet, IP and TCP.
+wire: time on the wire in a round, with headers, and with TCP's slow start
+and the limits that its buffers and lost packets set on a long line.
 codec: time to compress and decompress, {coding}.
 round: time of a whole round with the method's usual H: local steps, wire and
 codec. busy: what part of that time the machines compute.
@@ -355,8 +372,9 @@ optimizer, at the peak of its densest round."""
 EARLY = """
 The first rounds of Qsparse and TopK 1 % 4 bit send more than the table shows."""
 SHARED = """
-A worker is {shards} ranks that hold one replica together. Each codes and remembers its
-part; their frames share the worker's line."""
+A worker is a machine's {shards} GPUs. Each codes and remembers its part, and the link
+is the machine's. The code below shards the model inside each machine. Under
+`thinwire run` and in trainers a machine's GPUs form a worker without a mesh."""
 
 
 def code(cost: Cost, H: int, job: Job) -> str:
@@ -445,7 +463,7 @@ def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: s
         drawn.add_row(
             c.option.name,
             size(max(c.sent, c.received)),
-            figures(c.talk),
+            figures(c.wire),
             figures(c.code) if job.coding else "-",
             f"{c.H}",
             figures(c.seconds(c.H, job.step)),
@@ -495,10 +513,10 @@ def prospect(job: Job, plain: Cost, best: Cost, H: int) -> str:
     text = (
         f"The run then takes about {span(seconds)}. If all workers start from the same model, its "
         f"busiest link carries {size(link)}: {fewer_or_more(times)}. "
-        f"DDP takes {span(slow)}, with {size(job.ddp_link)} on each link."
+        f"DDP takes {span(slow)}, with {size(job.ddp_link)} of float32 on each link."
     )
     asked = job.utilisation / (1 - job.utilisation)
-    fewest = max(1, math.ceil(asked * best.talk / job.step))
+    fewest = max(1, math.ceil(asked * best.wire / job.step))
     if 4 * fewest < 3 * H:
         text += (
             f" H is {H} because compressing takes {figures(best.code)} s of a round on this "

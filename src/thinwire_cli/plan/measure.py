@@ -175,6 +175,8 @@ PINGS = 15
 SMALL = 64
 LONG = 0.5
 """Seconds that the longest message shall take at least, so that its rate is the line's."""
+TRIPS = 5
+"""The same in round trips: TCP needs one more for each message until its window fills the line."""
 SHORTEST = 1 << 16
 """Bytes of which twice as many are sent first, and then twice as many again."""
 MOST_BYTES = 64_000_000
@@ -255,7 +257,7 @@ def _pair(wire: Transport, peer: int) -> tuple[float, float]:
     trip, per_bit = _same(wire, peer, statistics.median(trips)), 0.0
     for outwards in (True, False):
         n, took = SHORTEST, 0.0
-        while took < LONG and n < MOST_BYTES:
+        while took < max(LONG, TRIPS * trip) and n < MOST_BYTES:
             n *= 2
             there, back = (n, SMALL) if outwards else (SMALL, n)
             took = _same(wire, peer, _there_and_back(wire, peer, there, back) - trip)
