@@ -1,11 +1,14 @@
 """A dead line is told from a slow rank, by what the kernel knows of the connections."""
 
 import socket
+import threading
+from types import SimpleNamespace
 
 import pytest
 import torch.distributed as dist
 
-from thinwire.transport import groups, lines
+from thinwire.errors import RoundTimeout
+from thinwire.transport import groups, lines, waits
 from thinwire.transport.board import Board
 from thinwire.transport.lines import Connection, Lines, Peers
 
@@ -95,3 +98,31 @@ def test_a_board_holds_the_last_entry_of_each_name():
 def test_a_master_whose_name_is_loopback_listens_towards_another_rank(monkeypatch):
     monkeypatch.setattr(groups, "address_towards", {THERE: HERE}.get)
     assert groups.reachable("127.0.0.1", ["127.0.0.1", None, THERE]) == HERE
+
+
+def test_a_start_that_fails_on_a_dead_line_names_the_machine(monkeypatch, caplog):
+    watcher = Lines()
+    monkeypatch.setattr(watcher, "keep_alive", lambda: [idle(0)])
+
+    def start():
+        with watcher.starting(rank=1):
+            watcher.look([Connection(HERE, THERE, silent=50)], 50)
+            raise RuntimeError("the store's own words")
+
+    with pytest.raises(RoundTimeout, match=f"nothing has come from the machine at {THERE}"):
+        start()
+    assert caplog.messages[0].startswith("rank 1: nothing has come from the machine at")
+
+
+def test_a_long_wait_is_named_although_the_store_never_answers(monkeypatch, caplog):
+    monkeypatch.setattr(waits.Waits, "_start", lambda self: None)
+    monkeypatch.setattr(waits, "ANSWER", 0.01)
+    monkeypatch.setattr(waits, "TICK", 1.0)
+    back = threading.Event()
+    store = SimpleNamespace(set=lambda *_: back.wait(60), check=lambda _: False)
+    watcher = waits.Waits(store, 0, 2)
+    watcher.add(progress := waits.Progress("a", "is in a round", 0, [0, 1], wait=("posted", 1, 1)))
+    for _ in range(int(waits.LONG) + 1):
+        watcher.look()
+    back.set()
+    assert caplog.messages == [f"rank 0 {progress.place}, and has waited 30 s for rank 1"]

@@ -7,7 +7,6 @@ import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
 from types import FrameType
@@ -322,7 +321,7 @@ def gloo_options(group: Any) -> Any:
     return TORCH.need(backend, "options", purpose)
 
 
-def new_gloo_options(timeout: timedelta, **device: str) -> Any:
+def new_gloo_options(timeout: Any, **device: str) -> Any:
     """Returns options for a Gloo group at a `hostname` or an `interface`; else at Gloo's choice."""
     gloo: Any = dist.ProcessGroupGloo
     options = TORCH.need(gloo, "_Options", "make its own process group")()
@@ -331,14 +330,13 @@ def new_gloo_options(timeout: timedelta, **device: str) -> Any:
     return options
 
 
-def timeout_of(group: Any) -> timedelta:
-    """Returns the timeout that a process group was given; 30 minutes if that is not known."""
+def timeout_of(group: Any) -> Any:
+    """Returns the timeout that a process group was given, a `timedelta`; None if it is unknown."""
     for device in getattr(group, "_device_types", ()):
         with suppress(AttributeError, RuntimeError):
-            timeout: timedelta = group._get_backend(device).options._timeout
-            return timeout
+            return group._get_backend(device).options._timeout
     TORCH.warn(f"timeout for its engine {group.name()!r}", "rounds wait for up to 30 minutes")
-    return timedelta(minutes=30)
+    return None
 
 
 def collectives() -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -38,6 +38,7 @@ from thinwire.runtime.group import Group, warn_of_twins
 from thinwire.runtime.handshake import join
 from thinwire.runtime.round import Round
 from thinwire.transport import Alone, CommCoroutine, Paced, Private
+from thinwire.transport.lines import LINES
 from thinwire.transport.places import check_places, nothing_wrong
 from thinwire.transport.private import NO_SUMS
 from thinwire.transport.waits import Watchdog
@@ -81,10 +82,11 @@ class ProcessGroup(Group):
         members, across, within, look = Membership(None), ranks_across(ranks), [0], nothing_wrong
         with members.keeping_problem():
             within = ranks_within(given, site)
-        if across is not None:
-            post_machine()
-            look = check_places(across, within)
-        members.transport = transport = transport_of(ranks, deadline.hard, look)
+        with nullcontext() if across is None else LINES.starting(dist.get_rank()):
+            if across is not None:
+                post_machine()
+                look = check_places(across, within)
+            members.transport = transport = transport_of(ranks, deadline.hard, look)
         if isinstance(ranks, Seat):
             members.rank, members.N = ranks.rank, ranks.N
         elif transport is not None:

@@ -33,7 +33,7 @@ from thinwire.errors import ALL, ConfigError, RoundTimeout, TransportError
 from thinwire.internals.torch import gloo_options, new_gloo_options, store_of, timeout_of
 from thinwire.transport.board import Board, meet
 from thinwire.transport.lanes import Lanes, connect, or_peer_lost
-from thinwire.transport.lines import DEAD, LINES
+from thinwire.transport.lines import LINES
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.waits import Progress, waits_of_this_process
 
@@ -78,7 +78,6 @@ def own_group(
     # Now, not at the next check: a rank that waits in this meeting would take the records of an
     # earlier deadlock for a new one.
     waits.withdraw()
-    LINES.keep_alive()
     if given not in _MAKING:
         _MAKING[given] = Progress(
             f"new in {given.group_name}", "makes a LocalSGD", given.rank(), ranks
@@ -188,7 +187,8 @@ class _Meeting(threading.Thread):
     def __init__(self, given: Any, number: int) -> None:
         super().__init__(name="thinwire-meeting", daemon=True)
         self._given, self._store = given, store_of(given)
-        self._ranks, self._timeout = dist.get_process_group_ranks(given), timeout_of(given)
+        self._ranks = dist.get_process_group_ranks(given)
+        self._timeout: timedelta = timeout_of(given) or DEFAULT
         if given.name() == "nccl" and self._timeout == NCCL_DEFAULT:
             # A round may wait for the slowest rank's local steps, and for a slow line.
             self._timeout = DEFAULT
@@ -212,19 +212,15 @@ class _Meeting(threading.Thread):
 
     def finish(self, making: Progress, hard: timedelta | None, look: Callable[[], None]) -> None:
         """Waits until all ranks have come; raises an error that says why they do not."""
-        waited, warned, dead = 0.0, False, False
+        waited, warned = 0.0, False
         most = float("inf") if hard is None else hard.total_seconds()
         while not self.over.wait(min(GLANCE, most)):
             waited += GLANCE
-            fault = LINES.fault(None)
             if making.ended:
                 raise TransportError(making.problem)
             if waited >= most:
                 why = "it has not made this LocalSGD" if self.awaited != ALL else "no connection"
-                raise RoundTimeout(self.awaited, why, fault)
-            if fault is not None and waited >= DEAD and not dead:
-                dead = True
-                LOG.warning("rank %d makes a LocalSGD, and %s", making.rank, fault)
+                raise RoundTimeout(self.awaited, why)
             if self.awaited == ALL:
                 # All have come. Whoever checks on this wait would only keep the store busy.
                 making.wait = None
@@ -236,8 +232,6 @@ class _Meeting(threading.Thread):
                     "rank %d makes a LocalSGD, and has waited %.0f s for rank %d to make it too",
                     making.rank, waited, self.awaited,
                 )  # fmt: skip
-        if isinstance(self.error, RoundTimeout) and (fault := LINES.fault(None)):
-            raise RoundTimeout(self.error.rank, self.error.why, fault) from self.error
         if self.error is not None:
             raise self.error
         if making.problem:

@@ -23,10 +23,12 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from weakref import WeakSet
+
+from thinwire.errors import ALL, RoundTimeout, TransportError
 
 LOG = logging.getLogger("thinwire")
 TICK = 2.0
@@ -121,7 +123,8 @@ class Peers:
 
     Args:
         rank: this process's rank.
-        addresses: for each rank on another machine, that machine's addresses.
+        addresses: for each rank on another machine, that machine's addresses; under `ALL`
+            those of machines whose ranks are not known.
     """
 
     rank: int
@@ -157,18 +160,37 @@ class Lines:
         with self._lock:
             self._peers.add(peers)
 
-    def fault(self, peers: Peers | None, first: int | None = None) -> str | None:
+    @contextmanager
+    def starting(self, rank: int) -> Iterator[None]:
+        """Names any dead line, in the log and in an error, while a `with` block connects ranks.
+
+        Their machines are not known yet, and the block may be stuck in the store.
+
+        Raises:
+            RoundTimeout: the block has failed, and a line is dead.
+        """
+        peers = Peers(rank, {ALL: {each.remote for each in self.keep_alive()}})
+        self.watch(peers)
+        try:
+            yield
+        except (RuntimeError, TransportError) as error:
+            if (fault := self.fault(peers)) is None:
+                raise
+            raise RoundTimeout(getattr(error, "rank", ALL), str(error), fault) from error
+        finally:
+            with self._lock:
+                self._peers.discard(peers)
+
+    def fault(self, peers: Peers, first: int | None = None) -> str | None:
         """Returns what is wrong with a line, in words, or None.
 
         Args:
-            peers: the machines that matter; None for all to which this process is connected.
+            peers: the machines that matter.
             first: the rank whose line is named if several have a fault.
         """
         faults = self._faults
-        if peers is None:
-            return next((fault.described(address) for address, fault in faults.items()), None)
         for rank in sorted(peers.addresses, key=lambda rank: rank != first):
-            if (address := _faulty(peers.addresses[rank], faults)) is not None:
+            for address in sorted(faults.keys() & peers.addresses[rank]):
                 return faults[address].described(_machine(address, peers))
         return None
 
@@ -188,10 +210,10 @@ class Lines:
         with self._lock:
             groups = list(self._peers)
         dead = {
-            found: peers
+            address: peers
             for peers in groups
             for addresses in peers.addresses.values()
-            if (found := _faulty(addresses, faults)) is not None
+            for address in faults.keys() & addresses
         }
         for address in self._named.keys() - dead.keys():
             del self._named[address]
@@ -233,13 +255,10 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=LINES.__init__)  # type: ignore[misc]
 
 
-def _faulty(addresses: Collection[str], faults: dict[str, Fault]) -> str | None:
-    """Returns an address of a machine whose line has a fault, or None."""
-    return next((address for address in addresses if address in faults), None)
-
-
 def _machine(address: str, peers: Peers) -> str:
     ranks = [str(rank) for rank, addresses in peers.addresses.items() if address in addresses]
+    if ALL in peers.addresses:
+        return f"the machine at {address}"
     return f"the machine of rank{'s' * (len(ranks) > 1)} {', '.join(ranks)} ({address})"
 
 

@@ -447,6 +447,8 @@ class DistributedTransport:
         while frame.on_way:
             # They arrive in order. Waiting for each one would wake this thread as many times.
             some = 1 if frame.n is None else (len(frame.on_way) + 1) // 2
+            # A wide window is no proof of a fast line, and the timeout holds for each wait.
+            some = min(some, 2) if self.far else some
             came = [frame.on_way.popleft() for _ in range(some)]
             for work, *_ in reversed(came):
                 self._wait(work, "posted", take.source, number)

@@ -32,7 +32,7 @@ import torch.distributed as dist
 from thinwire.base.watch import WINDOW, Deadline
 from thinwire.errors import ALL
 from thinwire.internals.torch import default_store
-from thinwire.transport.barriers import Barriers, Call, current_collective, listed
+from thinwire.transport.barriers import ANSWER, Barriers, Call, current_collective, listed
 from thinwire.transport.lanes import Lanes
 from thinwire.transport.lines import LINES
 
@@ -177,6 +177,7 @@ class Waits:
         self._looks = False
         self._marked: Call | None = None
         self._marks = count()
+        self._consulting: threading.Thread | None = None
 
     def add(self, progress: Progress) -> None:
         """Checks this run's waits for as long as it exists."""
@@ -203,10 +204,28 @@ class Waits:
             threading.Thread(target=self._watch, name="thinwire-waits", daemon=True).start()
 
     def look(self) -> None:
-        """Checks for each waiting run whether it waits in vain."""
+        """Names long waits, and checks for each waiting run whether it waits in vain."""
         runs = list(self._runs)
         self._threads |= {progress.thread for progress in runs}
         late = [progress for progress in runs if progress.is_late()]
+        if self._consulting is not None and self._consulting.is_alive():
+            return
+        if not late:
+            self._consult(late, runs)
+            return
+        # If its line is dead, the store answers nothing; long waits must be named all the same.
+        self._consulting = threading.Thread(
+            target=self._try_to_consult, args=(late, runs), name="thinwire-store", daemon=True
+        )
+        self._consulting.start()
+        self._consulting.join(ANSWER)
+
+    def _try_to_consult(self, late: list[Progress], runs: list[Progress]) -> None:
+        # The process with the store has ended; a rank that waits for it gets the engine's error.
+        with suppress(RuntimeError):
+            self._consult(late, runs)
+
+    def _consult(self, late: list[Progress], runs: list[Progress]) -> None:
         # A run names its own waits.
         self._barriers.look(None if late else self._marked or current_collective(), TICK, LONG)
         self.withdraw()
