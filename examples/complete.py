@@ -49,10 +49,9 @@ with tw.Snapshots(FOLDER, every_steps=200, signals=stop_on) as snapshots:
         if rank == 0 and not snapshots.stopped:
             with optimizer.agreed_model():  # The model that all ranks hold after the last round.
                 accuracy = (model(x[5000:]).argmax(1) == y[5000:]).float().mean().item()
-            cost = {"busiest_link": optimizer.stats.link, "ddp_link": optimizer.stats.ddp_link}
+            cost = {"busiest_link": optimizer.stats.link, "seconds": time.monotonic() - began}
             at = {"step": snapshots.step, "epoch": loader.epoch}
-            seconds = time.monotonic() - began
-            log.write("evaluation", accuracy=accuracy, seconds=seconds, **at, **cost)
+            log.write("evaluation", accuracy=accuracy, **at, **cost)
             print(f"epoch {loader.epoch}: {accuracy:.1%}")
     if not snapshots.stopped:
         optimizer.finish()  # A last round: now all ranks hold the same model.
