@@ -358,9 +358,8 @@ class LocalSGD(torch.optim.Optimizer):
         continues with exactly the same numbers. `model.state_dict()` returns the agreed model
         outside the block, too. Weights that the program loads inside the block stay.
 
-        It first waits for late rounds that are on their way, and includes them. Where several ranks
-        of a site hold copies of a tensor, as under `DistributedDataParallel`, all ranks of the site
-        must enter the block together. Gossip workers agree on no model: each sees its own, as its
+        It first waits for late rounds that are on their way, and includes them. One rank alone may
+        enter the block, also in a site. Gossip workers agree on no model: each sees its own, as its
         last round left it.
 
         Args:

@@ -186,6 +186,7 @@ class HubSite(Group):
             buffers = yield from statistics.in_site(buffers, at)
         anchor = flat.read(worker.params, out=state.anchor)
         worker.restore(replace(state, anchor=anchor, round=infos[0]["round"]), buffers)
+        worker.copies.keep(worker.moved)
         return report.of_all(infos)
 
 

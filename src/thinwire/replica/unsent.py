@@ -77,8 +77,8 @@ class Unsent:
             self.warned = True
             warn(
                 f"the model was saved after {self.steps} local steps that no round has sent: it "
-                "is this rank's alone. Save it inside `with optimizer.agreed_model():`, on all "
-                "ranks of a site. To resume later, save each rank's optimizer.state_dict(), too"
+                "is this rank's alone. Save it inside `with optimizer.agreed_model():`. To resume "
+                "later, save each rank's optimizer.state_dict(), too"
             )
         self.exported = False
 

@@ -24,6 +24,7 @@ from thinwire.exchange import ExchangeState, RoundContext
 from thinwire.kernels.selfcheck import usable
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.changes import Change, TrackedModel, carried
+from thinwire.replica.copies import AgreedCopies
 from thinwire.replica.frozen import FrozenWatch, quantized_sums
 from thinwire.replica.membership import Membership, Place
 from thinwire.replica.parameters import (
@@ -65,6 +66,7 @@ class Worker:
     Attributes:
         tracked: the tensors that the rounds move.
         shared: the buffers that all workers share.
+        copies: the agreed values of tensors that other ranks of its site hold, too.
         spans: how this worker's part of those tensors is laid out.
         parts: the fragments of the model that take turns; one if each round moves all of it.
         state: the anchor, and what exchange and outer step keep.
@@ -125,6 +127,8 @@ class Worker:
         if isinstance(members.transport, DistributedTransport):
             members.transport.work_on(self.device)
         self.shared = shared_buffers(given, buffers, site, settings, self.device)
+        self.copies = AgreedCopies(site, self.device)
+        self.copies.keep(self.moved)
         self.lr = self.learning_rate()
         self.restart(flat.read(self.params, device=self.device))
 
@@ -202,6 +206,12 @@ class Worker:
         """This rank's parts of those tensors, in the model's own memory."""
         return self.site.pieces(self.named)
 
+    @property
+    def moved(self) -> list[Tensor]:
+        """The tensors of which each rank of this site exchanges a part: parameters, and buffers."""
+        buffers = self.shared.whole if self.settings.shares_all_buffers else ()
+        return [*(p for _, p in self.named), *buffers]
+
     def lay_out(self, named: Named) -> None:
         """Sets the tensors that the rounds move from now on."""
         settings, spans = self.settings, self.site.spans(named)
@@ -220,6 +230,12 @@ class Worker:
         """Keeps a change by the program, which the next round reports to the other workers."""
         self.change = change
         self.frozen_watch.note_trained()
+        self._keep_start(change)
+
+    def _keep_start(self, change: Change) -> None:
+        """Keeps the tensors as the program has loaded them, and those that begin to train."""
+        stay = () if change.loaded and not self.ahead else {id(p) for _, p in self.named}
+        self.copies.keep([p for _, p in change.named if id(p) not in stay])
 
     def note_replaced(self) -> None:
         """Notes that the program has replaced the whole model, and trains on from there."""
@@ -235,7 +251,10 @@ class Worker:
         """Makes the rounds continue with the tensors that the program trains now."""
         state = carried(self.state, self.named, change)
         self.frozen_watch.note_trained()
+        if change is not self.change:
+            self._keep_start(change)
         self.lay_out(change.named)
+        self.copies.retain(self.moved)
         self.state, self.change = state, None
         if change.loaded:
             self.shared.loaded()
@@ -316,7 +335,26 @@ class Worker:
         if self.site.size > 1:
             tensors = [*(p for _, p in self.named), *self.shared.whole]
             yield from self.site.broadcast_in_site(tensors, self.at_site)
+            self.copies.keep(self.moved)
             self.tracked.written()
+
+    def share_agreed(self) -> CommCoroutine[None]:
+        """Puts `copies` together from the anchors of this site's ranks; leaves the model alone."""
+        pairs = zip(self.named, flat.pieces(self.agreed, self.params), strict=True)
+        tensors, wholes = [], []
+        for (_, p), rows in pairs:
+            if (whole := self.copies.of(p)) is not None:
+                self.site.piece(p, whole).copy_(rows)
+                tensors.append(p)
+                wholes.append(whole)
+        yield from self.site.broadcast_in_site(tensors, self.at_site, wholes)
+
+    def write_agreed(self) -> None:
+        """Writes the agreed model into the parameters and shared buffers, without a message."""
+        flat.write(self.agreed, self.params)
+        self.shared.write(self.shared.agreed)
+        self.copies.write(self.moved)
+        self.tracked.written()
 
     def learned(self) -> Tensor:
         """Returns how far local steps have moved the parameters from the anchor, (d,) float32."""

@@ -18,7 +18,7 @@ puts back what belongs to this worker.
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
@@ -145,7 +145,7 @@ class AgreedModel:
         self._reads_in_a_row, self._read, self._looked = 0, False, False
         self._since_read, self._own_is_lost = Writes(), False
         self._warned: set[str] = set()
-        self._laid_out: tuple[Named, dict[int, slice], bool] = ([], {}, True)
+        self._laid_out: tuple[Named, dict[int, slice]] = ([], {})
         self._module = given if isinstance(given, nn.Module) else None
         self._hooked = worker.members.is_simulated
         if self._module is not None:
@@ -253,10 +253,11 @@ class AgreedModel:
         there = host.CPU if worker.settings.outer_on == "cpu" else None
         own = [t.detach().to(there or t.device, copy=True) for t in self._tensors()]
         changed = self.program_wrote
-        flat.write(agreed, worker.site.pieces(worker.named))
-        worker.shared.write(worker.shared.agreed)
-        if not self._each_once:
-            runner.run_coroutine(worker.broadcast_in_site())
+        worker.write_agreed()
+        if apart:
+            flat.write(agreed, worker.params)
+            params = [p for _, p in worker.named]
+            runner.run_coroutine(worker.site.broadcast_in_site(params, worker.at_site))
         with torch.no_grad():
             for t, tensor, held in zip(self._identities(), self._tensors(), own, strict=True):
                 if t in kept:
@@ -275,7 +276,7 @@ class AgreedModel:
             # The program has loaded other weights meanwhile: training continues from them.
             return
         # Statistics that the program had reset hold what it has measured since.
-        left = stay | (aside.kept - self._layout[0].keys())
+        left = stay | (aside.kept - self._layout.keys())
         with torch.no_grad():
             for t, tensor, own in zip(self._identities(), self._tensors(), aside.own, strict=True):
                 # A penalty on the weights may be in autograd's graph already, and would be refused
@@ -350,7 +351,8 @@ class AgreedModel:
 
     def _tensors(self) -> list[Tensor]:
         """Returns this rank's local tensors of the parameters, and the shared buffers."""
-        return [*(local(p) for _, p in self._worker.named), *self._worker.shared.tensors]
+        worker = self._worker
+        return [*(local(p) for _, p in worker.named), *map(local, worker.shared.whole)]
 
     def _identities(self) -> list[int]:
         """Returns the identities by which the model knows the tensors of `_tensors`."""
@@ -365,11 +367,7 @@ class AgreedModel:
     def in_states(self) -> bool:
         """Whether `state_dict` of the module now returns agreed tensors in place of its own."""
         worker = self._worker
-        if worker.reads_own or not worker.has_others or not (self._depth or worker.ahead):
-            return False
-        # Tensors of which several ranks of a site hold copies are agreed on in parts. To read them
-        # these ranks would have to communicate, but a program may save on one rank alone.
-        return self._aside is not None or self._each_once
+        return not worker.reads_own and worker.has_others and bool(self._depth or worker.ahead)
 
     @property
     def differs_in_states(self) -> bool:
@@ -417,28 +415,25 @@ class AgreedModel:
             buffers: what `buffers` has returned, for a caller that asks for many.
         """
         self._runner.finish_begun()
-        if (entries := self._layout[0].get(id(tensor))) is None:
+        whole, entries = self._worker.copies.of(tensor), self._layout.get(id(tensor))
+        if whole is None and entries is None:
             agreed = (self.buffers() if buffers is None else buffers).get(id(tensor))
             return agreed if agreed is None or self._aside is None else tensor.detach().clone()
         if self._aside is not None:
             return tensor.detach().clone()
         held = torch.empty_like(local(tensor).detach())
-        return held_as(tensor, held.copy_(self._worker.agreed[entries].view(held.shape)))
+        values = self._worker.agreed[entries].view(held.shape) if whole is None else whole
+        return held_as(tensor, held.copy_(values))
 
     @property
-    def _layout(self) -> tuple[dict[int, slice], bool]:
-        """Each tensor's place in the anchor, and whether no other rank of the site has a copy."""
+    def _layout(self) -> dict[int, slice]:
+        """Each tensor's place in the anchor, by its identity."""
         named, site = self._worker.named, self._worker.site
         if self._laid_out[0] is not named:
             ends = accumulate((piece.numel() for piece in site.pieces(named)), initial=0)
             entries = {id(p): slice(*at) for (_, p), at in zip(named, pairwise(ends), strict=True)}
-            once = site.size == 1 or all(len(site.part(p).copies) == 1 for _, p in named)
-            self._laid_out = named, entries, once
-        return self._laid_out[1:]
-
-    @property
-    def _each_once(self) -> bool:
-        return self._layout[1]
+            self._laid_out = named, entries
+        return self._laid_out[1]
 
     # In the state that a worker saves, and the checkpoints that a program loads beside it.
 
@@ -457,6 +452,8 @@ class AgreedModel:
             return {}
         tensors = self._aside.own if self._aside else self._tensors()
         held, shared = tensors[: len(worker.named)], tensors[len(worker.named) :]
+        if worker.settings.shares_all_buffers:
+            shared = list(map(worker.site.piece, worker.shared.whole, shared))
         parts = {
             "parameters": held if worker.ahead or not worker.settings.in_step else [],
             "shared": shared,
@@ -477,13 +474,13 @@ class AgreedModel:
         self._hook_owners(even_alone=LEARNED in state)
         self._aside = None
         self._own = Own(state["inner"], went_back=self._versions_at_step is not None)
+        # Until the ranks compare what they have loaded, the other ranks' rows are the model's.
+        self._worker.copies.keep(self._worker.moved)
         self._restore_learned(state.get(LEARNED) if own else None)
         self._writes.note(self._worker.named)
 
     def _restore_learned(self, learned: dict[str, Any] | None) -> None:
         assert self._own is not None
-        if not self._worker.members.fixed and not self._each_once:
-            self._own.held = {id(p): local(p).detach().clone() for _, p in self._worker.named}
         if learned is None:
             return
         worker, named = self._worker, () if self._module is None else self._module.named_buffers()
@@ -514,11 +511,10 @@ class AgreedModel:
         worker, own = self._worker, self._own
         if own is None or not own.went_back or not worker.members.fixed or self.written():
             return self.program_wrote
-        if not worker.settings.in_step or not self._each_once:
+        if not worker.settings.in_step:
             return self.program_wrote
         self._runner.finish_begun()
-        worker.write(worker.agreed)
-        worker.shared.write(worker.shared.agreed)
+        worker.write_agreed()
         return True
 
     def step_begins(self) -> None:
@@ -551,7 +547,7 @@ class AgreedModel:
             self._own_is_lost = bool(self._since_read.found(self._worker.named))
             self._own = None if self._own_is_lost else Own(went_back=True)
         if self._own is not None and self._own.inner is None:
-            moved = {*self._layout[0], *map(id, self._worker.shared.whole)}
+            moved = {*self._layout, *map(id, self._worker.shared.whole)}
             for p in (*own_parameters(module).values(), *own_buffers(module).values()):
                 if p is not None and id(p) in moved and id(p) not in self._own.held:
                     self._own.held[id(p)] = local(p).detach().clone()
@@ -559,7 +555,7 @@ class AgreedModel:
     def model_loaded(self, module: nn.Module) -> None:
         """Restores this worker's own tensors, if the agreed ones were loaded over them."""
         own = [p for p in own_parameters(module).values() if p is not None]
-        moved = [p for p in own if id(p) in self._layout[0]] if self._own_is_lost else []
+        moved = [p for p in own if id(p) in self._layout] if self._own_is_lost else []
         if moved and self._aside is None and self._are_agreed(moved):
             self._warn(LOST_STEPS, of_all=False)
         if self._own is None or (self._own.inner is None and self._aside is not None):
@@ -567,6 +563,8 @@ class AgreedModel:
         buffers = [b for b in own_buffers(module).values() if b is not None]
         if self._own.inner is not None and not self._worker.members.fixed:
             self._put_back_agreed([*own, *buffers])
+        elif self._own.inner is not None and self._worker.site.size > 1:
+            self._keep_other_rows([*own, *buffers])
         if not self._own.held:
             return
         # Gossip workers share no model, so a checkpoint for all ranks does not hold theirs.
@@ -577,6 +575,17 @@ class AgreedModel:
             self._own.went_back = False
             return
         self._put_back([*own, *buffers])
+
+    def _keep_other_rows(self, tensors: Sequence[Tensor]) -> None:
+        """Takes the rows that this rank's loaded state lacks from the model that is loaded now."""
+        worker = self._worker
+        for tensor in tensors:
+            if (whole := worker.copies.of(tensor)) is None:
+                continue
+            worker.copies.keep([tensor])
+            if (entries := self._layout.get(id(tensor))) is not None:
+                rows = worker.site.piece(tensor, whole)
+                rows.copy_(worker.agreed[entries].view(rows.shape))
 
     def _are_agreed(self, tensors: Iterable[Tensor]) -> bool:
         """Returns whether these tensors hold the agreed values, as far as rounds move them."""
@@ -594,9 +603,6 @@ class AgreedModel:
 
     def _put_back_agreed(self, tensors: Iterable[Tensor]) -> None:
         """Undoes the loading of a checkpoint's model: the group has trained on since."""
-        if not self._each_once:
-            # Other ranks of this site hold parts of these tensors; `_own.held` has them whole.
-            return
         with torch.no_grad():
             for tensor in tensors:
                 if (agreed := self.of(tensor)) is not None:

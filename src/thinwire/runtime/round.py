@@ -490,6 +490,7 @@ class Round:
         if not self.is_late:
             if site.size > 1:
                 yield from site.broadcast_in_site([t for _, t in tensors], at)
+                self.worker.copies.keep([t for _, t in tensors])
                 self.worker.tracked.written()
             return
         came = self.params
@@ -501,6 +502,7 @@ class Round:
             for (_, t), own, piece in zip(tensors, self.whole, came, strict=True):
                 site.piece(t, own).copy_(piece)
             yield from site.broadcast_in_site([t for _, t in tensors], at, self.whole)
+            self.worker.copies.keep([t for _, t in tensors], self.whole)
 
     def _of_site(self, report: RoundReport) -> CommCoroutine[RoundReport]:
         """Returns one report for all ranks of this site together, the same on each of them.

@@ -139,6 +139,9 @@ class RoundRunner:
         if due and worker.members.fixed:
             # Not counted, so that a resumed run has the counts of one that never stopped.
             worker.members.run_coroutine(self.compare_coroutine(), Stats())
+            if worker.site.size > 1:
+                # A rank's state has only its own rows of the agreed model.
+                worker.members.run_coroutine(worker.share_agreed(), Stats())
         self.loaded, self._compared = None, True
 
     def compare_coroutine(self) -> CommCoroutine[None]:
