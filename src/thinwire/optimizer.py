@@ -19,7 +19,7 @@ from thinwire.algorithm.ledger import Ledger
 from thinwire.algorithm.stats import RoundReport, Stats
 from thinwire.base import flat
 from thinwire.base.arguments import known_names
-from thinwire.base.log import warn
+from thinwire.base.log import LOG, warn
 from thinwire.base.schedules import HSchedule
 from thinwire.base.watch import Watch
 from thinwire.compress import Compressor
@@ -30,6 +30,7 @@ from thinwire.outer import Outer
 from thinwire.process.group import as_group
 from thinwire.process.traffic import ProgramTraffic
 from thinwire.replica.connect import Ranks, SiteGroup
+from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Buffers, Late, LeftOut, OuterOn, ResidualDtype
 from thinwire.runtime.agreed_model import AgreedModel
@@ -206,7 +207,7 @@ class LocalSGD(torch.optim.Optimizer):
     _frozen_groups = False
     _steps_inner = False
     _warned_of_inner = False
-    _warns_of_scores = True
+    _warns_of_scores = _names_machines = True
     _to_lose_less = "To keep it, load the state into LocalSGD, not into the optimizer inside it"
 
     @known_names
@@ -246,6 +247,8 @@ class LocalSGD(torch.optim.Optimizer):
         }  # fmt: skip
         self.inner = optimizer
         joined, self.worker = as_group(group).enter(model_or_params, optimizer, options, site)
+        if self._names_machines:
+            _name_machines(self.worker.members)
         self.runner = RoundRunner(self.worker, joined, on_round)
         self.traffic = ProgramTraffic(self.worker, joined.global_ranks)
         self._modes = Modes(optimizer, self.worker)
@@ -550,6 +553,19 @@ class LocalSGD(torch.optim.Optimizer):
 
 PLUMBING = {"steps", "steps_beside", "join", "settings", "delta"}
 """Kept for `LockStep` and programs of older versions, and left out of tab completion."""
+
+
+def _name_machines(members: Membership) -> None:
+    """Logs the line to change if several workers are behind one machine's link."""
+    machines = members.machines
+    if members.is_first and 1 < len(set(machines)) < len(machines):
+        LOG.warning(
+            "%d workers run on %d machines: each machine's link carries the updates of up to %d, "
+            "and more workers learn less from the same data. To make each machine one worker, "
+            "replace LocalSGD(model, optimizer, ...) or attach() by `model = "
+            "thinwire.DistributedDataParallel(model, ...)` with the same settings, or give site=",
+            len(machines), len(set(machines)), max(map(machines.count, machines)),
+        )  # fmt: skip
 
 
 def unscale(inner: torch.optim.Optimizer, scale: Tensor | None) -> None:

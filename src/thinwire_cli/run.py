@@ -51,6 +51,14 @@ def run(
             f"{', '.join(SETTINGS)}. May be repeated.",
         ),
     ] = None,
+    ranks_per_worker: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="How many ranks are one worker, with DDP among them. By default those of a "
+            "machine; on a single machine 1.",
+        ),
+    ] = None,
     key: Annotated[
         Path | None,
         typer.Option(help="A file from `thinwire key`, with which the rounds are encrypted."),
@@ -67,6 +75,7 @@ def run(
     """
     given = dict(map(_named_value, values or ())) | ({} if H is None else {"H": H})
     settings = {name: given.pop(name) for name in SETTINGS if name in given}
+    settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
     file = None if key is None else str(key.resolve())
     chosen = {"preset": preset, "arguments": given, "settings": settings, "key": file}
     # The check imports torch, which takes seconds.

@@ -1,4 +1,4 @@
-"""What scripts for DDP do around their loop, run by two ranks; nothing here knows of rounds.
+"""What scripts for DDP do around their loop, on two ranks or four; nothing here knows of rounds.
 
 `idioms.py FOLDER` uses torch's wrapper. `idioms.py FOLDER line` has the one changed line.
 """
@@ -15,6 +15,7 @@ import warnings
 from contextlib import nullcontext
 from pathlib import Path
 
+import other_engine
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -37,6 +38,16 @@ def idiom(function):
     return function
 
 
+def batch(step):
+    """The seed of this rank's batch."""
+    return dist.get_world_size() * step + dist.get_rank()
+
+
+def half():
+    """0 on the first half of the ranks, and 1 on the second."""
+    return 2 * dist.get_rank() // dist.get_world_size()
+
+
 def net(norm=True, seed=None):
     torch.manual_seed(dist.get_rank() if seed is None else seed)
     middle = nn.BatchNorm1d(32) if norm else nn.Identity()
@@ -56,7 +67,7 @@ def train(model, optimizer, steps, after=None):
     for step in steps:
         model.train()
         optimizer.zero_grad()
-        loss_of(model, 2 * step + dist.get_rank()).backward()
+        loss_of(model, batch(step)).backward()
         optimizer.step()
         if after is not None:
             after(step + 1)
@@ -115,7 +126,7 @@ def wrapper():
         for part in range(2):
             with model.no_sync() if part == 0 else nullcontext():
                 model.require_backward_grad_sync = part == 1
-                loss_of(model, 4 * step + 2 * part + dist.get_rank()).backward()
+                loss_of(model, batch(2 * step + part)).backward()
         gradient = vector(p.grad for p in model.parameters())
         optimizer.step()
         optimizer.zero_grad()
@@ -154,7 +165,7 @@ def scaler_overflows_at_first():
     optimizer, scaler = adam(model), torch.amp.GradScaler("cpu")
     for step in range(16):
         optimizer.zero_grad()
-        loss = loss_of(model, 2 * step + dist.get_rank())
+        loss = loss_of(model, batch(step))
         scaler.scale(loss * (torch.inf if step == 0 and dist.get_rank() == 1 else 1)).backward()
         scaler.step(optimizer)
         scaler.update()
@@ -168,7 +179,7 @@ def two_optimizers():
     both = [adam(model.module[0]), torch.optim.SGD(model.module[3].parameters(), lr=0.01)]
     for step in range(11):
         model.zero_grad()
-        loss_of(model, 2 * step + dist.get_rank()).backward()
+        loss_of(model, batch(step)).backward()
         for optimizer in both:
             optimizer.step()
     scored = score(model.eval())
@@ -179,10 +190,10 @@ def two_optimizers():
 def two_wrappers_and_a_table():
     torch.manual_seed(dist.get_rank())
     table, low, top = nn.Embedding(10 + dist.get_rank(), 4), nn.Linear(4, 4), nn.Linear(4, 1)
-    nn.init.constant_(top.bias, 100 * dist.get_rank())
+    nn.init.constant_(top.bias, 100 * half())
     top = nn.Sequential(top)
     DDP._set_params_and_buffers_to_ignore_for_model(top, ["0.bias"])
-    nn.init.constant_(table.weight, dist.get_rank())
+    nn.init.constant_(table.weight, half())
     low, top = DDP(low), DDP(top)
     optimizer = torch.optim.SGD([*table.parameters(), *low.parameters(), *top.parameters()], 0.01)
     for _ in range(11):
@@ -211,7 +222,7 @@ def frozen_during_the_step():
     for step in range(17):
         optimizer.zero_grad()
         model.requires_grad_(True)
-        loss_of(model, 2 * step + dist.get_rank()).backward()
+        loss_of(model, batch(step)).backward()
         model.requires_grad_(False)
         optimizer.step()
     return {"saved": saved(model), "rounds": rounds(model)}
@@ -351,7 +362,7 @@ def trains_in_eval_mode():
         optimizer = adam(model)
         for step in range(16):
             optimizer.zero_grad()
-            loss_of(model, 2 * step + dist.get_rank()).backward()
+            loss_of(model, batch(step)).backward()
             optimizer.step()
         ends.append(vector(model.parameters()))
     return {"unchanged": torch.equal(*ends)}
@@ -678,7 +689,7 @@ def a_collective_in_every_step():
     model = DDP(net(norm=False))
 
     def gather(_):
-        dist.all_gather([torch.empty(100) for _ in range(2)], torch.zeros(100))
+        dist.all_gather([torch.empty(100) for _ in range(dist.get_world_size())], torch.zeros(100))
 
     train(model, adam(model), range(16), gather)
     return {"stats": stats(model)}
@@ -731,13 +742,13 @@ def no_optimizer():
 
 @refused
 def different_models():
-    DDP(nn.Linear(4, 1 + dist.get_rank()))
+    DDP(nn.Linear(4, 1 + (dist.get_rank() == 1)))
 
 
 @refused
 def different_checkpoints():
     states = [checkpoint(8)[0], checkpoint(16)[0]]
-    resumed(states[dist.get_rank()], False)
+    resumed(states[dist.get_rank() > 0], False)
 
 
 @refused
@@ -761,7 +772,9 @@ class Heard(logging.Handler):
 
 def main():
     torch.set_num_threads(1)
-    dist.init_process_group("gloo")
+    other_engine.init_process_group()
+    # Subgroups shift the names that torch gives to later ones, on some ranks only.
+    dist.new_group([0])
     logging.getLogger("thinwire").addHandler(heard := Heard())
     found, chosen = {}, [name for name in sys.argv[2:] if name in IDIOMS]
     for name in chosen or IDIOMS:

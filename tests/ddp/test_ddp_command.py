@@ -90,7 +90,7 @@ def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
     key = tmp_path / "run.key"
     for words in (
         f"key {key}",
-        f"run --preset isoloco --H 4 --set lr=2 --set late=1 --key {key} x",
+        f"run --preset isoloco --H 4 --set lr=2 --set late=1 --ranks-per-worker 2 --key {key} x",
     ):
         with pytest.raises(SystemExit):
             thinwire_cli.main(words.split())
@@ -98,7 +98,7 @@ def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
     options = prefix.options(group="some ranks")
     private = options.pop("group")
     assert (type(private), private.group) == (tw.Private, "some ranks")
-    assert options == {**tw.isoloco(H=4, lr=2), "late": 1}
+    assert options == {**tw.isoloco(H=4, lr=2), "late": 1, "ranks_per_worker": 2}
 
 
 @pytest.mark.parametrize(
@@ -106,6 +106,7 @@ def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
     [
         ({"lat": 2}, "no argument 'lat'; did you mean late?"),
         ({"site": "gpus"}, "takes no site="),
+        ({"ranks_per_worker": 2, "group": tw.Bucket("memory://a", 0, 2)}, "needs a process group"),
         ({"mixed_precision": object()}, "use torch.autocast"),
         ({}, "needs a process group"),
     ],

@@ -1,6 +1,7 @@
 """What a script takes for granted under DDP holds under `thinwire run` and with the changed line.
 
 Each claim about models is also checked for torch's own DDP, so the scripts are known to be right.
+With "machines" there are four ranks, and the claims are about the first and the last.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from ddp_runs import two_ranks
+from ddp_runs import two_machines, two_ranks
 
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
-WAYS = ["ddp", "run", "line"]
+WAYS = ["ddp", "run", "line", "machines"]
 all_ways, with_rounds = (pytest.mark.parametrize("way", w) for w in (WAYS, WAYS[1:]))
 
 
@@ -26,12 +27,19 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 @pytest.fixture(scope="module")
 def ran(folders: dict[str, Path]) -> Any:
     """Returns a function that returns what both ranks found in an idiom."""
-    everything = functools.cache(lambda way: two_ranks("idioms.py", folders[way], way))
+
+    @functools.cache
+    def everything(way: str) -> list[dict[str, Any]]:
+        if way == "machines":
+            return two_machines("idioms.py", folders[way])
+        return two_ranks("idioms.py", folders[way], way)
 
     def of(way: str, idiom: str) -> list[dict[str, Any]]:
         ranks = [rank[idiom] for rank in everything(way)]
         assert not (failures := [rank["failed"] for rank in ranks if "failed" in rank]), failures[0]
-        return ranks
+        for name in ("saved", "gradient") if way == "machines" else ():
+            assert name not in ranks[0] or torch.equal(ranks[0][name], ranks[1][name]), name
+        return [ranks[0], ranks[-1]]
 
     return of
 

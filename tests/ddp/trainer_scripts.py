@@ -1,4 +1,4 @@
-"""Scripts for trainers that would use DDP, run by two ranks; nothing here knows of rounds."""
+"""Scripts for trainers that would use DDP, on two ranks or four; nothing here knows of rounds."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import os
 import sys
 from pathlib import Path
 
+import other_engine
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 FOLDER, STEPS = Path(sys.argv[1]), 19
+N, EACH = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
 
 
 def net():
@@ -20,7 +22,7 @@ def net():
 
 
 def data():
-    x = torch.randn(8 * STEPS, 8, generator=torch.Generator().manual_seed(0))
+    x = torch.randn(4 * N * STEPS, 8, generator=torch.Generator().manual_seed(0))
     return TensorDataset(x, x[:, :1])
 
 
@@ -112,7 +114,8 @@ def lightning():
 
     found, module = {}, Module()
     trainer = L.Trainer(
-        accelerator="cpu", devices=2, strategy="ddp", max_epochs=1, logger=False,
+        accelerator="cpu", devices=EACH, num_nodes=N // EACH, strategy="ddp", max_epochs=1,
+        logger=False,
         enable_progress_bar=False, enable_model_summary=False, default_root_dir=FOLDER,
     )  # fmt: skip
     trainer.fit(module, DataLoader(data(), 4))
@@ -123,7 +126,7 @@ def lightning():
 def fabric():
     from lightning import Fabric
 
-    fabric = Fabric(accelerator="cpu", devices=2, strategy="ddp")
+    fabric = Fabric(accelerator="cpu", devices=EACH, num_nodes=N // EACH, strategy="ddp")
     fabric.launch()
 
     def set_up():
@@ -174,6 +177,8 @@ def compiled():
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
+    if other_engine.VARIABLE in os.environ:
+        other_engine.init_process_group()
     results = {
         each.__name__: each() for each in (accelerate, huggingface, lightning, fabric, compiled)
     }

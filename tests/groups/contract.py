@@ -55,11 +55,33 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
 }
 
 
+class Variant(str):
+    """The way "process group" beside another engine than Gloo, as with NCCL; it promises the same.
+
+    Attributes:
+        each: the ranks of each worker; several are a machine, with DDP among them.
+    """
+
+    each = 1
+
+
+def variant(each: int) -> Variant:
+    way = Variant(WAYS[0])
+    way.each = each
+    return way
+
+
 def cell(row: str) -> Callable[[Any], Any]:
     """Runs a test for each way, as `way`, with that way's entry of a row as `promise`."""
-    cases = pytest.mark.parametrize(
-        ("way", "promise"), list(zip(WAYS, TABLE[row], strict=True)), ids=WAYS
-    )
+    promises = TABLE[row]
+    ways = [pytest.param(*pair, id=pair[0]) for pair in zip(WAYS, promises, strict=True)]
+    # Machines have that engine, too, so CI needs little of it alone.
+    rare = [] if row == "the default preset" else [pytest.mark.exhaustive]
+    ways += [
+        pytest.param(variant(1), promises[0], id="another engine", marks=rare),
+        pytest.param(variant(2), promises[0], id="machines"),
+    ]
+    cases = pytest.mark.parametrize(("way", "promise"), ways)
     return lambda test: pytest.mark.network(cases(test))
 
 

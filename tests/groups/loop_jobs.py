@@ -12,6 +12,7 @@ from ways import H, Me, net
 
 import thinwire as tw
 from thinwire.exchange.consensus import digest
+from thinwire.trainers.site_ddp import SiteDDP
 
 
 class Loop:
@@ -24,17 +25,18 @@ class Loop:
         self.me, self.model, self.steps = me, net() if model is None else model, 0
         trained = [p for p in self.model.parameters() if p.requires_grad]
         inner = torch.optim.SGD(trained, lr=lr, momentum=0.5)
-        settings = {**tw.qsparse_local_sgd(H=H), **settings, "group": me.group()}
+        settings = me.placed(**{**tw.qsparse_local_sgd(H=H), **settings})
+        self._called = SiteDDP(self.model, settings["site"], {}) if me.each > 1 else self.model
         self.optimizer = (tw.attach if attach else tw.LocalSGD)(self.model, inner, **settings)
         self._stepped = inner if attach else self.optimizer
-        self.draws = torch.Generator().manual_seed(100 + (me.rank if data is None else data))
+        self.draws = torch.Generator().manual_seed(100 + (me.process if data is None else data))
         if together:
             me.meet("joined")
 
     def step(self, factor: float = 1.0, pause: float = 0.0) -> None:
         x = torch.randn(8, 16, generator=self.draws)
         self._stepped.zero_grad()
-        (factor * (self.model(x) - x[:, :2]).square().mean()).backward()
+        (factor * (self._called(x) - x[:, :2]).square().mean()).backward()
         time.sleep(pause)
         self._stepped.step()
         self.steps += 1
@@ -72,11 +74,11 @@ def has_the_changed_line(me: Me, steps: int) -> dict[str, Any]:
     """A script for DDP that resumes from its file, if that is there."""
     model = tw.DistributedDataParallel(net(), group=me.group(), H=H)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
-    if (file := me.folder / f"checkpoint-{me.rank}.pt").exists():
+    if (file := me.folder / f"checkpoint-{me.process}.pt").exists():
         weights, state = torch.load(file)
         model.load_state_dict(weights)
         optimizer.load_state_dict(state)
-    draws = torch.Generator().manual_seed(10 * me.life + me.rank)
+    draws = torch.Generator().manual_seed(10 * me.life + me.process)
     for step in range(steps):
         x = torch.randn(8, 16, generator=draws)
         optimizer.zero_grad()
@@ -122,8 +124,8 @@ def exports(me: Me) -> dict[str, Any]:
                 agreed = loop.held()
         snapshots.export(disk / "live")
     me.meet("saved")
-    export(disk / "snapshots", disk / f"later-{me.rank}")
-    files = [load_file(disk / name / "model.safetensors") for name in ("live", f"later-{me.rank}")]
+    export(disk / "snapshots", disk / (later := f"later-{me.process}"))
+    files = [load_file(disk / name / "model.safetensors") for name in ("live", later)]
     names = list(loop.model.state_dict())
     return {"agreed": agreed, "exported": [values(file[n] for n in names) for file in files]}
 
@@ -168,9 +170,9 @@ def has_frozen_weights(me: Me) -> list[float]:
     model[0].requires_grad_(False).bias.add_(me.rank)
     if me.way in ("bucket", "hub") and me.rank:
         me.meet("first")  # So that it is known whose weights count.
-    group = me.group()
+    settings = me.placed(**tw.qsparse_local_sgd(H=H))
     inner = torch.optim.SGD(model[2].parameters(), lr=0.1)
-    tw.LocalSGD(model, inner, group=group, **tw.qsparse_local_sgd(H=H))
+    tw.LocalSGD(model, inner, **settings)
     me.meet("first", 1)
     return values(model[0].parameters())
 
@@ -207,7 +209,7 @@ def resumes_by_snapshots(me: Me, rounds: int) -> dict[str, Any]:
 
 
 def resumes_by_state_dict(me: Me, rounds: int) -> dict[str, Any]:
-    loop, file, began = Loop(me, net(me.life - 1)), me.folder / f"state-{me.rank}.pt", None
+    loop, file, began = Loop(me, net(me.life - 1)), me.folder / f"state-{me.process}.pt", None
     if file.exists():
         saved = torch.load(file)
         # Each order is right.
@@ -243,7 +245,8 @@ def is_bounded(me: Me, rates: list[float], bound: Any) -> list[float]:
 
 def meets_a_nan(me: Me, **settings: Any) -> dict[str, Any]:
     loop = Loop(me, **settings)
-    before = loop.train(2)
+    loop.train(2)
+    before = values(loop.optimizer.worker.params)
     try:
         loop.step(factor=float("nan") if me.rank else 1.0)
         return {"end": loop.train(5)}
@@ -293,7 +296,7 @@ def has_statistics(me: Me) -> dict[str, Any]:
 
 def resumes_statistics(me: Me) -> dict[str, Any]:
     """Saves in its first life; in its second it loads the model after the optimizer."""
-    loop, file = Loop(me, model := normed()), me.folder / f"saved-{me.rank}"
+    loop, file = Loop(me, model := normed()), me.folder / f"saved-{me.process}"
     if me.life == 1:
         loop.train(1)
         stale = copy.deepcopy(model.state_dict())

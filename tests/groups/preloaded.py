@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 import torch
+import torch._dynamo  # DDP's constructor needs it, and would take seconds in each worker.
 
 import thinwire as tw
 from thinwire.kernels import cpu
@@ -10,6 +11,7 @@ from thinwire.kernels import cpu
 with suppress(ImportError):
     import torchft  # noqa: F401
 import loop_jobs  # noqa: F401
+import machine_jobs  # noqa: F401
 
 torch.set_num_threads(1)
 cpu.warm()

@@ -43,7 +43,7 @@ def check_refused_at_start(run, way_out: str, **settings) -> None:
 def test_the_default_preset_trains(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
         check_learned(way, [each["agreed"] for each in run.values(jobs.trains)])
-    assert "workers train 610 parameters" in run.logs[0]
+    assert re.search("workers (of 2 ranks each )?train 610 parameters", run.logs[0])
     assert "identical" not in "".join(run.logs)
 
 

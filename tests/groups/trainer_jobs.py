@@ -118,8 +118,12 @@ class Task(pl.LightningModule):
         self.rounds = rounds
         kept = {"round": rounds.round, "residual": rounds.residual.tolist(), "step": step}
         self.seen.setdefault("began", kept)
+        if step == SAVES_AT - 1:
+            self.seen["at round"] = values(self.parameters())
         if step == SAVES_AT:
-            self.seen |= {"at save": kept, "agreed": rounds.anchor.tolist()}
+            # The anchor of a rank in a machine has only some rows.
+            agreed = self.seen.get("at round") if self.me.each > 1 else rounds.anchor.tolist()
+            self.seen |= {"at save": kept, "agreed": agreed}
             self.seen["own"] = values(self.parameters())
 
     def stop_if_saved(self, step: int) -> None:
@@ -199,8 +203,11 @@ def lightning(task: Task, plan: Plan, folder: Path, settings: dict[str, Any]) ->
             **{"monitor": "loss"} if plan.best else each,
         )  # fmt: skip
         together = torch.distributed.is_initialized()
+        ranks = {"devices": task.me.N if together else 1}
+        if task.me.each > 1:
+            ranks = {"devices": task.me.each, "num_nodes": task.me.N}
         trainer = pl.Trainer(
-            accelerator="cpu", devices=task.me.N if together else 1, **end,
+            accelerator="cpu", **end, **ranks,
             strategy=ThinwireStrategy(**settings), logger=False, enable_progress_bar=False,
             enable_model_summary=False, enable_checkpointing=plan.saves, num_sanity_val_steps=0,
             callbacks=[Look(), *[keep] * plan.saves], limit_val_batches=int(plan.best),
@@ -256,6 +263,9 @@ def launched(me: Me, wait: float | None = None) -> Any:
     if me.way == "process group":
         ranks = {"RANK": me.rank, "LOCAL_RANK": me.rank, "WORLD_SIZE": me.N, "GROUP_RANK": 0}
         ranks |= {"LOCAL_WORLD_SIZE": me.N, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 0}
+        if me.each > 1:
+            ranks |= {"RANK": me.process, "LOCAL_RANK": me.local, "WORLD_SIZE": me.N * me.each}
+            ranks |= {"GROUP_RANK": me.rank, "LOCAL_WORLD_SIZE": me.each}
         os.environ |= {"OMP_NUM_THREADS": "1", **{name: str(n) for name, n in ranks.items()}}
     return me.group(wait or 20)
 

@@ -21,6 +21,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import other_engine
 import pytest
 import torch
 import torch.distributed as dist
@@ -28,6 +29,7 @@ from torch import nn
 from with_minio import bucket_for
 
 import thinwire as tw
+from thinwire.trainers.sites import with_sites
 
 H = 2
 PRELOADED = ["preloaded"]
@@ -40,7 +42,7 @@ def net(seed: int = 0) -> nn.Module:
 
 @dataclass
 class Me:
-    """One worker of a run, as its job sees it."""
+    """One worker of a run, as its job sees it; or, by `local`, one rank of such a worker."""
 
     way: str
     rank: int
@@ -48,6 +50,22 @@ class Me:
     folder: Path
     address: str = ""
     life: int = 0
+    local: int = 0
+
+    @property
+    def each(self) -> int:
+        """The ranks of each worker."""
+        return getattr(self.way, "each", 1)
+
+    @property
+    def process(self) -> int:
+        """This rank's number among all."""
+        return self.rank * self.each + self.local
+
+    def placed(self, **settings: Any) -> dict[str, Any]:
+        """Returns the arguments of `LocalSGD`, with this worker's group and machine."""
+        settings["group"] = self.group()
+        return with_sites(settings, None) if self.each > 1 else settings
 
     def group(self, wait: float = 20) -> Any:
         """Returns what to pass as `group=`: the one argument in which the four ways differ."""
@@ -63,14 +81,19 @@ class Me:
         if not dist.is_initialized():
             store = f"file://{self.folder}/store-{self.life}"
             timeout = timedelta(seconds=60)
-            dist.init_process_group("gloo", store, timeout, self.N, self.rank)
+            engine = other_engine.NAME if hasattr(self.way, "each") else "gloo"
+            if self.each > 1:
+                os.environ["GROUP_RANK"] = str(self.rank)
+            other_engine.init_process_group(
+                store, timeout, self.N * self.each, self.process, engine=engine
+            )
         return None
 
     def meet(self, name: str, N: int | None = None) -> None:
         """Waits until N workers, by default all, have come here."""
-        (self.folder / f"met-{self.life}-{name}-{self.rank}").touch()
+        (self.folder / f"met-{self.life}-{name}-{self.process}").touch()
         end = time.monotonic() + 60
-        while len(list(self.folder.glob(f"met-{self.life}-{name}-*"))) < (N or self.N):
+        while len(list(self.folder.glob(f"met-{self.life}-{name}-*"))) < (N or self.N) * self.each:
             assert time.monotonic() < end, f"not all workers came to {name!r}"
             time.sleep(0.01)
 
@@ -129,6 +152,8 @@ class Run:
     ) -> list[Ended | None]:
         """Runs a job on these ranks; returns how each ended, or None for one that still waits.
 
+        Of a worker with several ranks it returns the first, and keeps the others in `mates`.
+
         Args:
             job: gets a `Me` and `given`.
             ranks: by default all.
@@ -144,21 +169,28 @@ class Run:
             context.set_forkserver_preload(PRELOADED)
             multiprocessing.forkserver.ensure_running()
         ranks, self.lives = list(range(self.N) if ranks is None else ranks), self.lives + 1
-        files = [self.folder / f"end-{self.lives}-{rank}" for rank in ranks]
+        each = getattr(self.way, "each", 1)
+        places = [(rank, local) for rank in ranks for local in range(each)]
+        files = [self.folder / f"end-{self.lives}-{rank * each + local}" for rank, local in places]
         with ExitStack() as running:
             workers = []
-            for rank, file in zip(ranks, files, strict=True):
-                me = Me(self.way, rank, self.N, self.folder, self.address, self.lives)
+            for (rank, local), file in zip(places, files, strict=True):
+                me = Me(self.way, rank, self.N, self.folder, self.address, self.lives, local)
                 workers.append(context.Process(target=_work, args=(job, me, given, file)))
                 workers[-1].start()
                 running.callback(workers[-1].join)
                 running.callback(workers[-1].kill)
             end = time.monotonic() + 180
-            while sum(file.exists() for file in files) < (enough or len(files)):
+            while sum(file.exists() for file in files) < (enough or len(ranks)) * each:
                 well = time.monotonic() < end and all(worker.is_alive() for worker in workers)
                 assert well, [_read(file) or file.with_suffix(".log").read_text() for file in files]
                 time.sleep(0.02)
-        return [_read(file) for file in files]
+        ended = [_read(file) for file in files]
+        self.mates = ended[each - 1 :: each]
+        for first, mate in zip(ended[::each], self.mates, strict=True):
+            if first is not None and mate is not None:
+                check_alike(first, mate)
+        return ended[::each]
 
     def values(self, job: Callable[..., Any], ranks: Any = None, **given: Any) -> list[Any]:
         """Runs a job that must end well on all ranks; returns their values, and keeps `logs`."""
@@ -166,6 +198,19 @@ class Run:
         assert [each.trace for each in ended if each.error] == []
         self.logs = [each.log for each in ended]
         return [each.value for each in ended]
+
+
+MODELS = ("agreed", "end", "model", "own", "saved", "shown", "weight")
+"""The names under which jobs return weights."""
+
+
+def check_alike(first: Ended, mate: Ended) -> None:
+    """The ranks of one worker fail together, and hold the same weights."""
+    assert bool(first.error) == bool(mate.error), first.trace + mate.trace
+    # With statistics, "own" holds buffers, which each rank measures itself.
+    if isinstance(first.value, dict) and "own again" not in first.value:
+        for name in MODELS:
+            assert first.value.get(name) == mate.value.get(name), name
 
 
 def _read(file: Path) -> Ended | None:

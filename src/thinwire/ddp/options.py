@@ -16,6 +16,7 @@ from thinwire.optimizer import LocalSGD
 from thinwire.presets import qsparse_local_sgd
 from thinwire.process.group import as_group
 from thinwire.runtime.group import Group
+from thinwire.trainers.sites import ARGUMENT, check_size
 
 
 def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) -> dict[str, Any]:
@@ -29,8 +30,8 @@ def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) 
         raise ConfigError(f"DistributedDataParallel has no argument {name!r}{guess}")
     if given.get("site") is not None:
         raise ConfigError(
-            "DistributedDataParallel takes no site=. Wrap the model in torch's own class with "
-            "process_group= of the site, and call thinwire.attach(..., site=, group=)"
+            "DistributedDataParallel takes no site=: the ranks of each machine are one by "
+            f"themselves. For sites of another size give {ARGUMENT}="
         )
     # A teacher inside the model follows local weights. A script cannot choose, so it is only told.
     options = {
@@ -40,7 +41,10 @@ def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) 
     }
     if options.get("group") is None:
         options["group"] = process_group
-    if not isinstance(options["group"], Group):
+    if isinstance(options["group"], Group):
+        if (size := options.get(ARGUMENT)) not in (None, 1):
+            raise ConfigError(f"{ARGUMENT}={size} needs a process group, not {options['group']!r}")
+    else:
         if process_group is None:
             raise ConfigError(
                 "DistributedDataParallel needs a process group: call "
@@ -55,10 +59,12 @@ def check_options(options: Mapping[str, Any]) -> None:
     """Raises a ConfigError if these arguments of `LocalSGD` are wrong for a process group."""
     given = {**_defaults(), **options}
     group = as_group(given.pop("group"))
+    check_size(given.pop(ARGUMENT))
     del given["site"], given["on_round"]
     group.settings_for(given).check()
 
 
 def _defaults() -> dict[str, Any]:
     known = inspect.signature(LocalSGD.__init__).parameters.values()
-    return {each.name: each.default for each in known if each.kind is each.KEYWORD_ONLY}
+    own = {each.name: each.default for each in known if each.kind is each.KEYWORD_ONLY}
+    return {**own, ARGUMENT: None}

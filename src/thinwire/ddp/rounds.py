@@ -19,7 +19,7 @@ from thinwire.base.log import LOG
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.errors import ConfigError
 from thinwire.replica.parameters import Part, tensors_of
-from thinwire.replica.site import local
+from thinwire.replica.site import Site, is_sharded, local
 from thinwire.replica.summary import sampled
 from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.state_dict import marked
@@ -33,6 +33,8 @@ EMPTY: dict[str, Any] = {"state": {}, "param_groups": []}
 """Stands in for the inner optimizer's state, which the script saves and loads itself."""
 MODEL = "model_checksum"
 """The key that takes the anchor's place."""
+SHARD = "saved_by_shard"
+"""The key of the saving rank's number in its site; a state without it is of a site's first rank."""
 
 _FOLLOWED: WeakSet[torch.optim.Optimizer] = WeakSet()
 """The optimizers that have had rounds in this process, perhaps under an earlier wrapper."""
@@ -76,6 +78,11 @@ class Rounds(PluggedIn):
         for wrapper in wrappers:
             self._take_place_of(wrapper)
         self._hooks.append(optimizer.register_state_dict_post_hook(self._add_state))
+
+    def _with_sites(self, settings: dict[str, Any], size: int | None) -> dict[str, Any]:
+        """Returns the settings as they are: the wrapper has formed the sites."""
+        self._names_machines = False
+        return settings
 
     def _meet_trainer(self, reorder: bool, follow: bool) -> None:
         """Does nothing: the script has shown its wrappers, and saves the optimizer itself."""
@@ -128,7 +135,9 @@ class Rounds(PluggedIn):
         own = {name: value for name, value in own.items() if name not in OF_INNER}
         exact = all(p.dtype == torch.float32 for _, p in self.worker.named)
         if exact and self.worker.settings.in_step:
-            own[MODEL] = self._checksum(own.pop("anchor"))
+            own[MODEL] = self._checksum(self._whole(own.pop("anchor")))
+        if self.worker.site.rank:
+            own[SHARD] = self.worker.site.rank
         return {**marked(state, self.runner.begun, self.runner.local), KEY: own}
 
     @contextmanager
@@ -138,6 +147,14 @@ class Rounds(PluggedIn):
         with saves, replaced(self.inner, "load_state_dict", lambda _: None):
             yield
 
+    def _whole(self, anchor: Tensor) -> Tensor:
+        """Returns the anchor with the rows of the site's other ranks, which all ranks can check."""
+        worker = self.worker
+        if not worker.site.formed:
+            return anchor
+        copies = [cast(Tensor, worker.copies.of(p)) for _, p in worker.named]
+        return flat.read(copies, device=worker.device)
+
     def _checksum(self, anchor: Tensor) -> int:
         return checksum_of([sampled(anchor)], self.worker.device)
 
@@ -146,10 +163,13 @@ class Rounds(PluggedIn):
 
         If it does not fit, the optimizer's own part stays, and the log says why.
         """
-        state = {name: value for name, value in saved.items() if name != MODEL}
+        state = {name: value for name, value in saved.items() if name not in (MODEL, SHARD)}
         try:
             state["anchor"] = self._anchor_of(saved)
             state["inner"] = EMPTY
+            # Of another rank of a site, the rounds take only what a plain optimizer would load.
+            plain = {"state": {}, "param_groups": [{}]}
+            state |= marked(plain, state.get("round", 0), state.get("local", 0))
             with self._without_inner():
                 self.load_state_dict(state)
         except ConfigError as error:
@@ -166,10 +186,19 @@ class Rounds(PluggedIn):
             # Each rank has a model of its own, and at the DDP line all have received rank 0's.
             return cast(Tensor, anchor)
         known = dict(tensors_of(worker.given))
-        params = [local(known[n]) for n in saved.get("layout", worker.spans.names) if n in known]
+        whole = [local(known[n]) for n in saved.get("layout", worker.spans.names) if n in known]
+        # The rank that saved it may have had a site, of any size.
+        size = (
+            1
+            if any(map(is_sharded, known.values()))
+            else saved.get("settings", {}).get("shards", 1)
+        )
+        site = Site(saved.get(SHARD, 0) % size, size)
+        params = [site.piece(p) for p in whole]
         if anchor is None:
-            anchor = flat.read(params, device=worker.device)
+            anchor = flat.read(whole, device=worker.device)
             same = self._checksum(anchor) == saved.get(MODEL)
+            anchor = anchor if size == 1 else flat.read(params, device=worker.device)
         else:
             same = len(anchor) == sum(p.numel() for p in params) and all(
                 map(piecewise.equal, flat.pieces(anchor.to(worker.device), params), params)

@@ -26,12 +26,14 @@ from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.torch import before_destroy, never_compiled
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
 from thinwire.replica.parameters import Part
+from thinwire.replica.site import Site, is_sharded
 from thinwire.replica.writes import Writes
 from thinwire.runtime.group import Group
 from thinwire.trainers.attach import innermost
 from thinwire.trainers.evaluation import Evaluation
+from thinwire.trainers.sites import ARGUMENT, description, with_sites
 from thinwire.trainers.start import share_start
-from thinwire.trainers.wrapper import tell_joined_ranks
+from thinwire.trainers.wrapper import site_join_of, tell_joined_ranks
 
 AT_DESTROY, AT_EXIT = 30.0, 5.0
 """Seconds that a rank which has ended waits for the others to run a last round. DDP would not wait
@@ -73,6 +75,11 @@ class Wrapped:
     def has_others(self) -> bool:
         """Whether other workers train this module, too."""
         return isinstance(self.options["group"], Group) or self.process_group.size() > 1
+
+    @property
+    def site(self) -> Site:
+        """The ranks that are one worker with this one."""
+        return self.options.get("site") or Site()
 
     def params(self) -> set[int]:
         """Returns the identities of the parameters that all ranks share."""
@@ -151,6 +158,7 @@ class Script:
     def add(self, wrapper: Any, options: dict[str, Any], sends_start: bool) -> Wrapped:
         """Follows a new wrapper; all ranks then hold rank 0's weights, if `sends_start`."""
         prefix.found_something()
+        size = options.pop(ARGUMENT, None)
         wrapped = Wrapped(wrapper, options)
         show_log()
         if not wrapped.has_others:
@@ -166,7 +174,12 @@ class Script:
             named = [*wrapped.module.named_parameters(), *wrapped.module.named_buffers()]
             shared = [(name, t) for name, t in named if id(t) not in wrapped.ignored]
             loaded = sum(bool(params & _held_by(optimizer).keys()) for optimizer in loads.LOADED)
-            wrapped.name = share_start(shared if sends_start else [], group, wrapped.start, loaded)
+            if size is None and any(is_sharded(t) for _, t in named):
+                size = 1  # Its mesh says which ranks hold one replica.
+            wrapped.name, described = share_start(
+                shared if sends_start else [], group, wrapped.start, loaded, description(size)
+            )
+            wrapped.options = with_sites(options, size, described)
         self.wrapped.append(wrapped)
         self._unrelated.clear()
         return wrapped
@@ -217,10 +230,10 @@ class Script:
         return [each for each in own if each.params() & trained]
 
     def _attach(self, optimizer: torch.optim.Optimizer, own: list[Wrapped]) -> None:
-        if len({id(each.process_group) for each in own}) > 1:
+        if len({(id(each.process_group), each.site.size) for each in own}) > 1:
             raise ConfigError(
                 f"one {type(optimizer).__name__} steps modules that are wrapped over different "
-                "process groups: give each of them an optimizer of its own"
+                f"process groups, or with different {ARGUMENT}: give each an optimizer of its own"
             )
         self.evaluation.put_back()
         held = _held_by(optimizer)
@@ -240,6 +253,8 @@ class Script:
             old.finish()
             self._detach(old)
         wrappers = [wrapper for each in own if (wrapper := each.wrapper()) is not None]
+        if (joining := site_join_of(wrappers[0])) is not None:
+            joining.first_step_begins()
         tell_joined_ranks(wrappers[0])
         first = not any(rounds in self.rounds for each in own for rounds in each.rounds)
         ignored = set[int]().union(*(each.ignored for each in own))

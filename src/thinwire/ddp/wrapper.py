@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
 import torch
@@ -16,10 +15,7 @@ from thinwire.errors import ConfigError
 from thinwire.internals.torch import WithoutReducer, ignored_by_ddp
 from thinwire.trainers import wrapper
 from thinwire.trainers.attach import Attached
-
-TORCHS = nn.parallel.DistributedDataParallel
-SIGNATURE = inspect.signature(TORCHS.__init__)
-"""DDP's arguments in this version of torch."""
+from thinwire.trainers.site_ddp import SIGNATURE, TORCHS, TUNING, put_inside
 
 
 class DistributedDataParallel(WithoutReducer, TORCHS):
@@ -30,13 +26,17 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
     model that all ranks agree on, also on one rank alone. One checkpoint resumes any number of
     ranks. The last round runs by itself when the process group is destroyed, or the program ends.
 
+    With several machines, the ranks of each are one worker: torch's DDP averages their gradients at
+    every step, and rounds run between machines. On a single machine each rank is a worker.
+
     `thinwire run COMMAND` does the same to a script without this change.
 
     Args:
         module: the model.
-        args: DDP's other arguments. Those that tune its all-reduce have no effect.
+        args: DDP's other arguments. Those that tune its all-reduce count inside a machine.
         kwargs: DDP's arguments, and those of `LocalSGD` except `site`: a preset, `H`, `late`,
-            `group`, ... What is left out is as in `qsparse_local_sgd()`.
+            `group`, ... What is left out is as in `qsparse_local_sgd()`. And `ranks_per_worker`,
+            for workers of so many ranks in place of machines; 1 makes each rank a worker.
 
     Raises:
         ConfigError: a setting is wrong, or the ranks wrap different models.
@@ -59,6 +59,7 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         options = complete(options, self.process_group)
         sends_start = given.get("init_sync", True)
         self._wrapped: Wrapped | None = script().add(self, options, sends_start)
+        put_inside(self, self._wrapped.site, {n: given[n] for n in TUNING if n in given})
 
     @property
     def rounds(self) -> list[Attached]:
@@ -88,16 +89,17 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
         """Returns the hook with which `join()` handles uneven inputs."""
-        return wrapper.join_hook(self)
+        return wrapper.join_hook(self, **kwargs)
 
     def register_comm_hook(self, state: object, hook: Any) -> None:
-        """Accepts a hook, which never runs: no gradient is sent."""
+        """Accepts a hook, which never runs: it would send gradients to all ranks."""
         if self._wrapped is not None:
             self._wrapped.hooks.append(hook)
 
     def __getstate__(self) -> dict[str, Any]:
         # A copy, such as a moving average, runs no rounds.
-        return {**nn.Module.__getstate__(self), "_wrapped": None, "process_group": None}  # type: ignore[no-untyped-call]
+        state = {**nn.Module.__getstate__(self), "_wrapped": None, "process_group": None}  # type: ignore[no-untyped-call]
+        return {name: value for name, value in state.items() if name != "reducer"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         nn.Module.__setstate__(self, {**state, "process_group": dist.group.WORLD})  # type: ignore[no-untyped-call]
@@ -122,8 +124,9 @@ def _set_attributes(self: Any, module: nn.Module, given: dict[str, Any]) -> None
     self.dim = given.get("dim", 0)
     for name in ("find_unused_parameters", "gradient_as_bucket_view", "static_graph"):
         setattr(self, name, given.get(name, False))
-    self.broadcast_buffers = given.get("broadcast_buffers") is not False
-    # Programs set and read these. The forward pass ignores them.
+    asked = (given.get(name) for name in ("forward_sync_buffers", "broadcast_buffers"))
+    self.broadcast_buffers = bool(next((flag for flag in asked if flag is not None), True))
+    # Programs set and read these. Only the first counts, inside a machine.
     self.require_backward_grad_sync = self.require_forward_param_sync = True
 
 

@@ -87,3 +87,9 @@ class Sigterm:
 
     def _send_nothing(self) -> None:
         """Replaces Lightning's broadcast at every step."""
+
+
+def ddp_arguments(strategy: Any) -> dict[str, Any]:
+    """Returns the arguments that a `DDPStrategy` was given for DDP, apart from its ranks."""
+    given = _library().need(strategy, "_ddp_kwargs", "pass DDP its arguments")
+    return {name: value for name, value in given.items() if name != "process_group"}

@@ -231,6 +231,11 @@ def comm_hooks(wrapper: nn.Module) -> list[Any]:
     return [hook for hook, _ in getattr(wrapper, "_comm_hooks", ())]
 
 
+def rebuild_buckets(wrapper: Any) -> None:
+    """Makes DDP sort its buckets by the order of its first backward pass, unless it has done so."""
+    TORCH.need(wrapper.reducer, "_rebuild_buckets", "let one rank evaluate alone")()
+
+
 def ignored_by_ddp(module: nn.Module) -> Sequence[str]:
     """Returns the names of the tensors that a program has told DDP to leave alone."""
     name = "_ddp_params_and_buffers_to_ignore"
@@ -418,3 +423,38 @@ def loading_checkpoint(caller: FrameType) -> tuple[Any, str] | None:
         )
         return None
     return names["storage_reader"], str(names["key"])
+
+
+def make_group(ranks: Sequence[int], name: str, like: Any) -> Any:
+    """Returns a new process group that torch knows; only its own ranks call this.
+
+    `new_group` names a group by how many others a rank has made, which differs between ranks once
+    the program has a subgroup. And beside `device_id=` it needs all ranks, to split NCCL's group.
+
+    Args:
+        ranks: its global ranks, in its own order.
+        name: the same on all of them.
+        like: the group whose engine and timeout it gets.
+    """
+    c10d, world, purpose = dist.distributed_c10d, dist.group.WORLD, "make the group of a site"
+    make = TORCH.need(c10d, "_new_process_group_helper", purpose)
+    numbers = TORCH.need(TORCH.need(c10d, "_world", purpose), "pg_group_ranks", purpose)
+    assert world is not None
+    bound, world.bound_device_id = world.bound_device_id, None
+    try:
+        group, _ = make(
+            len(ranks), ranks.index(dist.get_rank()), list(ranks), dist.get_backend(like),
+            default_store(), name, timeout=timeout_of(like),
+        )  # fmt: skip
+    finally:
+        world.bound_device_id = bound
+    numbers[group] = {rank: number for number, rank in enumerate(ranks)}
+    return group
+
+
+def hooks_of_join(join: Any) -> Sequence[Any]:
+    """Returns the hooks that a `Join` will run; none if it is not enabled."""
+    hooks, enabled = (
+        TORCH.need(join, n, "handle uneven inputs") for n in ("_join_hooks", "_enable")
+    )
+    return list(hooks) if enabled else []

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from hashlib import sha256
 from typing import TYPE_CHECKING, TypeAlias, cast
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import is_known
+from thinwire.internals.torch import is_known, make_group
 from thinwire.replica.parameters import Given, tensors_of
 from thinwire.replica.settings import OWNER
 from thinwire.replica.site import Site, is_sharded
@@ -32,7 +34,10 @@ from thinwire.replica.membership import Membership, Seat
 
 Ranks: TypeAlias = "dist.ProcessGroup | DeviceMesh | Seat | Paced | Private | Transport | None"
 """What `group=` takes for ranks that all take part in every round."""
-SiteGroup: TypeAlias = "dist.ProcessGroup | DeviceMesh | Seat | None"
+SiteGroup: TypeAlias = "dist.ProcessGroup | DeviceMesh | Seat | Site | None"
+
+_GROUPS: WeakKeyDictionary[dist.ProcessGroup, dict[str, dist.ProcessGroup]] = WeakKeyDictionary()
+"""The groups that `group_of_ranks` has made, by their name, for each default process group."""
 
 
 def find_site(
@@ -118,6 +123,8 @@ def ranks_within(given: Given, site: SiteGroup) -> list[int]:
     """
     if isinstance(site, Seat):
         return list(range(site.shards))
+    if isinstance(site, Site):
+        return list(site.ranks)
     if site is not None and getattr(site, "ndim", 1) > 1:
         return ranks_of_mesh(cast("DeviceMesh", site))
     if (own := group_of(site)) is not None:
@@ -166,13 +173,33 @@ def site_of(
             f"of sites, ranks of each), mesh_dim_names=({outer!r}, {inner!r}))"
         )
     assert not isinstance(site, Seat)
+    if isinstance(site, Site):
+        return site
     groups = [site, *meshes]
     own = next((g for g in groups if g is not None and getattr(g, "ndim", 1) == 1), None)
     found = group_of(own)
     if found is None or dist.get_process_group_ranks(found) != within:
         # A mesh of several dimensions has no process group of all its ranks yet.
-        found = dist.new_group(within, use_local_synchronization=True)
+        found = group_of_ranks(within)
     return Site(within.index(dist.get_rank()), len(within), tuple(within), found)
+
+
+def group_of_ranks(
+    ranks: Sequence[int], like: dist.ProcessGroup | None = None
+) -> dist.ProcessGroup:
+    """Returns a process group of these global ranks, made only once; they alone must call this.
+
+    Args:
+        ranks: in the order that they get in it.
+        like: the group whose engine and timeout it gets; None for the default one.
+    """
+    world = dist.group.WORLD
+    assert world is not None
+    made, like = _GROUPS.setdefault(world, {}), like or world
+    name = "thinwire-" + sha256(f"{dist.get_backend(like)}{list(ranks)}".encode()).hexdigest()[:16]
+    if name not in made:
+        made[name] = make_group(ranks, name, like)
+    return made[name]
 
 
 def ranks_of_mesh(mesh: DeviceMesh) -> list[int]:

@@ -85,12 +85,14 @@ class Site:
         size: the site's number of ranks.
         ranks: the global ranks of the site, in order.
         group: the process group of these ranks.
+        formed: whether thinwire has made them a site, and not the program.
     """
 
     rank: int = 0
     size: int = 1
     ranks: tuple[int, ...] = ()
     group: dist.ProcessGroup | None = None
+    formed: bool = False
     _parts: dict[Any, Part] = field(default_factory=dict, repr=False)
 
     def part(self, p: Tensor) -> Part:

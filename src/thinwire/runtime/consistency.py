@@ -38,6 +38,13 @@ from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import WATCH_PART, Address
 
+DRIFT = (
+    "the ranks of this machine are one worker, but their copies of {!r} differ after local steps, "
+    "so each round keeps only a part of what every rank has learned. Call the DDP wrapper and not "
+    "its module, end no_sync() before each step, and give all ranks the same learning rate. Or "
+    "make each rank a worker: ranks_per_worker=1, or thinwire run --ranks-per-worker 1"
+)
+
 
 def decide_together(
     worker: Worker,
@@ -136,6 +143,7 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
     """Raises a ConfigError if this site's copies of a tensor differ after local steps.
 
     Each rank sends only its own rows, so what the others have learned about them would be lost.
+    In a site that thinwire has formed it warns instead: DDP, too, lets ranks drift apart.
     Price: a hash of these tensors, at round 0 and the powers of two.
 
     Args:
@@ -147,6 +155,10 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
     own = {"held": [digest(p) for _, p in copies]}
     infos = yield from all_in_site(own, worker.site, worker.at_site)
     for (name, _), *hashes in zip(copies, *(info["held"] for info in infos), strict=True):
+        if len(set(hashes)) > 1 and worker.site.formed:
+            if worker.site.rank == 0:
+                warn_once(DRIFT.format(name))
+            return
         if len(set(hashes)) > 1:
             raise ConfigError(
                 f"round {worker.round}: the ranks of a site hold copies of tensor {name!r} that "

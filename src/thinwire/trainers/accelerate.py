@@ -78,7 +78,8 @@ def hooks_of_accelerator(
             "train on the same data and write the same files. Without GPUs, pass use_cpu=True to "
             "TrainingArguments, or cpu=True to Accelerator"
         )
-    if after_step is not None and 1 < ranks == len(rounds.runner.group.global_ranks):
+    each = rounds.worker.site.size if rounds.worker.site.formed else 1
+    if after_step is not None and 1 < ranks == len(rounds.runner.group.global_ranks) * each:
         _warn_of_start(accelerator, rounds, sent)
     if reorders and (share := rounds.runner.group.share()) is not None:
         _reorder_training_data(accelerator, rounds, share)

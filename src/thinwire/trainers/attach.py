@@ -13,6 +13,7 @@ from typing import Any
 from weakref import finalize, ref
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 
@@ -23,10 +24,13 @@ from thinwire.errors import ConfigError
 from thinwire.internals.torch import comm_hooks, never_compiled, set_handles_scaling
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.parameters import Given
+from thinwire.replica.site import is_sharded
 from thinwire.replica.summary import LOG
 from thinwire.runtime.state_dict import marked
 from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
-from thinwire.trainers.wrapper import in_place_of, tell_joined_ranks
+from thinwire.trainers.site_ddp import average_others, inside_of
+from thinwire.trainers.sites import ARGUMENT, check_size, process_group_of, with_sites
+from thinwire.trainers.wrapper import in_place_of, is_plain, site_join_of, tell_joined_ranks
 
 HALF_HOOKS = ("fp16_compress_hook", "bf16_compress_hook")
 """DDP's communication hooks that send gradients in 16 bits."""
@@ -52,6 +56,7 @@ class Attached(LocalSGD):
         *,
         reorder: bool = True,
         follow: bool = True,
+        ranks_per_worker: int | None = None,
         **settings: Any,
     ) -> None:
         optimizer = innermost(optimizer)
@@ -60,7 +65,8 @@ class Attached(LocalSGD):
                 "this optimizer is a LocalSGD, which runs rounds already. Use a plain optimizer, "
                 "and name the group here, such as group=tw.HubGroup(address)"
             )
-        super().__init__(given, optimizer, **settings)
+        self.inner = optimizer
+        super().__init__(given, optimizer, **self._with_sites(settings, ranks_per_worker))
         self.before_step: list[Callable[[], None]] = []
         self.after_step: list[Callable[[], None]] = []
         self._steps_inner = self._first_step = True
@@ -83,6 +89,30 @@ class Attached(LocalSGD):
         # ranks' rounds would be out of step. So it must call each step, and pass on what it found.
         self._scales_itself = set_handles_scaling(optimizer, True)
 
+    def _with_sites(self, settings: dict[str, Any], size: int | None) -> dict[str, Any]:
+        """Returns the settings, with a site for each machine where a trainer has wrapped the model.
+
+        A loop that has made its own wrapper gets sites only if it asks for them.
+        """
+        check_size(size)
+        group, params = process_group_of(settings.get("group")), self._params()
+        found = []
+        if group is not None and settings.get("site") is None and not any(map(is_sharded, params)):
+            found = wrappers_of(params, dist.get_process_group_ranks(group))
+        if found and all(map(is_plain, found)):
+            # thinwire's own wrapper has formed its site already.
+            formed = any(inside_of(each) is not None for each in found)
+            if size is not None or formed or accelerator_of(self.inner)[0] is not None:
+                self._names_machines = False
+                return with_sites(settings, size)
+        if size not in (None, 1):
+            raise ConfigError(
+                f"{ARGUMENT}={size} needs a process group, no site=, and a model that is wrapped "
+                "in DistributedDataParallel over all its ranks before attach() is called"
+            )
+        self._names_machines = self._names_machines and size is None
+        return settings
+
     def _meet_trainer(self, reorder: bool, follow: bool) -> None:
         """Finds the Accelerator and the DDP wrappers of this optimizer, if it has any."""
         accelerator, number = accelerator_of(self.inner)
@@ -100,6 +130,8 @@ class Attached(LocalSGD):
             self._hooks.append(self.inner.register_state_dict_post_hook(self._mark))
         for wrapper in wrappers:
             self._take_place_of(wrapper)
+        if wrappers:
+            self.average_beside(wrappers)
         if self._in_users_loop and wrappers and self.worker.members.is_first:
             _name_unwrapped(self, wrappers)
         if len(across) > 1:
@@ -107,12 +139,17 @@ class Attached(LocalSGD):
             self._hooks.append(later)
             finalize(self, later.remove)
 
+    def average_beside(self, wrappers: Sequence[nn.Module]) -> None:
+        """Averages in this rank's machine the gradients of parameters outside these wrappers."""
+        if (site := self.worker.site).formed:
+            self._hooks += average_others((p for _, p in self.worker.named), wrappers, site)
+
     def _params(self) -> list[Tensor]:
         return [p for held in self.inner.param_groups for p in held["params"]]
 
     def _take_place_of(self, wrapper: nn.Module) -> None:
         """Stops a DDP wrapper from sending gradients between workers."""
-        self._undo.enter_context(in_place_of(wrapper, ref(self)))
+        self._undo.enter_context(in_place_of(wrapper, ref(self), self.worker.site))
         if not self._wrappers and self.worker.members.fixed:
             self.runner.on_begin.append(self._tell_joined_ranks)
         self._wrappers.append(ref(wrapper))
@@ -132,6 +169,14 @@ class Attached(LocalSGD):
         finally:
             self._idle = False
         self._agreed.stepped()
+
+    def follow_step(self, receive: Callable[[Attached], None]) -> None:
+        """Counts a step that other ranks of this site have taken; `receive` gets their weights."""
+        for call in self.before_step:
+            call()
+        self.runner.notice_changes()
+        receive(self)
+        self._step_done()
 
     def compare_with(self, hooks: Sequence[Any]) -> None:
         """Makes `stats` compare with a DDP that has these communication hooks."""
@@ -217,10 +262,18 @@ class Attached(LocalSGD):
                 self._first_step = False
                 for wrapper in filter(None, (each() for each in self._wrappers)):
                     self.compare_with(comm_hooks(wrapper))
-            self.runner.local_step_done()
-            self._agreed.stepped()
-            for call in self.after_step:
-                call()
+            for wrapper in filter(None, (each() for each in self._wrappers)):
+                if (joining := site_join_of(wrapper)) is not None:
+                    joining.stepped(self)
+                elif (inside := inside_of(wrapper)) is not None:
+                    inside.stepped()
+            self._step_done()
+
+    def _step_done(self) -> None:
+        self.runner.local_step_done()
+        self._agreed.stepped()
+        for call in self.after_step:
+            call()
 
 
 class PluggedIn(Attached):
@@ -305,6 +358,7 @@ def attach(
     *,
     reorder: bool = True,
     follow: bool = True,
+    ranks_per_worker: int | None = None,
     **settings: Any,
 ) -> Attached:
     """Counts an optimizer's steps as local steps, and runs a round after every H of them.
@@ -320,6 +374,8 @@ def attach(
             training data in an order of its own, and has its own seed for dropout; see `own_order`.
         follow: there, whether the prepared schedulers skip the steps that the run has taken without
             this worker. End your loop by `position`.
+        ranks_per_worker: how many ranks are one worker, with DDP among them; the model must be
+            wrapped before this call. With Accelerate by default those of a machine, else 1.
         settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...
 
     Returns:
@@ -337,4 +393,5 @@ def attach(
         >>> rounds.round
         2
     """
-    return Attached(model_or_params, optimizer, reorder=reorder, follow=follow, **settings)
+    own: dict[str, Any] = {"reorder": reorder, "follow": follow, ARGUMENT: ranks_per_worker}
+    return Attached(model_or_params, optimizer, **own, **settings)

@@ -105,7 +105,9 @@ def broadcast_differing(module: nn.Module) -> None:
         share_start([(name, t) for name, t in named if name not in ignored], None, Stats())
 
 
-def share_start(named: Named, group: Ranks, stats: Stats, loaded: int = 0) -> str:
+def share_start(
+    named: Named, group: Ranks, stats: Stats, loaded: int = 0, own: Any = None
+) -> tuple[str, list[Any]]:
     """Gives all ranks of a group those of rank 0's tensors that differ on any of them.
 
     It has connections of its own, so that it is encrypted as the rounds are. And a rank that runs
@@ -116,9 +118,10 @@ def share_start(named: Named, group: Ranks, stats: Stats, loaded: int = 0) -> st
         group: as `LocalSGD` takes it.
         stats: counts the bytes.
         loaded: how many optimizers of these tensors have loaded a checkpoint.
+        own: what this rank tells all others meanwhile, as JSON.
 
     Returns:
-        A new name, the same on all ranks.
+        A new name, the same on all ranks, and what each rank has told.
 
     Raises:
         ConfigError: the ranks have different tensors, or only some have loaded; on every rank.
@@ -133,17 +136,17 @@ def share_start(named: Named, group: Ranks, stats: Stats, loaded: int = 0) -> st
     if transport is None:
         raise ConfigError(ON_SEAT)
     plain = [(name, t) for name, t in named if not is_quantized(t) and not t.is_meta]
-    shared = _share(plain, loaded, transport.rank, transport.size)
+    shared = _share(plain, {"loaded": loaded, "told": own}, transport.rank, transport.size)
     return run_coroutine(shared, transport, stats)
 
 
-def _share(named: Named, loaded: int, rank: int, N: int) -> CommCoroutine[str]:
-    own = {"tensors": summed(named), "loaded": loaded}
+def _share(named: Named, info: Info, rank: int, N: int) -> CommCoroutine[tuple[str, list[Any]]]:
+    own = {"tensors": summed(named), **info}
     verdict = yield from decide(own, strict(_judge_start), Address(0, 0, rank), N, HELLO_BOUND)
     if "error" in verdict:
         raise ConfigError(verdict["error"])
     yield from adopt_all([local(named[number][1]) for number in verdict["apart"]], 0, rank, N)
-    return str(verdict["name"])
+    return str(verdict["name"]), verdict["told"]
 
 
 def _judge_start(infos: list[Info]) -> Info:
@@ -159,4 +162,5 @@ def _judge_start(infos: list[Info]) -> Info:
             return {"error": f"{both}. {SAME_FILE}"}
     sums = zip(*([t[-1] for t in info["tensors"]] for info in infos), strict=True)
     apart = [number for number, each in enumerate(sums) if len(set(each)) > 1]
-    return {"apart": apart, "name": os.urandom(8).hex()}
+    told = [info.get("told") for info in infos]
+    return {"apart": apart, "name": os.urandom(8).hex(), "told": told}

@@ -1,7 +1,7 @@
 """Rounds in Hugging Face's `Trainer`: `Trainer(..., callbacks=[ThinwireCallback(**preset)])`.
 
 Under `torchrun` the trainer wraps the model in DistributedDataParallel by itself. `attach` stops
-that wrapper from sending gradients between workers.
+that wrapper from sending gradients between workers; each machine is one.
 
 Between two rounds each rank's parameters hold local steps of its own. But the trainer and other
 callbacks evaluate and save the model that all ranks agree on: each rank has it already, so this
@@ -69,7 +69,8 @@ class ThinwireCallback:
             order of its own, and has its own seed for dropout; see `thinwire.own_order`.
         follow: there, whether it skips the steps that the run has taken without it, so that it has
             the others' learning rate and ends with them.
-        settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...
+        settings: as `LocalSGD` takes them: a preset, `group`, `late`, ...; and `ranks_per_worker`,
+            how many ranks are one worker, with DDP among them: by default those of a machine.
 
     Attributes:
         rounds: what `thinwire.attach` returned, from the beginning of training on.

@@ -112,7 +112,8 @@ def what_remains(trainer: Any, rounds: Attached) -> list[str]:
     # thinwire's own wrapper sends only what differs.
     wrapped = isinstance(trainer.model_wrapped, nn.parallel.DistributedDataParallel)
     wrapped = wrapped and not hasattr(type(trainer.model_wrapped), KEEPS_GRADIENTS)
-    if wrapped and rounds.worker.site.size == 1 and broadcasts(trainer.accelerator.ddp_handler):
+    own_site = rounds.worker.site.size > 1 and not rounds.worker.site.formed
+    if wrapped and not own_site and broadcasts(trainer.accelerator.ddp_handler):
         found.append(
             "the trainer has sent rank 0's whole model to all ranks. To send only what differs, "
             "pass ThinwireCallback to Trainer(callbacks=[...]), and use torch 2.6 or newer"

@@ -14,7 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
+from thinwire.base import flat
 from thinwire.optimizer import LocalSGD
+from thinwire.replica.site import local
 
 
 def agreed_tensors(all_rounds: Iterable[LocalSGD]) -> dict[int, Tensor]:
@@ -24,10 +26,13 @@ def agreed_tensors(all_rounds: Iterable[LocalSGD]) -> dict[int, Tensor]:
     """
     found = {}
     for rounds in all_rounds:
-        pieces = rounds.worker.site.pieces(rounds.worker.named)
-        parts = torch.split(rounds.worker.agreed, [p.numel() for p in pieces])
-        for p, part in zip(pieces, parts, strict=True):
-            found[id(p)] = part.view(p.shape).to(p.device, p.dtype)
+        worker = rounds.worker
+        for (_, p), part in zip(
+            worker.named, flat.pieces(worker.agreed, worker.params), strict=True
+        ):
+            # In a machine the anchor has only this rank's rows.
+            whole = worker.copies.of(p)
+            found[id(p)] = (part if whole is None else whole).to(p.device, p.dtype)
     return found
 
 
@@ -35,8 +40,8 @@ def leave_agreed(rounds: LocalSGD) -> None:
     """Writes the agreed parameters into the model for good, after training was interrupted."""
     agreed = agreed_tensors([rounds])
     with torch.no_grad():
-        for p in rounds.worker.site.pieces(rounds.worker.named):
-            p.copy_(agreed[id(p)])
+        for _, p in rounds.worker.named:
+            local(p).copy_(agreed[id(p)])
 
 
 class AgreedView:

@@ -14,7 +14,13 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 from thinwire.errors import ConfigError
-from thinwire.internals.lightning import SYNC_MODULE, backend_and_timeout, check_sync_module
+from thinwire.internals.lightning import (
+    SYNC_MODULE,
+    backend_and_timeout,
+    check_sync_module,
+    ddp_arguments,
+)
+from thinwire.replica.site import Site
 from thinwire.runtime.group import Group
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.follow import follower_of
@@ -31,6 +37,8 @@ from thinwire.trainers.lightning.stop import Stop
 from thinwire.trainers.order import reorder, reseed, share_of
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.rank_state import own_folder, state_of
+from thinwire.trainers.site_ddp import SIGNATURE, SiteDDP
+from thinwire.trainers.sites import ARGUMENT, with_sites
 from thinwire.trainers.start import broadcast_differing, check_same_steps, with_other_parameters
 from thinwire.transport.groups import init_process_group
 from thinwire.transport.waits import waiting
@@ -46,7 +54,9 @@ same base as that class, a `DDPStrategy` can become a `ThinwireStrategy` in plac
 
 
 class Strategy(_DDPStrategy):  # type: ignore[misc]
-    """Makes a `Trainer` take H local steps between compressed rounds; the model stays unwrapped.
+    """Makes a `Trainer` take H local steps between compressed rounds.
+
+    With several machines the ranks of each are one worker, with DDP among them.
 
     Validation, tests and checkpoints use the model that all ranks agree on, without a round for
     that. Each rank's own state is in a file beside the checkpoint, `FILE.thinwire-RANK`, and is
@@ -58,7 +68,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             order of its own, and has its own seed for dropout; see `thinwire.own_order`.
         follow: there, whether it skips the steps that the run has taken without it, so that it has
             the others' learning rate and ends with them.
-        settings: as for `LocalSGD`: a preset, `group`, `late`, ...
+        settings: as for `LocalSGD`: a preset, `group`, `late`, ...; `ranks_per_worker`, for workers
+            of so many ranks in place of machines; and DDP's arguments, such as `static_graph`.
 
     Attributes:
         rounds: for each optimizer of the last fit, the object that `thinwire.attach` returned, with
@@ -72,6 +83,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     strategy_name = "thinwire"
     package = "lightning.pytorch"
+    model: Any
 
     def __init__(
         self,
@@ -81,14 +93,19 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         follow: bool = True,
         **settings: Any,
     ) -> None:
-        super().__init__(process_group_backend=process_group_backend)
+        # A module need not use all its parameters in a step, as on a single machine.
+        of_ddp = {"find_unused_parameters": not settings.get("static_graph")}
+        of_ddp |= {n: settings.pop(n) for n in list(settings) if n in SIGNATURE.parameters}
+        super().__init__(process_group_backend=process_group_backend, **of_ddp)
         self.configure_rounds(settings, reorder, follow)
 
     def configure_rounds(
         self, settings: dict[str, Any], reorder: bool = True, follow: bool = True
     ) -> None:
         """Sets all that this class adds to a `DDPStrategy`."""
-        self._settings, self._reorders, self._follows = settings, reorder, follow
+        self._settings, self._reorders, self._follows = dict(settings), reorder, follow
+        self._size: int | None = self._settings.pop(ARGUMENT, None)
+        self._of_fit = self._settings
         self._share = share_of(settings.get("group"))
         self._pace: Pace | None = None
         self._folders = ExitStack()
@@ -107,7 +124,11 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         """Registers nothing: this strategy needs settings, so a name cannot select it."""
 
     def configure_ddp(self) -> None:
-        """Does nothing: the model stays unwrapped, and no gradients are sent."""
+        """Wraps the model in DDP over this rank's machine; a worker of one rank needs none."""
+        self._of_fit = with_sites(self._settings, self._size)
+        if isinstance(site := self._of_fit.get("site"), Site):
+            self.model = SiteDDP(self.model, site, ddp_arguments(self))
+            self.model.prepare()
 
     def setup_distributed(self) -> None:
         """Makes the process group; workers that torchrun restarted do not wait for dead ones."""
@@ -153,7 +174,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         for optimizer in self.optimizers:
             module = self.lightning_module
             given = with_other_parameters(module, optimizer) if whole else params_of(optimizer)
-            self.rounds.append(PluggedIn(given, optimizer, **self._settings))
+            self.rounds.append(PluggedIn(given, optimizer, ranks_per_worker=1, **self._of_fit))
+            self.rounds[-1].average_beside([self.model])
             self.rounds[-1].traffic.way_out = FEWER_WAITS
             check_trainer(self.rounds[-1])
         callback = importlib.import_module(f"{self.package}.callbacks").Callback
