@@ -43,7 +43,8 @@ class Part:
     @property
     def target(self) -> str:
         """The function that its processes run."""
-        return f"thinwire_cli.gpu.{'speed' if self.name == 'speed' else 'parts'}:{self.name}"
+        file = self.name if self.name in ("speed", "script") else "parts"
+        return f"thinwire_cli.gpu.{file}:{self.name}"
 
 
 PARTS = (
@@ -53,6 +54,7 @@ PARTS = (
     Part("presets", "Every preset: bit-identical to the host", 90),
     Part("mixed", "A rank on the device and one on the host", 60, 2),
     Part("nccl", "Two cards by NCCL", 60, 2),
+    Part("script", "A script for DDP under thinwire run, over NCCL, and its resume", 180),
     Part("rounds", "Rounds of 100 million parameters, two workers on one card", 150, 2),
     Part("speed", "Speed, compared with a copy and with plain torch", 120),
     Part("long_vectors", "More than 2^31 entries", 90),
