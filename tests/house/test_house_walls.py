@@ -29,7 +29,7 @@ LIVE = (
     "base.network", "elastic.address",
     "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "bucket.driver",
     "transport.work", "transport.groups", "transport.places", "transport.waits",
-    "transport.process_group", "transport.board", "transport.lines", "base.network",
+    "transport.process_group", "transport.board", "transport.lanes", "transport.lines", "base.network",
     "transport.emulated",
     "process.group", "ddp.ending", "ddp.prefix",
     "runtime.clock",
