@@ -197,8 +197,10 @@ def _examined(
     except ConfigError as error:
         return (None if rank else {"ok": False, "ranks": N, "problem": str(error)}), shown
     site, place = divmod(rank, mesh.gpus)
-    inside = _reach(store, f"site {site}", place, mesh.gpus)
-    between = _reach(store, f"part {place}", site, mesh.sites)
+    # With several machines each is a site, and Gloo uses the address that was tested.
+    address = None if lines is None else lines["machines"][site]["address"]
+    inside = _reach(store, f"site {site}", place, mesh.gpus, address)
+    between = _reach(store, f"part {place}", site, mesh.sites, address)
     reached = _gathered(store, "reach", rank, range(N), [inside, between])
     if rank:
         return None, shown
@@ -219,10 +221,7 @@ def _examined(
 
 
 def _lines(store: Store, rank: int, names: Sequence[str]) -> dict[str, Any] | None:
-    """Returns the lines between machines, which the first rank of each tests; None for one machine.
-
-    Afterwards Gloo uses the interface that was tested, where the user has named none.
-    """
+    """Returns the lines between machines, which the first rank of each tests; None for one."""
     firsts = [names.index(name) for name in dict.fromkeys(names)]
     if len(firsts) == 1:
         return None
@@ -235,9 +234,6 @@ def _lines(store: Store, rank: int, names: Sequence[str]) -> dict[str, Any] | No
         found = examined_lines(gather, firsts.index(rank), os.environ["MASTER_ADDR"])
     own = None if rank else found
     lines: dict[str, Any] = _gathered(store, "lines", rank, range(len(names)), own)[0]
-    machine = lines["machines"][firsts.index(names.index(names[rank]))]
-    if machine["interface"] and not machine["shadowed_by"]:
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", machine["interface"])
     return lines
 
 
@@ -273,13 +269,18 @@ def _gathered(
     return [read(f"{name}/{each}") for each in ranks]
 
 
-def _reach(store: Store, name: str, rank: int, size: int) -> dict[str, Any]:
+def _reach(
+    store: Store, name: str, rank: int, size: int, address: str | None = None
+) -> dict[str, Any]:
     """Returns how long ranks take to sum a number, or why they cannot: each talks to each."""
     import torch
     from torch.distributed.distributed_c10d import PrefixStore, ProcessGroupGloo
 
+    from thinwire.internals.torch import new_gloo_options
+
     try:
-        group: Any = ProcessGroupGloo(PrefixStore(name, store), rank, size, PATIENCE)
+        options: Any = new_gloo_options(PATIENCE, hostname=address) if address else PATIENCE
+        group: Any = ProcessGroupGloo(PrefixStore(name, store), rank, size, options)
         took = []
         for _ in range(TURNS + 1):
             began = time.perf_counter()

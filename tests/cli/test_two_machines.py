@@ -200,6 +200,19 @@ def test_the_doctors_commands_train_over_ipv6_alone(machines) -> None:
         assert (result.code, "50 rounds" in result.text) == (0, True), result.text[-3000:]
 
 
+@pytest.mark.network
+@pytest.mark.exhaustive
+def test_under_torchrun_the_doctor_needs_no_variable(machines) -> None:
+    doctor = "-m thinwire_cli doctor"
+    started = [
+        machines.start(name, command[command.index("torchrun") :].replace("train.py", doctor))
+        for name, command in zip(ADDRESSES, commands("torchrun"), strict=True)
+    ]
+    results = [ended(process) for process in started]
+    assert [result.code for result in results] == [0, 0], results
+    assert "between sites ok" in results[0].text
+
+
 ELASTIC = """
 import sys, torch, thinwire as tw
 from thinwire.elastic import Lighthouse, Quorum
@@ -236,6 +249,14 @@ def test_a_machine_that_can_only_call_is_told_from_one_that_can_be_called(machin
         assert result.code == 1
         assert "attic cannot connect to cellar at 192.168.7.2" in result.text
         assert "though cellar can connect to attic" in result.text
+
+
+@pytest.mark.network
+def test_a_name_that_means_loopback_on_the_first_machine_is_pointed_out(machines) -> None:
+    process = machines.start("attic", "thinwire doctor --node-rank 0 --master-addr attic")
+    assert process.stdout is not None
+    process.stdout.readline()
+    assert "the name attic means 127.0.1.1, which is loopback" in process.stdout.readline()
 
 
 @pytest.mark.network

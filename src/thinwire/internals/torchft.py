@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from thinwire.internals import Library
-from thinwire.internals.torch import TORCH
+from thinwire.internals.torch import TORCH, new_gloo_options
 
 TORCHFT = Library("torchft", "0.2.0")
 
@@ -38,14 +38,14 @@ def gloo_at(address: str | None, timeout: Any) -> Any:
     if not hasattr(group, "_create_pg"):
         TORCHFT.warn("ProcessGroupGloo._create_pg", "workers may need GLOO_SOCKET_IFNAME")
         return group
-    purpose, gloo = "choose the address of an elastic worker", dist.ProcessGroupGloo
+    purpose = "choose the address of an elastic worker"
 
     def create(store: Any, rank: int, size: int) -> Any:
-        options = TORCH.need(gloo, "_Options", purpose)()
-        options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
         made, kind = dist.ProcessGroup(store, rank, size), dist.ProcessGroup.BackendType.GLOO
         TORCH.need(made, "_set_default_backend", purpose)(kind)
-        engine = gloo(store, rank, size, options)
+        engine = dist.ProcessGroupGloo(
+            store, rank, size, new_gloo_options(timeout, hostname=address)
+        )
         TORCH.need(made, "_register_backend", purpose)(torch.device("cpu"), kind, engine)
         return made
 
