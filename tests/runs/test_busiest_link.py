@@ -15,7 +15,7 @@ from thinwire.replica.membership import Membership
 from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Site
 from thinwire.replica.summary import expected_bytes
-from thinwire.transport import Alone, CommStep, Send
+from thinwire.transport import Alone, CommStep, Recv, Send
 from thinwire.wire.frame import HEADER, Address, Kind, seal
 
 D, H = 20_000, 4
@@ -98,6 +98,16 @@ def test_a_machine_s_link_leaves_out_what_stays_and_adds_the_other_ranks() -> No
     stats.count_round(1000, 4, 8)
     assert (stats.link, stats.ddp_link, stats.sent.total()) == (5600, 4000 * 13, 3000)
     assert "The link of this machine's 2 ranks carried 9.29 times fewer" in repr(stats)
+
+
+def test_a_start_counts_only_the_frames_that_left_the_machine() -> None:
+    start, stats, frame = Stats(), Stats(), seal(Kind.VECTOR, Address(0, 0, 0), bytes(100 - HEADER))
+    step = CommStep((Send(2, frame, 100),), (Recv(0, 100),))
+    start.asked(step, 1)
+    start.answered(step, [frame], 1)
+    start.leave_out((0, 1))
+    stats.add_start(start)
+    assert (stats.crossed(), stats.received.total()) == ([100, 0, 0], 100)
 
 
 def test_on_one_machine_each_rank_has_a_link_of_its_own() -> None:

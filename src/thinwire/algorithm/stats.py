@@ -25,7 +25,7 @@ UP = (
 )
 DOWN = (Kind.REPLY.name, Kind.MEAN.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
 LOST = "LOST"
-NOT_SUMS = ("shares", "held", "witness", "shared", "_others", "_d", "_N", "_model")
+NOT_SUMS = ("shares", "held", "witness", "shared", "_others", "_by_rank", "_d", "_N", "_model")
 PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}
 
 
@@ -77,6 +77,7 @@ class Stats:
         self.received: Counter[str] = Counter()
         self.stayed: Counter[str] = Counter()
         self.shared, self._others = SharedLink(), [0, 0, 0]
+        self._by_rank: Counter[tuple[str, int]] = Counter()
         self.reduced = 0
         self.lost = 0
         self.repairs = 0
@@ -112,18 +113,28 @@ class Stats:
                 None for all on it, 0 if the collective reaches no other machine.
         """
         self.program += size
-        self._count_once("program", size, self.shared.ranks if sharing is None else sharing)
+        sharing = self.shared.ranks if sharing is None else sharing
+        if sharing != 1:
+            self.stayed["program"] += size - (size // sharing if sharing else 0)
 
     def add_start(self, start: Stats) -> None:
-        """Adds the frames of a broadcast among all ranks, from before these counters were made."""
+        """Adds the frames that the worker has exchanged before these counters were made."""
         self.sent.update(start.sent)
         self.received.update(start.received)
-        self._count_once("sent", start.sent.total(), self.shared.ranks)
-        self._count_once("received", start.received.total(), self.shared.ranks)
+        self.stayed.update(start.stayed)
 
-    def _count_once(self, way: str, size: int, sharing: int) -> None:
-        if sharing != 1:
-            self.stayed[way] += size - (size // sharing if sharing else 0)
+    def leave_out(self, near: Sequence[int]) -> None:
+        """Takes the frames so far from and to these ranks off the link: they share this machine."""
+        for (way, rank), size in self._by_rank.items():
+            if rank in near:
+                self.stayed[way] += size
+        self._by_rank.clear()
+
+    def _count_way(self, way: str, rank: int, size: int) -> None:
+        if rank in self.shared.near:
+            self.stayed[way] += size
+        else:
+            self._by_rank[way, rank] += size
 
     def crossed(self) -> list[int]:
         """Returns what this rank has put on the link: bytes sent, received, and the program's."""
@@ -195,8 +206,7 @@ class Stats:
         for post in ask.sends:
             if post.to != rank:
                 self.sent[category_of(post.frame)] += len(post.frame)
-                if post.to in self.shared.near:
-                    self.stayed["sent"] += len(post.frame)
+                self._count_way("sent", post.to, len(post.frame))
 
     def answered(self, ask: GroupOp, answer: CommResult, rank: int) -> None:
         """Counts what the answer to a request brings."""
@@ -205,8 +215,7 @@ class Stats:
             for take, frame, kind in zip(ask.recvs, answer, kinds, strict=True):
                 if take.source != rank:
                     self.received[kind] += len(frame)
-                    if take.source in self.shared.near:
-                        self.stayed["received"] += len(frame)
+                    self._count_way("received", take.source, len(frame))
                 if self.witness is not None:
                     self.witness(frame, False)
             self.lost += kinds.count(LOST)

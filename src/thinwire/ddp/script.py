@@ -25,13 +25,15 @@ from thinwire.ddp.rounds import Rounds
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.torch import before_destroy, never_compiled
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
+from thinwire.replica.machines import numbered
 from thinwire.replica.parameters import Part
+from thinwire.replica.shared_link import near_of
 from thinwire.replica.site import Site, is_sharded
 from thinwire.replica.writes import Writes
 from thinwire.runtime.group import Group
 from thinwire.trainers.attach import innermost
 from thinwire.trainers.evaluation import Evaluation
-from thinwire.trainers.sites import ARGUMENT, description, with_sites
+from thinwire.trainers.sites import ARGUMENT, description, process_group_of, with_sites
 from thinwire.trainers.start import share_start
 from thinwire.trainers.wrapper import site_join_of, tell_joined_ranks
 
@@ -180,6 +182,9 @@ class Script:
                 shared if sends_start else [], group, wrapped.start, loaded, description(size)
             )
             wrapped.options = with_sites(options, size, described)
+            if (everyone := process_group_of(group)) is not None:
+                machines = numbered([machine for machine, _ in described])
+                wrapped.start.leave_out(near_of(machines, everyone.rank()))
         self.wrapped.append(wrapped)
         self._unrelated.clear()
         return wrapped

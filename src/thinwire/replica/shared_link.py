@@ -33,9 +33,20 @@ def link_of(members: Membership, replica: float) -> SharedLink:
         return SharedLink()
     if not machines:
         return SharedLink((), members.site.size, replica)
-    near = tuple(other for other, machine in enumerate(machines) if machine == machines[rank])
+    near = near_of(machines, rank)
     ring = (rank + 1) % N not in near, (rank - 1) % N not in near
-    return SharedLink(near if len(near) > 1 else (), members.site.size, replica, N, ring)
+    return SharedLink(near, members.site.size, replica, N, ring)
+
+
+def near_of(machines: Sequence[int], rank: int) -> tuple[int, ...]:
+    """Returns the ranks that share a link with this one, itself included; () if none does.
+
+    Example:
+        >>> near_of((0, 1, 0), 2), near_of((0, 1, 0), 1), near_of((0, 0), 0)
+        ((0, 2), (), ())
+    """
+    near = tuple(other for other, machine in enumerate(machines) if machine == machines[rank])
+    return near if 1 < len(near) < len(machines) else ()
 
 
 def of_machine(members: Membership, stats: Stats, round: int) -> CommCoroutine[list[int]]:
