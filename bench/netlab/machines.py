@@ -16,17 +16,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROWS, WIDTH, CLASSES = 128, 512, 16
-LAYOUTS = {
-    "2 hosts of 1 rank": (1, []),
-    "2 hosts of 4 ranks": (4, []),
-    "2 hosts of 4 ranks, `--ranks-per-worker 1`": (4, ["--ranks-per-worker", "1"]),
-}
+ROWS, CLASSES = 128, 16
+LAYOUTS = {"2 hosts of 1 rank": 1, "2 hosts of 4 ranks": 4}
 UNITS = {"B": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9}
 
 
-def train(file: Path, steps: int) -> None:
-    """Teaches a network of 0.6 M parameters the classes of a random one; rank 0 scores it."""
+def train(file: Path, steps: int, width: int) -> None:
+    """Teaches an MLP the classes of a random one; rank 0 scores it."""
     import torch
     import torch.distributed as dist
     from torch import nn
@@ -35,8 +31,8 @@ def train(file: Path, steps: int) -> None:
     rank, N = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     teacher = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, CLASSES, bias=False))
-    hidden = [layer for _ in range(2) for layer in (nn.Linear(WIDTH, WIDTH), nn.ReLU())]
-    net = nn.Sequential(nn.Linear(64, WIDTH), nn.ReLU(), *hidden, nn.Linear(WIDTH, CLASSES))
+    hidden = [layer for _ in range(2) for layer in (nn.Linear(width, width), nn.ReLU())]
+    net = nn.Sequential(nn.Linear(64, width), nn.ReLU(), *hidden, nn.Linear(width, CLASSES))
     model = nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
@@ -73,17 +69,25 @@ def main() -> None:
     from lab import Lab
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--steps", type=int, default=240)
-    steps = parser.parse_args().steps
+    parser.add_argument("--steps", type=int, default=160)
+    parser.add_argument("--width", type=int, default=1024, help="of the hidden layers")
+    asked = parser.parse_args()
     jobs.compile_kernels()
     print("| layout | link, MB | times the first | log, MB | log / link | loss |")
     print("|---" * 6 + "|")
     first = None
-    for name, (each, options) in LAYOUTS.items():
+    for name, each in LAYOUTS.items():
         with tempfile.TemporaryDirectory() as folder, Lab(2, None) as lab:
             loss, log = Path(folder, "loss"), Path(folder, "log")
-            script = [sys.executable, __file__, "--train", str(loss), str(steps)]
-            command = ["-m", "thinwire_cli", "run", *options, *script]
+            script = [
+                sys.executable,
+                __file__,
+                "--train",
+                str(loss),
+                f"{asked.steps}",
+                f"{asked.width}",
+            ]
+            command = ["-m", "thinwire_cli", "run", *script]
             try:
                 traffic = lab.job(command, {}, torchrun=False, log=log, each=each)
             except jobs.JobFailed:
@@ -100,6 +104,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--train"] and "RANK" in os.environ:
-        train(Path(sys.argv[2]), int(sys.argv[3]))
+        train(Path(sys.argv[2]), *map(int, sys.argv[3:]))
     else:
         main()

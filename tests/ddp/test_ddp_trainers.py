@@ -17,7 +17,9 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(scope="module", params=["ddp", "run", "machines"])
+@pytest.fixture(
+    scope="module", params=["ddp", "run", pytest.param("machines", marks=pytest.mark.exhaustive)]
+)
 def ran(request, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, list[dict[str, Any]]]:
     folder = tmp_path_factory.mktemp(request.param)
     if request.param == "machines":

@@ -77,9 +77,11 @@ def cell(row: str) -> Callable[[Any], Any]:
     ways = [pytest.param(*pair, id=pair[0]) for pair in zip(WAYS, promises, strict=True)]
     # Machines have that engine, too, so CI needs little of it alone.
     rare = [] if row == "the default preset" else [pytest.mark.exhaustive]
+    # Trainers take seconds to start, and two of their rows cover the path of a machine.
+    long = row.startswith(("their best", "Trainer and", "Accelerate with", "a second"))
     ways += [
         pytest.param(variant(1), promises[0], id="another engine", marks=rare),
-        pytest.param(variant(2), promises[0], id="machines"),
+        pytest.param(variant(2), promises[0], id="machines", marks=rare if long else []),
     ]
     cases = pytest.mark.parametrize(("way", "promise"), ways)
     return lambda test: pytest.mark.network(cases(test))

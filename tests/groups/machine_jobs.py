@@ -173,3 +173,28 @@ def resumes(me: Me, before: Any, after: Any, one_file: bool, **settings: Any) ->
     saved, round = values(model.state_dict().values()), model.rounds[0].round
     own = values(model.parameters()) if after is None else None
     return {"began": (began, moments, round), "saved": saved, "own": own, "exact": saved == whole}
+
+
+def finishes_with_loaded_weights(me: Me, loads: int) -> dict[str, Any]:
+    model, optimizer = wrapped(me)
+    train(model, optimizer, range(3))
+    if me.process < loads:
+        model.module.load_state_dict(net(7).state_dict())
+    before = model.rounds[0].stats.sent.total()
+    model.finish()
+    return {"end": values(model.parameters()), "sent": model.rounds[0].stats.sent.total() - before}
+
+
+def attaches(me: Me) -> dict[str, Any]:
+    """A loop of its own, whose optimizer also steps a weight outside the wrapper."""
+    me.group()
+    raw, scale = net(), nn.Linear(2, 2)
+    model = nn.parallel.DistributedDataParallel(raw)
+    both = nn.Sequential(raw, scale)
+    optimizer = torch.optim.Adam(both.parameters(), lr=0.01)
+    rounds = tw.attach(both, optimizer, ranks_per_worker=2, **tw.qsparse_local_sgd(H=H))
+    train(nn.Sequential(model, scale), optimizer, range(3))
+    later = nn.parallel.DistributedDataParallel(raw, init_sync=False)
+    train(nn.Sequential(later, scale), optimizer, range(3, 5))
+    state = values(both.state_dict().values())
+    return {"own": values(both.parameters()), "saved": state, "N": rounds.worker.members.N}

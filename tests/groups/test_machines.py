@@ -135,6 +135,23 @@ def test_a_size_that_makes_no_equal_workers_is_refused(size: int) -> None:
 
 
 @network
+@pytest.mark.parametrize("loads", [1, 2, 4])
+def test_training_ends_with_the_weights_that_the_first_ranks_have_loaded(run, loads: int) -> None:
+    for each in run.values(jobs.finishes_with_loaded_weights, loads=loads):
+        assert each["end"] == values(net(7).parameters())
+        # Weights that all ranks have are not sent; a rank's part of them has 1,220 bytes.
+        assert loads < 4 or each["sent"] < 1000
+
+
+@network
+def test_attach_forms_sites_in_a_loop_that_asks_for_them(run) -> None:
+    first, second = run.values(jobs.attaches)
+    assert first["saved"] == second["saved"]
+    assert first["own"] != second["own"]
+    assert first["N"] == 2
+
+
+@network
 def test_localsgd_logs_the_line_to_change(run) -> None:
     run.values(jobs.uses_localsgd)
     assert "4 workers run on 2 machines" in run.logs[0]
@@ -143,7 +160,9 @@ def test_localsgd_logs_the_line_to_change(run) -> None:
 
 
 @network
-@pytest.mark.parametrize("preset", ["qsparse_local_sgd", "diloco"])
+@pytest.mark.parametrize(
+    "preset", [pytest.param("qsparse_local_sgd", marks=pytest.mark.exhaustive), "diloco"]
+)
 @pytest.mark.parametrize(
     ("before", "after", "one_file"),
     [(None, None, False), (None, None, True), (1, None, False), (1, None, True), (None, 1, True)],

@@ -31,6 +31,7 @@ from thinwire.replica.membership import ON_SEAT, Membership, Seat
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
 from thinwire.replica.shared_link import add_up
+from thinwire.replica.site import Site
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import compare_at_times, compare_copies
 from thinwire.runtime.finish import take_written
@@ -85,7 +86,9 @@ class ProcessGroup(Group):
         with nullcontext() if across is None else LINES.starting(dist.get_rank()):
             if across is not None:
                 post_machine()
-                look = check_places(across, within)
+                if not (isinstance(site, Site) and site.formed):
+                    # Else all ranks have divided themselves by one rule.
+                    look = check_places(across, within)
             members.transport = transport = transport_of(ranks, deadline.hard, look)
         if isinstance(ranks, Seat):
             members.rank, members.N = ranks.rank, ranks.N

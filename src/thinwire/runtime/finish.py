@@ -10,13 +10,15 @@ from dataclasses import replace
 
 from thinwire.base import flat, piecewise
 from thinwire.errors import ConfigError, NonFiniteError
-from thinwire.exchange.chain import broadcast
+from thinwire.exchange.chain import adopt_all, broadcast
 from thinwire.exchange.consensus import Info, strict
 from thinwire.replica.membership import Place
+from thinwire.replica.site import is_sharded, local
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import checksum_of, decide_together, mean_of
 from thinwire.transport import CommCoroutine
+from thinwire.transport.base import at_site
 from thinwire.wire.frame import BUFFER_PART
 
 
@@ -28,7 +30,9 @@ def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[b
         written: whether its program has put other weights into the model since the last step.
         place: its place among the workers that end together.
     """
-    info = {"written": written, "sum": checksum_of(worker.params, worker.device)}
+    # Whole tensors: ranks of a site that hold the same weights then have the same sum.
+    held = [local(p) for _, p in worker.named]
+    info = {"written": written, "sum": checksum_of(held, worker.device)}
     verdict = yield from decide_together(worker, info, strict(judge), worker.round, place=place)
     way = verdict["way"]
     if way == "round":
@@ -42,6 +46,10 @@ def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[b
             "some ranks have put other weights into the model since the last step, but rank 0 has "
             "not: load the same checkpoint on all ranks, or on none"
         )
+    if way == "first" and place.rank == 0 and (site := worker.site).size > 1:
+        # The site's other ranks send their rows, but may not have loaded these weights.
+        whole = [p for _, p in worker.named if not is_sharded(p)]
+        yield from at_site(adopt_all(whole, worker.members.site_run, site.rank, site.size))
     if way != "same":
         yield from _check_finite(worker, way == "mean" or place.rank == 0, place)
     shared = yield from worker.shared.at_finish(

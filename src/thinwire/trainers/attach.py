@@ -308,7 +308,12 @@ def _wrapped_later(rounds: ref[Attached], holder: nn.Module, name: str, module: 
     if not isinstance(holder, Wrapper) or name != "module" or (found := rounds()) is None:
         return
     if wraps(holder, module, found._params(), found.runner.group.global_ranks):
-        found._take_place_of(holder)
+        # torch calls this just before it sets the attribute.
+        vars(holder)["module"] = module
+        try:
+            found._take_place_of(holder)
+        finally:
+            del vars(holder)["module"]
         found.stats.count_program(sum(p.nbytes for p in module.parameters()))
 
 

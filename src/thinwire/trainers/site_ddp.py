@@ -156,7 +156,8 @@ def put_inside(wrapper: Any, site: Site, tuning: Mapping[str, Any] | None = None
         vars(wrapper).pop(INSIDE, None)
     elif held is None or held.site.group is not site.group:
         if tuning is None:
-            tuning = {"bucket_cap_mb": wrapper.bucket_bytes_cap / (1 << 20)}
+            cap = getattr(wrapper, "bucket_bytes_cap", None)  # A wrapper may be half made.
+            tuning = {} if cap is None else {"bucket_cap_mb": cap / (1 << 20)}
         # Not as a child: the wrapper's `state_dict` would hold the model twice.
         vars(wrapper)[INSIDE] = SiteDDP(wrapper.module, site, tuning, wrapper)
 
