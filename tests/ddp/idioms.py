@@ -746,19 +746,47 @@ def different_models():
 
 
 @refused
-def different_checkpoints():
-    states = [checkpoint(8)[0], checkpoint(16)[0]]
-    resumed(states[dist.get_rank() > 0], False)
+def checkpoints_of_different_runs():
+    state = checkpoint(8 + 8 * (dist.get_rank() > 0))[0]
+    state["adam"].get("thinwire", {})["origin"] = f"run {dist.get_rank() > 0}"
+    resumed(state, False)
 
 
-@refused
+def from_the_second_rank(older: int, before_wrapping: bool):
+    """The second machine has the checkpoint of step 16, and the first an older one or none."""
+    if "thinwire.ddp.prefix" not in sys.modules:
+        return None
+    states, raw = [checkpoint(older or 1)[0], checkpoint(16)[0]], net()
+    optimizer, second = adam(raw), dist.get_rank() >= dist.get_world_size() // 2
+    model = None if before_wrapping else DDP(raw)
+    if second or older:
+        raw.load_state_dict(states[second]["model"])
+        optimizer.load_state_dict(states[second]["adam"])
+    model = model or DDP(raw)
+    for step in range(8):
+        optimizer.zero_grad()
+        loss = loss_of(model, 2 * step + dist.get_rank())
+        if before_wrapping:
+            dist.all_reduce(loss.detach().clone())
+        loss.backward()
+        optimizer.step()
+    steps = max(int(held["step"]) for held in optimizer.state.values())
+    return {"weights": saved(model), "steps": steps, "rounds": rounds(model)}
+
+
+@idiom
 def a_checkpoint_on_one_machine():
-    state, raw = checkpoint()[0], net()
-    optimizer = adam(raw)
-    if dist.get_rank() == 0:
-        raw.load_state_dict(state["model"])
-        optimizer.load_state_dict(state["adam"])
-    train(DDP(raw), optimizer, range(2))
+    return from_the_second_rank(0, before_wrapping=True)
+
+
+@idiom
+def a_checkpoint_on_one_machine_after_wrapping():
+    return from_the_second_rank(0, before_wrapping=False)
+
+
+@idiom
+def an_older_checkpoint_on_one_machine():
+    return from_the_second_rank(8, before_wrapping=True)
 
 
 class Heard(logging.Handler):

@@ -264,10 +264,26 @@ def test_no_saving_is_claimed_against_bytes_that_ddp_would_not_send(ran, way: st
     [
         ("no_optimizer", "no torch.optim optimizer steps them"),
         ("different_models", "rank 1 has weight (2, 4) float32, and rank 0 has weight (1, 4)"),
-        ("different_checkpoints", "of round 1, but rank 1 has loaded a checkpoint of round 2"),
-        ("a_checkpoint_on_one_machine", "Load the same checkpoint on all ranks"),
+        ("checkpoints_of_different_runs", "of round 2, and they are of different runs"),
     ],
 )
 def test_what_cannot_work_raises_on_all_ranks(ran, way: str, idiom: str, words: str) -> None:
     for rank in ran(way, idiom):
         assert words in rank["error"]
+
+
+@with_rounds
+@pytest.mark.parametrize(
+    "idiom",
+    [
+        "a_checkpoint_on_one_machine", "a_checkpoint_on_one_machine_after_wrapping",
+        "an_older_checkpoint_on_one_machine",
+    ],
+)  # fmt: skip
+def test_the_newest_checkpoint_of_any_rank_wins(ran, way: str, idiom: str) -> None:
+    first, second = ran(way, idiom)
+    assert torch.equal(first["weights"], second["weights"])
+    # The first gradient of rank 0 may be one of other weights, and is not applied.
+    assert (first["steps"], second["steps"], first["rounds"]) == (23, 24, [3])
+    told = " ".join(first["told"])
+    assert "rank 0 loaded no checkpoint or an older one, and received round 2" in told

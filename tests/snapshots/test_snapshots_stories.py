@@ -6,6 +6,7 @@ names which files have appeared on which disk, and knows which of them it has de
 
 from __future__ import annotations
 
+import itertools
 import random
 import re
 import shutil
@@ -19,7 +20,7 @@ from runtime_cases import adam, backward, close, net, same_bits, vector
 
 import thinwire as tw
 
-STORIES, LIVES = 200, 4
+STORIES, RESUMES = 200, 3
 SPARSE = tw.qsparse_local_sgd(H=3, density=0.2)
 METHODS = {
     "default": SPARSE,
@@ -150,20 +151,25 @@ def check(life: Life, survivors: dict[tuple[Life, int], list[int]], in_step: boo
     assert len({bytes(d.get_state().numpy()) for d in life.draws}) == len(life.draws)
 
 
-def story(seed: int, top: Path) -> int:
-    """Plays a story, and returns how often it resumed from a saved round."""
+def story(seed: int, top: Path) -> None:
+    """Plays a story until it has resumed `RESUMES` times from a saved round."""
     dice, oracle, resumes = random.Random(seed), Oracle(top), 0
     name, every = dice.choice(list(METHODS)), dice.choice([1, 2, 5])
     machines = [top / f"disk{n}" for n in range(dice.choice([1, 2, 3, 4, 4]))]
     N, S, made = dice.randint(2, 4), dice.choice([1, 1, 2]), len(machines)
-    for number in range(LIVES):
+    for number in itertools.count():
+        if resumes == RESUMES:
+            break
         disks = [machines[rank % len(machines)] for rank in range(N * S)]
         survivors, before = oracle.survivors(disks), {f: f.read_bytes() for f in oracle.known}
         if not survivors and any(file.parent in disks for file in before):
             with pytest.raises(tw.SnapshotError, match="none can be read"):
                 Life(disks, S, METHODS[name], every, number)
             assert all(file.read_bytes() == held for file, held in before.items())
-            return resumes
+            for machine in machines:
+                shutil.rmtree(machine, ignore_errors=True)
+            oracle.look(None)
+            before = {}
         life = Life(disks, S, METHODS[name], every, number)
         if survivors:
             check(life, survivors, name != "gossip")
@@ -204,13 +210,12 @@ def story(seed: int, top: Path) -> int:
             dice.shuffle(machines)
         if dice.random() < 0.4:
             N, S = dice.randint(1, 4), dice.choice([1, 1, 2])
-    return resumes
 
 
 @pytest.mark.sample(12)
 @pytest.mark.parametrize("seed", range(STORIES))
 def test_a_story_resumes_from_the_newest_round_that_survived(seed: int, tmp_path: Path) -> None:
-    print("resumes", story(seed, tmp_path))
+    story(seed, tmp_path)
 
 
 def test_the_oracle_notices_an_older_round_and_another_model(tmp_path: Path) -> None:

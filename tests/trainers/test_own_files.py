@@ -14,7 +14,7 @@ from thinwire.huggingface import last_checkpoint
 from thinwire.replica.summary import Summary
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.huggingface.checkpoints import OwnFiles
-from thinwire.trainers.rank_state import own_state, resume_rounds, write_own_state
+from thinwire.trainers.rank_state import resume_rounds, write_own_state
 
 
 def attached() -> Attached:
@@ -62,20 +62,23 @@ def test_a_file_cut_short_counts_as_missing_and_is_named(tmp_path: Path, caplog)
     file = tmp_path / "thinwire-0.pt"
     write_own_state(file, attached())
     file.write_bytes(file.read_bytes()[:-100])
-    assert own_state(str(file)) is None
+    assert not resume_rounds(attached(), str(file))
     assert f"{file} cannot be read" in caplog.text
     assert "the rounds restart" in caplog.text
 
 
-def test_a_checkpoint_of_other_ranks_has_rounds_begin_anew(tmp_path: Path, caplog) -> None:
-    file, rounds = tmp_path / "thinwire-0.pt", attached()
+def test_a_checkpoint_of_other_ranks_keeps_its_round(tmp_path: Path, caplog) -> None:
+    file, rounds = tmp_path / "thinwire-5.pt", attached()
+    rounds.sync()
     write_own_state(file, rounds)
-    assert resume_rounds(rounds, str(file))
     state = torch.load(file)
-    state["settings"]["N"] = 8
+    state["settings"]["N"], state["rank"] = 8, 5
     torch.save(state, file)
-    assert not resume_rounds(rounds, str(file))
-    assert "was saved by 8 workers, and 1 train now" in caplog.text
+    again = attached()
+    assert resume_rounds(again, str(tmp_path / "thinwire-0.pt"), [str(file)])
+    again.runner.compare_start()
+    assert again.round == 1
+    assert "What all ranks had not sent yet is lost" in caplog.text
 
 
 def test_other_settings_are_an_error_with_the_way_out(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.trainers.rank_state import own_state
+from thinwire.trainers.rank_state import own_state, resume_rounds
 
 METHOD = {**tw.qsparse_local_sgd(H=3, compressor=tw.TopK(density=0.3)), "seed": 3}
 
@@ -106,10 +106,11 @@ def test_the_wrong_step_is_refused_and_detached_steps_are_plain_ones() -> None:
 
 def test_a_checkpoint_without_a_ranks_own_state_is_said(tmp_path, caplog) -> None:
     file = tmp_path / "thinwire-0.pt"
-    assert own_state(str(file), ", or look elsewhere") is None
+    model = net()
+    rounds = tw.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), **METHOD)
+    assert not resume_rounds(rounds, str(file))
     (told,) = caplog.messages
-    assert f"{file}, or the matching file, is missing on ranks [0]" in told
-    assert told.endswith("in one place, or look elsewhere")
+    assert f"{file} is missing: the rounds restart from the checkpoint's model" in told
     torch.save({"round": 3}, file)
     assert own_state(str(file)) == {"round": 3}
 

@@ -14,7 +14,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 
-from thinwire.base import flat, piecewise
+from thinwire.base import flat, host, piecewise
 from thinwire.base.log import LOG
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.errors import ConfigError
@@ -22,7 +22,7 @@ from thinwire.replica.parameters import Part, tensors_of
 from thinwire.replica.site import Site, is_sharded, local
 from thinwire.replica.summary import sampled
 from thinwire.runtime.consistency import checksum_of
-from thinwire.runtime.state_dict import marked
+from thinwire.runtime.state_dict import ORIGIN, marked
 from thinwire.trainers.attach import PluggedIn
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.patch import replaced
@@ -63,7 +63,8 @@ class Rounds(PluggedIn):
     ) -> None:
         self._evaluation = evaluation
         saved = LOADED.get(optimizer)
-        with _trainable(optimizer) if saved is None else _trainable_as_saved(part, saved):
+        trainable = _trainable(optimizer) if saved is None else _trainable_as_saved(part, saved)
+        with trainable, _keeping_weights(optimizer, saved is not None, self):
             super().__init__(part, optimizer, **settings)
             evaluation.add(self, part.wrapped)
         unmarked = self.runner.loaded is None and self.worker.members.fixed and saved is None
@@ -173,7 +174,8 @@ class Rounds(PluggedIn):
             with self._without_inner():
                 self.load_state_dict(state)
         except ConfigError as error:
-            self.runner.explain_loss(f"The rest of the checkpoint was not used: {error}")
+            why = f"The rest of the checkpoint was not used: {error}"
+            self.runner.explain_loss(why, saved.get(ORIGIN, ""))
 
     def _anchor_of(self, saved: dict[str, Any]) -> Tensor:
         """Returns a saved state's anchor.
@@ -206,6 +208,21 @@ class Rounds(PluggedIn):
         if not same:
             raise ConfigError("the model holds other weights than those that were saved with it")
         return anchor
+
+
+@contextmanager
+def _keeping_weights(
+    optimizer: torch.optim.Optimizer, loaded: bool, rounds: Rounds
+) -> Iterator[None]:
+    """Undoes that a loaded model gets rank 0's weights as it joins: rank 0 may have loaded none."""
+    params = [local(p) for group in optimizer.param_groups for p in group["params"]]
+    kept = [p.detach().to(host.CPU, copy=True) for p in params] if loaded else []
+    yield
+    if rounds.worker.members.fixed and rounds.worker.settings.in_step:
+        with torch.no_grad():
+            for p, before in zip(params, kept, strict=False):
+                if not piecewise.equal(before.to(p.device), p):
+                    p.copy_(before)
 
 
 def _has_stepped(optimizer: torch.optim.Optimizer) -> bool:

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire.algorithm.stats import Stats
+from thinwire.base.heap import objects_of
 from thinwire.base.log import LOG, show_log, warn
 from thinwire.ddp import loads, prefix
 from thinwire.ddp.ending import all_can_finish, has_failed
@@ -150,6 +151,8 @@ class Script:
         # Optimizers that train no wrapped module, with the number of their parameter groups.
         self._unrelated: WeakKeyDictionary[torch.optim.Optimizer, int] = WeakKeyDictionary()
         self._replaced: WeakSet[torch.optim.Optimizer] = WeakSet()
+        # Modules whose optimizer has loaded a checkpoint on other ranks, and not on this one.
+        self._behind: list[Wrapped] = []
         meet = never_compiled(self._meet)
         register_optimizer_step_pre_hook(lambda optimizer, *_: meet(optimizer))
         _before_scaler_step(meet)
@@ -175,11 +178,17 @@ class Script:
         if not isinstance(group := wrapped.options["group"], Group):
             named = [*wrapped.module.named_parameters(), *wrapped.module.named_buffers()]
             shared = [(name, t) for name, t in named if id(t) not in wrapped.ignored]
-            loaded = sum(bool(params & _held_by(optimizer).keys()) for optimizer in loads.LOADED)
+            own = [held for each, held in loads.LOADED.items() if params & _held_by(each).keys()]
+            loaded = max(([held.get("round", 0), held.get("local", 0)] for held in own), default=[])
             if size is None and any(is_sharded(t) for _, t in named):
                 size = 1  # Its mesh says which ranks hold one replica.
             wrapped.name, described = share_start(
-                shared if sends_start else [], group, wrapped.start, loaded, description(size)
+                shared if sends_start else [],
+                group,
+                wrapped.start,
+                loaded,
+                description(size),
+                lambda: self._behind.append(wrapped),
             )
             wrapped.options = with_sites(options, size, described)
             if (everyone := process_group_of(group)) is not None:
@@ -194,6 +203,12 @@ class Script:
         for optimizer in list(loads.LOADED):
             # Now, and not at its first step: the forward pass needs this rank's own weights.
             self._meet(optimizer)
+        while self._behind:
+            # The others begin their rounds now, and a collective of the script may come next.
+            wrapped = self._behind.pop(0)
+            for optimizer in objects_of(torch.optim.Optimizer, wrapped.module):
+                if wrapped.params() & _held_by(innermost(optimizer)).keys():
+                    self._meet(optimizer)
 
     def _meet(self, optimizer: torch.optim.Optimizer) -> None:
         """Gives rounds to an optimizer that trains a wrapped module, and what it has loaded."""

@@ -33,6 +33,30 @@ def check_sync_module(ddp: Any) -> None:
         _library().warn(f"ddp.{SYNC_MODULE}", "rank 0 may send its whole model before each test")
 
 
+def around_restore(trainer: Any, choose: Callable[[Any], Any]) -> None:
+    """Makes the trainer load `choose(path)` in place of its `ckpt_path`, once."""
+    name, purpose = "_restore_modules_and_callbacks", "resume all ranks from one checkpoint"
+    connector = _library().need(trainer, "_checkpoint_connector", purpose)
+    vars(connector).pop(name, None)
+    restore = _library().need(connector, name, purpose)
+
+    def restore_chosen(path: Any = None, *more: Any, **named: Any) -> Any:
+        del vars(connector)[name]
+        return restore(choose(path) if trainer.state.fn == "fit" else path, *more, **named)
+
+    setattr(connector, name, restore_chosen)
+
+
+def asked_for_last(trainer: Any) -> bool:
+    """Returns whether the running `fit` was given ckpt_path="last"; the trainer keeps no trace."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_locals.get("self") is trainer and frame.f_locals.get("ckpt_path") == "last":
+            return True
+        frame = frame.f_back
+    return False
+
+
 def batches_that_stepped(trainer: Any) -> int:
     """Returns the number of batches after which this trainer itself has taken a step."""
     loop = trainer.fit_loop.epoch_loop

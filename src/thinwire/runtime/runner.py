@@ -16,6 +16,7 @@ import copy
 from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any, TypeVar
 
 from thinwire.algorithm.stats import RoundReport, Stats
@@ -26,19 +27,24 @@ from thinwire.exchange.consensus import Info
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import RoundClock
 from thinwire.runtime.consistency import decide_together
+from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.group import Group
 from thinwire.runtime.position import Position, steps_of
 from thinwire.runtime.resume import Loaded, compare_loaded, keep_what_fits
 from thinwire.runtime.round import Round
 from thinwire.runtime.state_dict import (
     MARK,
+    ORIGIN,
+    cut_for_site,
     is_of_another_shard,
     is_plain,
     load,
     load_inner,
+    origin_of,
     save,
     take_mark,
 )
+from thinwire.runtime.transfer import share_inner_in_site
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Await, Begin, Work, WorkCoroutine, WorkThread, inline
 
@@ -87,7 +93,8 @@ class RoundRunner:
         self._needed: deque[int] = deque([1], maxlen=LOOKS_BACK)
         self._agreed_late, self._loaded = 1, False
         self.loaded: Loaded | None = None
-        self._compared = False
+        self._compared = self._lacks = self._trainer_counts = False
+        self._origin = origin_of(worker) if worker.members.fixed else ""
         # Neither function refers to this object: else it, and its connections, would not be freed
         # at once.
         self._thread = WorkThread(worker.run_coroutine, worker.abort)
@@ -147,8 +154,16 @@ class RoundRunner:
     def compare_coroutine(self) -> CommCoroutine[None]:
         """Like `compare_start`, as a coroutine; it always compares."""
         worker = self.worker
-        verdict = yield from compare_loaded(worker, self.loaded, self.begun, self.local)
-        loaded, self.loaded, self._compared = self.loaded, None, True
+        verdict = yield from compare_loaded(
+            worker, self.loaded, self.begun, self.local, self._lacks
+        )
+        if "chain" in verdict:
+            save = partial(self.state_dict, copies=False)
+            yield from take_from_peer(worker, verdict["chain"], save, self.load_state_dict)
+            if not self._trainer_counts:
+                name_counters(worker, verdict, self.begun, self.position)
+            verdict = yield from compare_loaded(worker, self.loaded, self.begun, self.local)
+        loaded, self.loaded, self._compared, self._lacks = self.loaded, None, True, False
         if "lost" not in verdict:
             return
         if verdict["inner"] or worker.site.size > 1 or not worker.settings.in_step:
@@ -157,9 +172,19 @@ class RoundRunner:
             if loaded is not None and loaded.kind != "inner" and worker.settings.in_step:
                 worker.write_anchor()
             yield from worker.broadcast_in_site()
+            yield from share_inner_in_site(worker)
         keep_what_fits(worker)
         if not worker.settings.in_step:
             self.local, self._position = 0, Position(0, self.position)
+
+    def trainer_resumes(self, lacks: bool) -> None:
+        """Notes that a trainer resumes, with its own step, schedule and place in the data.
+
+        Args:
+            lacks: whether this rank has found no state of its rounds, and needs a peer's.
+        """
+        self._trainer_counts, self._lacks = True, lacks
+        self._compared = self._compared and not lacks
 
     def drop_local_steps(self) -> None:
         """Forgets that the model holds local steps, after other weights have replaced them."""
@@ -417,6 +442,7 @@ class RoundRunner:
         """
         self._thread.finish()
         saved = save(self.worker, self.group, self.local, copies)
+        saved |= self.saved_origin
         counted = self._position
         if counted.steps != steps_of(range(counted.rounds), self.worker):
             # As after `sync()`, or by the clock. Else the number of rounds says as much.
@@ -435,6 +461,11 @@ class RoundRunner:
         ]
         return {**saved, "ahead": self.worker.ahead, "on_way": on_way}
 
+    @property
+    def saved_origin(self) -> dict[str, str]:
+        """The entry of a state that tells its run from others."""
+        return {ORIGIN: self._origin} if self._origin else {}
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> Loaded | None:
         """Restores this rank, with the rounds that were on their way; load the model's, too.
 
@@ -446,12 +477,14 @@ class RoundRunner:
         """
         self._thread.finish()
         worker = self.worker
+        if is_of_another_shard(worker, state_dict):
+            state_dict = cut_for_site(worker, state_dict) or state_dict
         if is_plain(state_dict) or is_of_another_shard(worker, state_dict):
             plain = {name: state_dict[name] for name in ("state", "param_groups")}
             has_mark = any(MARK in group for group in plain["param_groups"])
             load_inner(worker.inner, copy.deepcopy(plain))
             self.resume_from_mark()
-            self.explain_loss("")
+            self.explain_loss("", state_dict.get(ORIGIN, ""))
             if not has_mark and worker.members.is_first:
                 LOG.warning(
                     "this state holds the inner optimizer alone: the rounds restart, and updates "
@@ -462,6 +495,7 @@ class RoundRunner:
         self.loaded = loaded = load(worker, self.group, state_dict)
         take_mark(worker.inner)
         self.local, self._loaded = loaded.local, True
+        self._origin = self._origin and (loaded.origin or self._origin)
         self._position = Position(*state_dict.get("position", ()))
         self._on_way.clear()
         # A worker that the others do not wait for resumes from the agreed model, which has them.
@@ -474,10 +508,16 @@ class RoundRunner:
             self._on_way.append(round)
         return loaded
 
-    def explain_loss(self, why: str) -> None:
-        """Sets the reason that the log gives, if only the inner optimizer's state was loaded."""
+    def explain_loss(self, why: str, origin: str = "") -> None:
+        """Sets the reason that the log gives, if only the inner optimizer's state was loaded.
+
+        Args:
+            why: as a sentence.
+            origin: of the state whose rest was not loaded, if it is known.
+        """
         if self.loaded is not None:
-            self.loaded = replace(self.loaded, why=why)
+            self.loaded = replace(self.loaded, why=why, origin=origin)
+            self._origin = origin or self._origin
 
     def resume_from_mark(self, why: str = "") -> None:
         """Starts at the round of a state that only the inner optimizer has loaded.

@@ -12,15 +12,16 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm.one_round import RoundState
-from thinwire.base import host, piecewise
+from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.consensus import mismatch_with_saved, newer_defaults, show, without_memory
 from thinwire.replica.parameters import unwrapped
-from thinwire.replica.site import is_sharded
+from thinwire.replica.site import is_sharded, local
 from thinwire.replica.worker import Worker
+from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.group import GROUP, Group
-from thinwire.runtime.resume import Loaded
+from thinwire.runtime.resume import Loaded, versions_of
 
 LOG = logging.getLogger("thinwire")
 FORMAT = 1
@@ -28,6 +29,8 @@ OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "statistics
 """Keys that a state may lack. Without "buffers" the model's own values count; "state" and
 "param_groups" are in "inner", too. States of older versions count bytes from 0, and lack what was
 learned since the last round, which the model's own state holds."""
+ORIGIN = "origin"
+"""The key of a checksum of the model with which the run began; it tells runs from each other."""
 MARK = "thinwire_round"
 """A key of the first parameter group in a saved state: the rounds begun, and the local steps since.
 A plain optimizer that loads the state keeps this, and drops all else that the rounds have saved."""
@@ -105,6 +108,8 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     fixed = worker.members.fixed
     with _laid_out_as(worker, saved):
         own = save(worker, group, 0, copies=False)
+        # What the inner optimizer saves is in "inner", too, and only that is read.
+        own = {name: value for name, value in own.items() if name not in own["inner"]}
         if not fixed and isinstance(saved, dict):
             # The group knows whose state this is, and what of it still counts.
             own["rank"] = saved.get("rank")
@@ -113,7 +118,7 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
             saved = _as_own(saved, own, worker)
         check(saved, own, worker.settings.exchange)
         load_inner(worker.inner, copy.deepcopy(saved["inner"]))
-    settings = own["settings"]
+    settings, had_model = own["settings"], _holds(worker, saved["anchor"])
     del own  # It would keep the old vectors alive.
     if worker.members.is_first:
         for name, new in newer_defaults(settings, saved["settings"]).items():
@@ -127,8 +132,8 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     kept = _round_state(saved, worker.device)
     state = group.resume(worker, kept, saved)
     # If the others go on without a worker, its local steps since the last round are out of date.
-    local: int = saved["local"] if fixed else 0
-    worker.store(state, saved["lr"], fixed and saved.get("ahead", local > 0))
+    steps: int = saved["local"] if fixed else 0
+    worker.store(state, saved["lr"], fixed and saved.get("ahead", steps > 0))
     if "stats" in saved:
         worker.stats.load_state_dict(saved["stats"])
     worker.shared.load_state_dict(saved if state.anchor is kept.anchor else None)
@@ -140,7 +145,53 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
         # The model that the program loaded may be older than the group's.
         worker.shared.write(worker.shared.agreed)
         worker.run_coroutine(worker.broadcast_in_site())
-    return Loaded("other" if other else "own", local)
+    versions = None if had_model else versions_of(worker)
+    return Loaded("other" if other else "own", steps, "", saved.get(ORIGIN, ""), versions)
+
+
+def origin_of(worker: Worker) -> str:
+    """Returns the value of `ORIGIN` for a run that begins with the weights of this worker."""
+    # Not of the anchor: it depends on how many ranks share a site. Each is a wait on a device.
+    ends = [local(p).detach() for _, p in (*worker.named[:4], *worker.named[-4:])]
+    firsts = [t[(0,) * (t.dim() - 1)].reshape(-1)[:64] for t in ends if t.numel()]
+    return f"{checksum_of([flat.read(firsts, device=worker.device)], worker.device):08x}"
+
+
+def _holds(worker: Worker, anchor: Tensor) -> bool:
+    """Returns whether the model's first tensor holds the values that it has in this anchor."""
+    first = worker.params[0].detach()
+    saved = anchor[: first.numel()].view(first.shape)
+    return torch.equal(saved.to(first.device, first.dtype), first)
+
+
+def cut_for_site(worker: Worker, saved: dict[str, Any]) -> dict[str, Any] | None:
+    """Returns a state of a whole model as another rank's state of this rank's part of it.
+
+    Returns:
+        None if the state itself is of a part, or of other tensors than those that rounds move now.
+    """
+    if any(len(t) > 4 for t in saved["tensors"]) or "layout" in saved:
+        return None
+
+    def cut(vector: Tensor, tensors: list[Tensor]) -> Tensor:
+        if vector.shape != (sum(t.numel() for t in tensors),):
+            return vector
+        wholes = zip(tensors, flat.pieces(vector, tensors), strict=True)
+        return torch.cat([worker.site.piece(t, whole).reshape(-1) for t, whole in wholes])
+
+    params = [p for _, p in worker.named]
+    return {
+        **saved,
+        **({"buffers": cut(saved["buffers"], worker.shared.whole)} if "buffers" in saved else {}),
+        **{
+            part: {name: cut(vector, params) for name, vector in saved[part].items()}
+            for part in ("mem", "outer")
+        },
+        "anchor": cut(saved["anchor"], params),
+        "tensors": worker.tensors,
+        "settings": {**saved["settings"], "shards": worker.site.size},
+        "rank": -1,
+    }
 
 
 def _is_of_another_rank(saved: dict[str, Any], own: dict[str, Any]) -> bool:

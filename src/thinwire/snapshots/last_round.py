@@ -186,7 +186,7 @@ class LastRound:
     def _mark(self, round: int, step: int) -> Mark:
         runner, run = self._runner, self._run
         local = runner.local if round == runner.begun else 0
-        counters = {"local": local, "position": runner.position_after(round)}
+        counters = {"local": local, "position": runner.position_after(round), **runner.saved_origin}
         groups = [
             {name: value for name, value in group.items() if name not in ("params", "param_names")}
             for group in self._worker.inner.param_groups

@@ -196,7 +196,8 @@ class _Kept:
     ) -> None:
         self._rounds, self._accelerator, self._schedules = rounds, accelerator, schedules
         rank = accelerator.process_index
-        self._name = f"thinwire-{rank}.pt" if number == 0 else f"thinwire-{rank}-{number}.pt"
+        self._suffix = ".pt" if number == 0 else f"-{number}.pt"
+        self._name = f"thinwire-{rank}{self._suffix}"
         self._claim, self._claimed = ExitStack(), ""
         self._draws = f"random_states_{rank}.pkl"
 
@@ -220,13 +221,20 @@ class _Kept:
             # An older version let Accelerate write this state, so Accelerate reads it, too.
             return
         self._leave_out()
-        resumed = resume_rounds(self._rounds, str(file := Path(folder, self._name)))
+        file, others = Path(folder, self._name), self._of_others(Path(folder))
+        resumed = resume_rounds(self._rounds, str(file), others)
         if self._schedules is not None:
             self._schedules.loaded(saved_position(file, self._rounds.position), resumed)
 
     def remove(self) -> None:
         """Lets other workers use the folder to which this one has saved last."""
         self._claim.close()
+
+    def _of_others(self, folder: Path) -> list[str]:
+        """Returns the files of this rank's counterparts, as after machines have changed ranks."""
+        site, name = self._rounds.worker.site, re.compile(rf"thinwire-(\d+){self._suffix}")
+        found = ((file, name.fullmatch(file.name)) for file in sorted(folder.iterdir()))
+        return [str(file) for file, of in found if of and int(of[1]) % site.size == site.rank]
 
     def _leave_out(self) -> None:
         # Where the program has registered the rounds, Accelerate would give those of rank 0 to all.

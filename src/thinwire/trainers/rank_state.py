@@ -6,10 +6,11 @@ round, differ between ranks.
 
 from __future__ import annotations
 
+import io
 import logging
 import os
 import pickle
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.agreed_model import LEARNED
 from thinwire.runtime.group import GROUP
+from thinwire.runtime.state_dict import ORIGIN
 
 LOG = logging.getLogger("thinwire")
 UNREADABLE = (RuntimeError, EOFError, ValueError, pickle.UnpicklingError)
@@ -33,76 +35,79 @@ SAVED_BY = "saved_by"
 """The key of the worker's name in its group."""
 SAVED_POSITION = "saved_position"
 """The key of the run's position, in local steps."""
+OF_TRAINER = "trainer"
+"""The key of the trainer's own counters and schedules, as bytes of `torch.save`. With them the
+files of one machine are enough to resume, if the machine with the whole checkpoint is lost."""
 _LOCKED: dict[Path, int] = {}
 
 
-def own_state(file: str, way_out: str = "") -> Any:
-    """Reads the state that this rank saved beside a trainer's checkpoint; all ranks do, or none.
+def own_state(file: str) -> Any:
+    """Returns what a rank saved beside a trainer's checkpoint, or None if it cannot be read.
 
     Args:
-        file: a path or URL, of this rank.
-        way_out: further advice for the log, if a rank lacks its file.
-
-    Returns:
-        The saved state, or None if some rank lacks its file; rank 0 then logs a warning.
+        file: a path or URL.
     """
     system, path = fsspec.url_to_fs(file)
-    rank, N = global_place()
-    state = None
-    if system.exists(path):
-        with system.open(path, "rb") as opened:
-            try:
-                state = torch.load(opened, map_location="cpu", weights_only=True)
-            except UNREADABLE as error:
-                LOG.warning("%s cannot be read, and is treated as missing: %s", file, error)
-    found = [state is not None] * N
-    if N > 1:
-        dist.all_gather_object(found, found[0])
-    if missing := [other for other, there in enumerate(found) if not there]:
-        if rank == 0:
-            LOG.warning(
-                "%s, or the matching file, is missing on ranks %s: all ranks resume from the "
-                "checkpoint's model, the rounds restart, and updates that were not sent yet are "
-                "lost. If the files are on several machines, bring those of all ranks together in "
-                "one place%s",
-                file, missing, way_out,
-            )  # fmt: skip
+    if not system.exists(path):
         return None
-    return state
+    with system.open(path, "rb") as opened:
+        try:
+            return torch.load(opened, map_location="cpu", weights_only=True)
+        except UNREADABLE as error:
+            LOG.warning("%s cannot be read, and is treated as missing: %s", file, error)
+            return None
 
 
-def resume_rounds(rounds: LocalSGD, file: str, way_out: str = "") -> bool:
+def resume_rounds(rounds: LocalSGD, file: str, others: Iterable[str] = ()) -> bool:
     """Resumes a trainer's rounds from the state that this rank saved beside a checkpoint.
 
-    All ranks must call it, after they have loaded the checkpoint's model or before.
+    It sends nothing. Call it after the checkpoint's model was loaded, or before.
 
     Args:
         rounds: what `attach` returned.
         file: a path or URL, of this rank.
-        way_out: further advice for the log, if a rank lacks its file.
+        others: files of other ranks in that checkpoint; one of them serves if `file` is missing.
 
     Returns:
-        Whether they were resumed. If not, all ranks start new rounds from the model, and rank 0
-        logs why.
+        Whether this rank has loaded a state. If not, it takes a peer's before its first step.
 
     Raises:
         ConfigError: the checkpoint was saved under other settings.
     """
-    if (state := own_state(file, way_out)) is None:
-        return False
-    if problem := of_others(state, rounds):
-        if rounds.worker.members.is_first:
-            LOG.warning("%s %s: %s", file, problem, without_own_state(rounds))
-        return False
-    if OWN_STEPS in state:
-        state["local"] = state.pop(OWN_STEPS)
+    state = own_state(file)
+    for other in others if state is None and rounds.worker.members.fixed else ():
+        if (state := own_state(other)) is not None:
+            file = other
+            break
     try:
-        rounds.load_state_dict(state)
+        return load_own_state(rounds, state, file)
     except ConfigError as error:
         raise ConfigError(
             f"{file}: {error}. To resume with other settings, remove the thinwire-*.pt files from "
             "the checkpoint: the rounds then restart from its model"
         ) from error
+
+
+def load_own_state(
+    rounds: LocalSGD, state: dict[str, Any] | None, file: str, problem: str = ""
+) -> bool:
+    """Loads a state that was saved beside a checkpoint, and returns True; or logs why it does not.
+
+    Args:
+        rounds: what `attach` returned.
+        state: the content of `file`; None if it is missing.
+        file: for the log.
+        problem: why it does not belong to the checkpoint, as the end of a sentence.
+    """
+    problem = "is missing" if state is None else problem or of_others(state, rounds)
+    if state is None or problem:
+        LOG.warning("%s %s: %s", file, problem, without_own_state(rounds))
+        rounds.runner.trainer_resumes(lacks=True)
+        return False
+    if OWN_STEPS in state:
+        state["local"] = state.pop(OWN_STEPS)
+    rounds.load_state_dict(state)
+    rounds.runner.trainer_resumes(lacks=False)
     if rounds.worker.summary is not None:
         rounds.worker.summary.forget_start()
     if rounds.worker.members.is_first:
@@ -111,30 +116,58 @@ def resume_rounds(rounds: LocalSGD, file: str, way_out: str = "") -> bool:
 
 
 def of_others(state: dict[str, Any], rounds: LocalSGD) -> str:
-    """Returns why a saved state is not this worker's, as the end of a sentence; else ""."""
+    """Returns why this worker cannot load a saved state, as the end of a sentence; else ""."""
     members, name = rounds.worker.members, rounds.runner.group.name
     saved_by = state["settings"].get("N", members.N)
     if state.get(SAVED_BY, name) != name:
         return f"was saved by {state[SAVED_BY] or 'a process group'}, not by {name or 'this rank'}"
-    if saved_by != members.N and members.fixed:
-        return f"was saved by {saved_by} workers, and {members.N} train now"
-    if saved_by != members.N or (not members.fixed and GROUP not in state and members.N):
+    if members.fixed:
+        return "was saved in another kind of group" if GROUP in state else ""
+    if saved_by != members.N or (GROUP not in state and members.N):
         return "was saved in another kind of group"
     return ""
 
 
 def without_own_state(rounds: LocalSGD) -> str:
-    """Returns what becomes of a resumed training whose saved rounds cannot be used."""
-    if rounds.worker.members.fixed:
-        start = "all ranks resume from the checkpoint's model, the rounds restart"
-    else:
+    """Returns what becomes of a resumed rank whose saved rounds cannot be used."""
+    if not rounds.worker.members.fixed:
         start = "this worker resumes from its group's model"
-    return f"{start}, and updates that were not sent yet are lost"
+    elif rounds.worker.members.has_peers:
+        start = (
+            "this rank takes the state of the rounds from a peer. If no peer has it, the rounds "
+            "restart from the checkpoint's model"
+        )
+    else:
+        start = "the rounds restart from the checkpoint's model"
+    return f"{start}. Updates that it had not sent yet are lost"
 
 
-def state_of(rounds: LocalSGD) -> dict[str, Any]:
-    """Returns this rank's own state, as it is saved beside a trainer's checkpoint."""
-    state = rounds.state_dict()
+def run_in(files: Iterable[Path]) -> str:
+    """Returns what tells the run of a checkpoint from others, or "" if its files do not say.
+
+    Args:
+        files: those of any ranks in it.
+    """
+    for file in files:
+        with suppress(OSError, KeyError, IndexError, *UNREADABLE):
+            saved = torch.load(file, "cpu", weights_only=True, mmap=True)
+            return str((saved[-1] if isinstance(saved, list) else saved)[ORIGIN])
+    return ""
+
+
+def state_of(rounds: LocalSGD, of_trainer: object = None) -> dict[str, Any]:
+    """Returns this rank's own state, as it is saved beside a trainer's checkpoint.
+
+    Args:
+        rounds: what `attach` returned.
+        of_trainer: see `OF_TRAINER`; None for nothing.
+    """
+    state, file = rounds.state_dict(), io.BytesIO()
+    if of_trainer is not None and rounds.worker.members.fixed and rounds.worker.members.has_peers:
+        # Lightning leaves out hyperparameters that cannot be pickled; this must not fail either.
+        with suppress(AttributeError, TypeError, pickle.PicklingError):
+            torch.save(of_trainer, file)
+            state[OF_TRAINER] = torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
     if LEARNED in state:
         # The checkpoint's model is the agreed one, without local steps. So an older version, which
         # does not know the other keys, continues from that model, with all ranks in step.
@@ -183,14 +216,15 @@ def own_folder(folder: str | Path, name: str, argument: str) -> Iterator[None]:
             os.close(_LOCKED.pop(path))
 
 
-def write_own_state(file: Path, rounds: LocalSGD) -> None:
+def write_own_state(file: Path, rounds: LocalSGD, of_trainer: object = None) -> None:
     """Writes this rank's own state beside a trainer's checkpoint.
 
     Args:
         file: a local path. If the process is killed while writing, there is no such file.
         rounds: what `attach` returned.
+        of_trainer: see `OF_TRAINER`.
     """
-    state = state_of(rounds)
+    state = state_of(rounds, of_trainer)
     file.parent.mkdir(parents=True, exist_ok=True)
     unfinished = file.with_name(f"{file.name}.part")
     torch.save(state, unfinished)

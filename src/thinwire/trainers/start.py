@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import inspect
 import os
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch.distributed as dist
@@ -24,7 +25,7 @@ from thinwire.replica.frozen import is_quantized
 from thinwire.replica.membership import ON_SEAT
 from thinwire.replica.parameters import summed
 from thinwire.replica.site import Named, local
-from thinwire.runtime.resume import SAME_FILE
+from thinwire.runtime.transfer import send_tensors
 from thinwire.trainers.rank_state import global_place
 from thinwire.transport import CommCoroutine
 from thinwire.transport.run import run_coroutine
@@ -106,7 +107,12 @@ def broadcast_differing(module: nn.Module) -> None:
 
 
 def share_start(
-    named: Named, group: Ranks, stats: Stats, loaded: int = 0, own: Any = None
+    named: Named,
+    group: Ranks,
+    stats: Stats,
+    loaded: Sequence[int] = (),
+    own: Any = None,
+    lacks: Callable[[], object] = lambda: None,
 ) -> tuple[str, list[Any]]:
     """Gives all ranks of a group those of rank 0's tensors that differ on any of them.
 
@@ -117,14 +123,16 @@ def share_start(
         named: the tensors.
         group: as `LocalSGD` takes it.
         stats: counts the bytes.
-        loaded: how many optimizers of these tensors have loaded a checkpoint.
+        loaded: the round and the local steps of a checkpoint that this rank has loaded. The rank
+            with the newest takes rank 0's part.
         own: what this rank tells all others meanwhile, as JSON.
+        lacks: called if this rank has loaded none, and another has.
 
     Returns:
         A new name, the same on all ranks, and what each rank has told.
 
     Raises:
-        ConfigError: the ranks have different tensors, or only some have loaded; on every rank.
+        ConfigError: the ranks have different tensors; on every rank.
     """
     try:
         transport = transport_of(group, None)
@@ -136,16 +144,24 @@ def share_start(
     if transport is None:
         raise ConfigError(ON_SEAT)
     plain = [(name, t) for name, t in named if not is_quantized(t) and not t.is_meta]
-    shared = _share(plain, {"loaded": loaded, "told": own}, transport.rank, transport.size)
+    shared = _share(plain, {"loaded": loaded, "told": own}, lacks, transport.rank, transport.size)
     return run_coroutine(shared, transport, stats)
 
 
-def _share(named: Named, info: Info, rank: int, N: int) -> CommCoroutine[tuple[str, list[Any]]]:
+def _share(
+    named: Named, info: Info, lacks: Callable[[], object], rank: int, N: int
+) -> CommCoroutine[tuple[str, list[Any]]]:
     own = {"tensors": summed(named), **info}
     verdict = yield from decide(own, strict(_judge_start), Address(0, 0, rank), N, HELLO_BOUND)
     if "error" in verdict:
         raise ConfigError(verdict["error"])
-    yield from adopt_all([local(named[number][1]) for number in verdict["apart"]], 0, rank, N)
+    if verdict["loaded"] and not info["loaded"]:
+        lacks()
+    apart, root = [local(named[number][1]) for number in verdict["apart"]], verdict["root"]
+    if root == 0:
+        yield from adopt_all(apart, 0, rank, N)
+    elif trouble := (yield from send_tensors(apart, [*range(root, N), *range(root)], rank, 0)):
+        raise trouble
     return str(verdict["name"]), verdict["told"]
 
 
@@ -156,11 +172,14 @@ def _judge_start(infos: list[Info]) -> Info:
         if (found := mismatch(ours, theirs)) is not None:
             both = f"rank {rank} has {found.theirs}, and rank 0 has {found.mine}"
             return {"error": f"the ranks' models differ in {found.name}: {both}"}
-        if info["loaded"] != infos[0]["loaded"]:
-            has, lacks = (0, rank) if infos[0]["loaded"] > info["loaded"] else (rank, 0)
-            both = f"rank {has} has loaded a checkpoint, but rank {lacks} has not"
-            return {"error": f"{both}. {SAME_FILE}"}
     sums = zip(*([t[-1] for t in info["tensors"]] for info in infos), strict=True)
     apart = [number for number, each in enumerate(sums) if len(set(each)) > 1]
     told = [info.get("told") for info in infos]
-    return {"apart": apart, "name": os.urandom(8).hex(), "told": told}
+    root = max(range(len(infos)), key=lambda rank: infos[rank]["loaded"])
+    return {
+        "apart": apart,
+        "root": root,
+        "loaded": infos[root]["loaded"],
+        "name": os.urandom(8).hex(),
+        "told": told,
+    }

@@ -68,6 +68,10 @@ class Barriers:
             self._rank, call[0], self._waited, self._whom(call[0]),
         )  # fmt: skip
 
+    def place_after(self, seconds: float) -> str | None:
+        """Returns where the main thread stands, if it has waited there for so many seconds."""
+        return self._call[0] if self._call is not None and self._waited >= seconds else None
+
     def _whom(self, place: str) -> str:
         """Returns the ranks that are not in that place, in words."""
         others = [rank for rank in range(self._size) if rank != self._rank]

@@ -165,10 +165,14 @@ class Waits:
         store: the store that all processes share.
         rank: this process's global rank.
         size: the number of processes.
+
+    Attributes:
+        unequal: why the ranks' loops may be at different steps, and the way out; else "".
     """
 
     def __init__(self, store: Any, rank: int, size: int = 1) -> None:
-        self._store, self._rank = store, rank
+        self._store, self._rank, self._size = store, rank, size
+        self.unequal, self._stands = "", False
         self._barriers = Barriers(store, rank, size)
         self._runs: WeakSet[Progress] = WeakSet()
         self._threads: set[int] = set()
@@ -231,6 +235,7 @@ class Waits:
         self.withdraw()
         if len(self._threads) > 1:
             return
+        self._note_collective(runs)
         for progress in late:
             if (wait := progress.wait) is None:
                 continue
@@ -240,6 +245,24 @@ class Waits:
                 self._written = wait
             chain = closed_chain(self._rank, _Records(self._store, self._rank, own))
             progress.judge(_in_words(chain) if chain else "")
+
+    def _note_collective(self, runs: list[Progress]) -> None:
+        """Lets ranks that wait in a round for this one see that it stands in a collective.
+
+        That is no proof: the collective may be of other ranks, or slow. So it counts only after a
+        long time, and only if the ranks are known to count their steps differently.
+        """
+        place = self._barriers.place_after(2 * LONG) if self.unequal else None
+        if place is not None and not self._stands:
+            record = {
+                "place": f"is {place}", "run": "", "kind": "collective", "why": self.unequal,
+                "for": [rank for rank in range(self._size) if rank != self._rank],
+                "runs": {progress.run: progress.counts() for progress in runs},
+            }  # fmt: skip
+            self._store.set(_key(self._rank), json.dumps(record))
+        elif place is None and self._stands:
+            self._store.set(_key(self._rank), "null")
+        self._stands = place is not None
 
     def withdraw(self) -> None:
         """Removes this rank's record from the store if the wait that it describes is over."""
@@ -334,6 +357,8 @@ def closed_chain(rank: int, records: dict[int, Record | None]) -> list[tuple[int
 
 def _in_vain(rank: int, waits: Record, other: Record) -> bool:
     """Returns whether the other rank had not done what this one waits for when it began to wait."""
+    if waits["kind"] == "collective":
+        return bool(other["kind"] != "collective")
     kind, counts = waits["kind"], other["runs"].get(waits["run"])
     if counts is None:
         # It has ended that run, and all that it sent there is on its way; or it never made it.
@@ -352,6 +377,8 @@ def _in_words(chain: list[tuple[int, Record]]) -> str:
         f"rank {rank} {record['place']} and waits for rank {other}"
         for (rank, record), (other, _) in zip(chain, [*chain[1:], chain[0]], strict=True)
     )
+    if why := next((record["why"] for _, record in chain if "why" in record), ""):
+        return f"these ranks wait for each other: {'; '.join(waits)}. {why}"
     return (
         f"these ranks would wait for each other forever: {'; '.join(waits)}. Make and step your "
         "LocalSGDs in the same order on all ranks. To continue from here, create them again, since "
@@ -439,6 +466,12 @@ def waiting(place: str) -> Iterator[None]:
     """
     with waits_of_this_process().marked(place) if dist.is_initialized() else nullcontext():
         yield
+
+
+def note_unequal_steps(why: str) -> None:
+    """Makes a long wait between a round and a collective of the program an error, with `why`."""
+    if dist.is_available() and dist.is_initialized():
+        waits_of_this_process().unequal = why
 
 
 def repeated(call: Callable[[], None], seconds: float) -> threading.Event:

@@ -41,7 +41,7 @@ from thinwire.optimizer import LocalSGD
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.follow import follower_of
-from thinwire.trainers.huggingface.checkpoints import OwnFiles
+from thinwire.trainers.huggingface.checkpoints import OwnFiles, train_together
 from thinwire.trainers.huggingface.pace import Pace
 from thinwire.trainers.huggingface.traffic import (
     LocalSteps,
@@ -102,6 +102,7 @@ class ThinwireCallback:
 
     def prepare(self, trainer: Any) -> None:
         """Does what `on_init_end` does, for a trainer that gets this callback later."""
+        train_together(trainer, self._settings.get("group"))
         # A search of hyperparameters creates new accelerators from the arguments.
         for loading in (trainer.accelerator.dataloader_config, trainer.args.accelerator_config):
             if loading.dispatch_batches is None:
@@ -148,6 +149,9 @@ class ThinwireCallback:
             self.rounds.worker.frozen_watch.add("ref_model", reference)
         self._files, anew = OwnFiles(args, state), not state.global_step
         resumed = not anew and resume_rounds(self.rounds, str(self._files.to_resume(checkpoint)))
+        if not anew:
+            # Now, so that a rank without a file of its own begins with a peer's state.
+            self.rounds.runner.compare_start()
         if share is not None and self._reorders:
             reorder(trainer.callback_handler.train_dataloader, share)
             reseed(share)
@@ -258,7 +262,8 @@ class ThinwireCallback:
                 each_node.enter_context(replaced(model, SAVES_HERE, lambda asked: asked))
             saved = save(*args, **kwargs)
         if not trainer.args.save_only_model:
-            self._files.write(folder_of_checkpoints(trainer, args, kwargs), self.rounds)
+            run = folder_of_checkpoints(trainer, args, kwargs)
+            self._files.write(run, self.rounds, trainer.lr_scheduler)
         return saved
 
     def _log(self, log: Callable[..., Any], logs: Any, *args: Any, **kwargs: Any) -> Any:

@@ -3,14 +3,37 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
+from collections.abc import Sequence
+from dataclasses import asdict
+from functools import partial, wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
+import torch
 import torch.distributed as dist
 
+from thinwire.base.files import write_atomically
 from thinwire.replica.summary import LOG
 from thinwire.trainers.attach import Attached
-from thinwire.trainers.rank_state import remove_own_state, write_own_state
+from thinwire.trainers.newest import (
+    Checkpoint,
+    bring_files,
+    newest_checkpoint,
+    only_own_files,
+    orphans,
+    resume_together,
+)
+from thinwire.trainers.rank_state import global_place, remove_own_state, run_in, write_own_state
+from thinwire.trainers.rebuild import rebuilt
+
+STATE = "trainer_state.json"
+"""The trainer writes this file after the model and the optimizer."""
+RESUME = "resume_from_checkpoint"
+COPY = "resumed-"
+"""With a step, names the folder of a checkpoint that was copied or rebuilt to resume from."""
+OF_RANK = re.compile(r"(?:thinwire-|rng_state_)(\d+)\.pth?")
 
 
 def last_checkpoint(folder: str | Path) -> str | None:
@@ -24,12 +47,120 @@ def last_checkpoint(folder: str | Path) -> str | None:
     complete = []
     for checkpoint in Path(folder).glob("checkpoint-*"):
         try:
-            # The trainer writes this file after the model and the optimizer.
-            state = json.loads((checkpoint / "trainer_state.json").read_bytes())
+            state = json.loads((checkpoint / STATE).read_bytes())
             complete.append((state["global_step"], str(checkpoint)))
         except (OSError, ValueError, KeyError):
             LOG.warning("%s is skipped: it has no complete trainer_state.json", checkpoint)
     return max(complete)[1] if complete else None
+
+
+def train_together(trainer: Any, group: object) -> None:
+    """Makes `trainer.train` resume all ranks from the newest checkpoint that any rank was given."""
+    train = trainer.train
+
+    @wraps(train)
+    def together(*given: Any, **named: Any) -> Any:
+        if not resume_together(group):
+            return train(*given, **named)
+        # False if the program does not ask to resume, and None if it has found nothing.
+        own = given[0] if given else named.pop(RESUME, False)
+        path = same_checkpoint(trainer, own, group)
+        trained = train(path, *given[1:], **named) if given or path else train(**named)
+        if path is not None and Path(path).name.startswith(COPY):
+            shutil.rmtree(path, ignore_errors=True)
+        return trained
+
+    trainer.train = together
+
+
+def same_checkpoint(trainer: Any, given: str | Path | bool | None, group: object) -> str | None:
+    """Returns this rank's folder of the newest checkpoint that any rank was given, or None.
+
+    All ranks must call it. Files that a rank lacks are copied into its `output_dir`.
+
+    Args:
+        trainer: before it trains.
+        given: this rank's `resume_from_checkpoint`.
+        group: as `LocalSGD` takes it.
+    """
+    run, found = Path(trainer.args.output_dir), list[Checkpoint]()
+
+    def find(path: str | Path | bool | None) -> Checkpoint | None:
+        if not (path := last_checkpoint(run) if path is True else path):
+            return None
+        step = json.loads(Path(str(path), STATE).read_bytes()).get("global_step", 0)
+        found.append(Checkpoint(str(path), step, run_in(Path(str(path)).glob("thinwire-*.pt"))))
+        return found[0]
+
+    if (best := newest_checkpoint(partial(find, given))) is None:
+        left = [*run.glob("checkpoint-*/thinwire-*.pt"), *run.glob(f"{COPY}*/{STATE}")]
+        own = [] if given is False else left
+        whole = run.glob(f"checkpoint-*/{STATE}")
+        if not (lost := orphans(*({file.parent.name for file in each} for each in (own, whole)))):
+            return None if given is not True else _none_found(run)
+        if (best := newest_checkpoint(lambda: find(_rebuild(trainer)))) is None:
+            way_out = "bring the checkpoint back, or start a new run in another output_dir"
+            raise only_own_files(lost, way_out)
+    written = run / f"checkpoint-{best.step}"
+    has = bool(found) and found[0].step == best.step
+    # A copy in the trainer's own folders would never be removed on machines where it saves none.
+    folder = Path(found[0].path) if has else run / f"{COPY}{best.step}"
+    foreign = best.run and run_in(written.glob("thinwire-*.pt")) not in ("", best.run)
+    seen = {
+        name: file
+        for top in ((folder,) if foreign else (written, folder))
+        for file in top.rglob("*")
+        if file.is_file() and file.suffix != ".part"
+        if OF_RANK.fullmatch(name := file.relative_to(top).as_posix()) or (has and top == folder)
+    }
+
+    def needs(rank: int, names: Sequence[str]) -> list[str]:
+        own = [n for n in names if (of := OF_RANK.fullmatch(n)) is None or int(of[1]) == rank]
+        # With this file the folder counts as complete.
+        return sorted(own, key=lambda name: name == STATE)
+
+    bring_files(seen, needs, folder.joinpath, group)
+    draws = f"rng_state_{global_place()[0]}.pth"
+    if folder.name.startswith(COPY) and draws in seen and not (folder / draws).exists():
+        shutil.copyfile(seen[draws], folder / draws)
+    for step, copy in _by_step(run, COPY).items():
+        if step < best.step:
+            shutil.rmtree(copy, ignore_errors=True)
+    return str(folder)
+
+
+def _by_step(run: Path, prefix: str) -> dict[int, Path]:
+    """Returns the folders that are named by a prefix and a step."""
+    ends = ((folder.name.removeprefix(prefix), folder) for folder in run.glob(f"{prefix}*"))
+    return {int(end): folder for end, folder in ends if end.isdigit()}
+
+
+def _none_found(run: Path) -> NoReturn:
+    raise ValueError(f"No valid checkpoint found in output directory ({run}), on any rank")
+
+
+def _rebuild(trainer: Any) -> Path | None:
+    """Returns a folder to resume from, made of the newest ranks' files that this rank sees."""
+    run = Path(trainer.args.output_dir)
+    copies = {step: copy for step, copy in _by_step(run, COPY).items() if (copy / STATE).exists()}
+    for step in sorted({*_by_step(run, "checkpoint-"), *copies}, reverse=True):
+        if step in copies:
+            return copies[step]
+        if held := rebuilt(sorted(run.glob(f"checkpoint-{step}/thinwire-*.pt")), trainer.model):
+            (folder := run / f"{COPY}{step}").mkdir(exist_ok=True)
+            content = {
+                "pytorch_model.bin": held.weights,
+                "optimizer.pt": held.optimizers[0],
+                "scheduler.pt": held.of_trainer["scheduler"],
+            }
+            for name, value in content.items():
+                # Other ranks of this machine write the same.
+                torch.save(value, part := folder / f"{name}.{global_place()[0]}.part")
+                part.replace(folder / name)
+            write_atomically(folder / STATE, held.of_trainer["state"].encode())
+            LOG.warning("no rank sees a whole checkpoint: %s is made of ranks' own files", folder)
+            return folder
+    return None
 
 
 class OwnFiles:
@@ -58,17 +189,22 @@ class OwnFiles:
             return own
         return Path(checkpoint, self._name)
 
-    def write(self, run: Path, rounds: Attached) -> None:
+    def write(self, run: Path, rounds: Attached, scheduler: Any) -> None:
         """Writes the state into the checkpoint that the trainer has just written.
 
         Args:
             run: the folder of its checkpoints.
             rounds: the rounds to save.
+            scheduler: the trainer's.
         """
         self._run = run
         # Before the new one is written: if this rank is killed now, all ranks still have one.
         self.remove_old()
-        write_own_state(run / f"checkpoint-{self._state.global_step}" / self._name, rounds)
+        # The best checkpoint is on the machine that may be lost.
+        known = {k: None if k.startswith("best_") else v for k, v in asdict(self._state).items()}
+        of_trainer = {"state": json.dumps(known, default=str), "scheduler": scheduler.state_dict()}
+        file = run / f"checkpoint-{self._state.global_step}" / self._name
+        write_own_state(file, rounds, of_trainer)
 
     def remove_old(self, ended: bool = False) -> None:
         """Removes what `save_total_limit` no longer allows, where the trainer does not.
@@ -82,7 +218,7 @@ class OwnFiles:
             return
         files = self._run.glob(f"checkpoint-*/{self._name}")
         held = sorted(
-            (file for file in files if not (file.parent / "trainer_state.json").exists()),
+            (file for file in files if not (file.parent / STATE).exists()),
             key=lambda file: file.stat().st_mtime,
         )
         best = Path(self._state.best_model_checkpoint or "").name

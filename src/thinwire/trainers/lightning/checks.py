@@ -4,24 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.errors import ConfigError
-
-
-def check_same_start(trainer: Any) -> None:
-    """Raises a ConfigError if some ranks resume from a checkpoint and others start anew."""
-    if trainer.world_size == 1:
-        return
-    found: list[Any] = [None] * trainer.world_size
-    dist.all_gather_object(found, str(trainer.ckpt_path or ""))
-    if any(found) and not all(found):
-        there, lacking = next(filter(None, found)), found.index("")
-        raise ConfigError(
-            f"rank {lacking} has found no checkpoint, but other ranks resume from {there}: bring "
-            "the checkpoints of all machines together in one place, and start again"
-        )
 
 
 def check_apart(module: Any, optimizers: list[Any]) -> None:

@@ -5,17 +5,20 @@ from __future__ import annotations
 import atexit
 import copy
 import importlib
+import shutil
 from abc import ABC
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from pathlib import Path
+from tempfile import gettempdir
 from typing import Any
 
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from thinwire.errors import ConfigError
 from thinwire.internals.lightning import (
     SYNC_MODULE,
+    around_restore,
     backend_and_timeout,
     check_sync_module,
     ddp_arguments,
@@ -29,11 +32,11 @@ from thinwire.trainers.lightning.averages import Averages, leave_agreed
 from thinwire.trainers.lightning.checks import (
     check_apart,
     check_one_optimizer,
-    check_same_start,
     params_of,
 )
 from thinwire.trainers.lightning.pace import Pace, is_last_step, last_step, only_looks
 from thinwire.trainers.lightning.stop import Stop
+from thinwire.trainers.newest import resume_together
 from thinwire.trainers.order import reorder, reseed, share_of
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.rank_state import own_folder, state_of
@@ -43,7 +46,6 @@ from thinwire.trainers.start import broadcast_differing, check_same_steps, with_
 from thinwire.transport.groups import init_process_group
 from thinwire.transport.waits import waiting
 
-WAY_OUT = "To restart the rounds from this checkpoint, delete its files .thinwire-*"
 FEWER_WAITS = (
     "Values logged with sync_dist=True do so: log them with on_step=False and on_epoch=True. So do "
     "Timer() and ModelCheckpoint(train_time_interval=...): let them follow steps or epochs"
@@ -113,6 +115,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         self._trainer: Any = None
         self._trains = False
         self._resumed: tuple[str, int | None] = "", None
+        self._beside = ""
+        self._received: Path | None = None
         self._removed: list[str] = []
         self._shown: ExitStack | None = None
         self._averages = Averages()
@@ -146,6 +150,21 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     # The start and the end of a fit.
 
+    def setup_environment(self) -> None:
+        """Makes the process group, and a fit resume from the newest checkpoint of any rank."""
+        super().setup_environment()
+        self._beside = ""
+        if resume_together(self._settings.get("group")):
+            around_restore(self.lightning_module.trainer, self._same_checkpoint)
+
+    def _same_checkpoint(self, given: Any) -> Any:
+        trainer, group = self.lightning_module.trainer, self._settings.get("group")
+        # On the disk of the run, since a checkpoint may not fit into the temporary folder.
+        top = trainer.default_root_dir if "://" not in trainer.default_root_dir else gettempdir()
+        self._received = Path(top, f"thinwire-received-{self.global_rank}")
+        path, self._beside = own_files.same_checkpoint(trainer, given, self._received, group)
+        return path
+
     def setup(self, trainer: Any) -> None:
         """Attaches to the optimizers that the module has made for this fit; a test has none."""
         # Before a test Lightning sends rank 0's whole model to all ranks.
@@ -155,7 +174,6 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             super().setup(trainer)
         if trainer.state.fn != "fit":
             return
-        check_same_start(trainer)
         self._end_fit()
         self._trainer, self._trains, self.rounds = trainer, True, []
         self._loaded = self._left = False
@@ -337,7 +355,13 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             filepath = self.broadcast(str(filepath))
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if "optimizer_states" in checkpoint and self.rounds:
-            states = [state_of(rounds) for rounds in self.rounds]
+            rest = {
+                k: v for k, v in checkpoint.items() if k not in ("state_dict", "optimizer_states")
+            }
+            states = [
+                state_of(rounds, rest if rounds is self.rounds[0] else None)
+                for rounds in self.rounds
+            ]
             step = checkpoint["global_step"]
             own_files.write(str(filepath), self.global_rank, states, step, storage_options)
 
@@ -355,30 +379,22 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         return read
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
-        """Restores each rank's own state; if a rank's file is missing, all start new rounds.
+        """Restores each rank's own state; a rank whose file is missing takes a peer's.
 
         Raises:
             ConfigError: the state was saved with other settings, or for other optimizers.
         """
         super().load_optimizer_state_dict(checkpoint)
-        path, step = self.broadcast(self._resumed)
+        (path, step), beside, self._beside = self._resumed, self._beside, ""
         if not path or not self.rounds:
             return
-        states = own_files.read(path, self.global_rank, self.rounds[0], step)
-        if states is None:
-            return
-        if len(states) < len(self.rounds):
-            raise ConfigError(
-                f"{path} was saved with {len(states)} optimizers, and the module now makes "
-                f"{len(self.rounds)}. {WAY_OUT}"
-            )
-        # Older versions also saved the states of earlier fits; those of the last fit come last.
-        for rounds, state in zip(self.rounds, states[-len(self.rounds) :], strict=True):
-            try:
-                rounds.load_state_dict(state)
-            except ConfigError as error:
-                raise ConfigError(f"{path}: {error}. {WAY_OUT}") from error
-        self._loaded = True
+        # A tuner restores its own checkpoint during a fit, under rank 0's name.
+        beside = beside or self.broadcast(path)
+        self._loaded = own_files.resume(beside, self.global_rank, self.rounds, step)
+        for rounds in self.rounds:
+            rounds.runner.compare_start()
+        if self._received is not None:
+            shutil.rmtree(self._received, ignore_errors=True)
 
     def barrier(self, *args: Any, **kwargs: Any) -> None:
         """Waits for all ranks; then each links or removes its files as rank 0 did checkpoints."""

@@ -1,0 +1,103 @@
+"""What a trainer needs to resume, from ranks' own files, when the whole checkpoint is lost.
+
+A trainer writes its checkpoint on the first machine. But each worker's own files hold the agreed
+weights, its optimizer's state, and the trainer's counters.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.base import host
+from thinwire.base.flat import unwrapped_name
+from thinwire.runtime.agreed_model import LEARNED
+from thinwire.trainers.rank_state import OF_TRAINER, UNREADABLE
+
+LOG = logging.getLogger("thinwire")
+State = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Rebuilt:
+    """The content of a trainer's checkpoint.
+
+    Args:
+        weights: the tensors that were trained, and buffers, by the keys of the model's state.
+        optimizers: the state of each optimizer.
+        of_trainer: see `OF_TRAINER`.
+    """
+
+    weights: dict[str, Tensor]
+    optimizers: list[State]
+    of_trainer: Any
+
+
+def rebuilt(files: Iterable[Path], model: nn.Module) -> Rebuilt | None:
+    """Returns what ranks' files of one checkpoint hold; None unless they hold one worker whole.
+
+    Args:
+        files: those that this rank sees.
+        model: the trainer's, which has the frozen weights.
+
+    Raises:
+        ValueError: the files do not name the model's parameters, as with several optimizers.
+    """
+    sites: dict[int, list[list[State]]] = {}
+    for file in files:
+        try:
+            saved = torch.load(file, "cpu", weights_only=True, mmap=True)
+        except (OSError, *UNREADABLE) as error:
+            LOG.warning("%s cannot be read: %s", file, error)
+            continue
+        states = saved if isinstance(saved, list) else [saved]
+        sites.setdefault(states[0]["rank"], []).append(states)
+    for ranks in sites.values():
+        first = ranks[0]
+        if len(ranks) < first[0]["settings"].get("shards", 1) or OF_TRAINER not in first[0]:
+            continue
+        if any("layout" in state for state in first):
+            continue  # Layers were frozen during the run, and their weights are not in the anchor.
+        try:
+            held = io.BytesIO(host.bytes_of(first[0][OF_TRAINER]))
+            of_trainer = torch.load(held, "cpu", weights_only=True)
+        except UNREADABLE as error:
+            LOG.warning("the trainer's state in a rank's file cannot be read: %s", error)
+            continue
+        weights: dict[str, Tensor] = {}
+        for of_optimizer in zip(*ranks, strict=True):
+            weights |= _weights(of_optimizer, model)
+        return Rebuilt(weights, [state["inner"] for state in first], of_trainer)
+    return None
+
+
+def _weights(states: Sequence[State], model: nn.Module) -> dict[str, Tensor]:
+    """Returns the weights in the states of one site's ranks, for one optimizer."""
+    params = {unwrapped_name(name): p for name, p in model.named_parameters()}
+    flat: dict[str, Tensor] = {}
+    for state in states:
+        at, anchor = 0, state["mem"].get("master/x", state["anchor"])
+        for saved, _, _, part, *cut in state["tensors"]:
+            if part != "parameter":
+                continue
+            if (name := unwrapped_name(saved)) not in params:
+                raise ValueError(f"the model has no parameter {name!r}")
+            size = params[name].numel()
+            low, high = map(int, cut[0].split()[1].split(":")) if cut else (0, size)
+            flat.setdefault(name, host.zeros(size))[low:high] = anchor[at : at + high - low]
+            at += high - low
+    found = {id(params[n]): t.view(params[n].shape).to(params[n].dtype) for n, t in flat.items()}
+    learned, buffers = states[0].get(LEARNED, {}), dict(model.named_buffers())
+    own = dict(zip(learned.get("buffer_names", ()), learned.get("buffers", ()), strict=True))
+    own |= states[0].get("statistics", {}).get("values", {})
+    for name, buffer in buffers.items():
+        if (value := own.get(unwrapped_name(name))) is not None and value.shape == buffer.shape:
+            found[id(buffer)] = value.to(buffer.dtype)
+    return {k: found[id(t)] for k, t in model.state_dict(keep_vars=True).items() if id(t) in found}
