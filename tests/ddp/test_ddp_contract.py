@@ -174,7 +174,8 @@ def test_an_optimizer_that_sends_is_named_resumes_and_is_credited_with_nothing(r
     first, second = ran(way, "an_optimizer_that_sends")
     assert torch.equal(first["saved"], second["saved"])
     assert "ZeroRedundancyOptimizer, sends data between ranks" in first["told"][0]
-    assert first["stats"]["fewer_than_ddp"] < 1.1
+    # Of a machine's two ranks only the first has the counts from before the checkpoint.
+    assert first["stats"]["fewer_than_ddp"] < (1.5 if way == "machines" else 1.1)
 
 
 @with_rounds
@@ -212,6 +213,8 @@ def test_one_file_resumes_all_ranks(ran, way: str, idiom: str) -> None:
 def test_the_rounds_continue_and_one_line_says_what_is_lost(ran, way: str, how, whose) -> None:
     first, second = ran(way, f"one_file_{how}")
     (told,) = first["told"]
+    # The file holds only the first rank's part of what its machine had not sent.
+    whose = "all ranks" if way == "machines" else whose
     assert f"after round 1, from the saved model. What {whose} had not sent yet is lost" in told
     assert "last 5 local steps" in told
     assert (first["rounds"], second["told"]) == ([4], [])
@@ -242,7 +245,7 @@ def test_the_file_opens_without_thinwire_and_is_not_twice_as_large(ran, folders)
 @with_rounds
 def test_the_scripts_collectives_are_counted_and_named_once(ran, way: str) -> None:
     first, second = ran(way, "a_collective_in_every_step")
-    assert first["stats"]["program"] == 16 * 400
+    assert first["stats"]["program"] == 16 * 400 * (3 if way == "machines" else 1)
     assert first["stats"]["link"] > first["stats"]["program"]
     (told,) = first["told"]
     assert "at every step, in gather (" in told
@@ -254,8 +257,9 @@ def test_the_scripts_collectives_are_counted_and_named_once(ran, way: str) -> No
 def test_no_saving_is_claimed_against_bytes_that_ddp_would_not_send(ran, way: str) -> None:
     half = ran(way, "half_precision_hook")[0]
     assert half["stats"]["ddp_link"] == (4 + 16 * 2) * half["d"]
-    # The model, and in each step 4 rows of 8 values with their indices.
-    assert ran(way, "sparse_gradients")[0]["stats"]["ddp_link"] == 320_000 + 16 * 4 * (32 + 8)
+    # The model, and in each step 4 rows of 8 values with their indices; 5 for a machine's batches.
+    rows = 5 if way == "machines" else 4
+    assert ran(way, "sparse_gradients")[0]["stats"]["ddp_link"] == 320_000 + 16 * rows * (32 + 8)
 
 
 @with_rounds

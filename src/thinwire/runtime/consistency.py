@@ -33,7 +33,7 @@ from thinwire.internals import warn_once
 from thinwire.replica.changes import Change, compare_changes
 from thinwire.replica.membership import Place
 from thinwire.replica.parameters import Part
-from thinwire.replica.site import Named, all_in_site
+from thinwire.replica.site import Named, all_in_site, fail_together
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import WATCH_PART, Address
@@ -71,10 +71,16 @@ def decide_together(
     # Each rank collects the infos of its counterparts in the other sites, then the ranks of this
     # site exchange these. So all of them judge the same list.
     most = min(HELLO_BOUND, most * N)
-    part = yield from worker.fail_together(decide(own, lambda infos: {"all": infos}, at, N, most))
-    site = yield from all_in_site(part, worker.site, worker.at_site)
+    # Not under this rank's round: the ranks of a site may have loaded different checkpoints.
+    inside, asks = replace(worker.at_site, round=when), decide(own, _listed, at, N, most)
+    part = yield from fail_together(asks, worker.site, inside)
+    site = yield from all_in_site(part, worker.site, inside)
     everybody = [info for each in zip(*(p["all"] for p in site), strict=True) for info in each]
     return checked_verdict(json.loads(json.dumps(judge(everybody))))
+
+
+def _listed(infos: list[Info]) -> Info:
+    return {"all": infos}
 
 
 def mean_of(worker: Worker, own: Tensor, place: Place | None = None) -> CommCoroutine[Tensor]:
