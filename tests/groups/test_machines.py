@@ -175,5 +175,7 @@ def test_a_run_resumes_whatever_its_workers_were(run, before, after, one_file, p
     exact = before == after and not one_file
     assert first["exact"] == exact
     assert run.logs[0].count("resumed after round 2") == (not exact)
+    in_parts = before is None and one_file and preset == "diloco"
+    assert ("part of the outer step's state" in run.logs[0]) == in_parts
     assert "differ" not in run.logs[0]
     assert "was not used" not in run.logs[0]

@@ -35,6 +35,10 @@ MODEL = "model_checksum"
 """The key that takes the anchor's place."""
 SHARD = "saved_by_shard"
 """The key of the saving rank's number in its site; a state without it is of a site's first rank."""
+OUTER_IN_PARTS = (
+    "The file has only one rank's part of the outer step's state, so the rest of that starts anew. "
+    "For an exact resume, save and load the optimizer's state on each rank"
+)
 
 _FOLLOWED: WeakSet[torch.optim.Optimizer] = WeakSet()
 """The optimizers that have had rounds in this process, perhaps under an earlier wrapper."""
@@ -169,10 +173,12 @@ class Rounds(PluggedIn):
             state["anchor"] = self._anchor_of(saved)
             state["inner"] = EMPTY
             # Of another rank of a site, the rounds take only what a plain optimizer would load.
-            plain = {"state": {}, "param_groups": [{}]}
+            plain: dict[str, Any] = {"state": {}, "param_groups": [{}]}
             state |= marked(plain, state.get("round", 0), state.get("local", 0))
             with self._without_inner():
                 self.load_state_dict(state)
+            if saved.get("outer") and getattr(self.runner.loaded, "kind", "") == "inner":
+                self.runner.explain_loss(OUTER_IN_PARTS, saved.get(ORIGIN, ""))
         except ConfigError as error:
             why = f"The rest of the checkpoint was not used: {error}"
             self.runner.explain_loss(why, saved.get(ORIGIN, ""))

@@ -7,7 +7,7 @@ and sum their figures over it. Only its forward pass goes through the one here.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import ref
@@ -72,7 +72,8 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
         Joinable.__init__(self)
         self.module, self.site = module, site
         self.joining: SiteJoin | None = None
-        self._arguments, self._outer = dict(arguments), outer and ref(outer)
+        self._arguments = dict(arguments)
+        self._outer: Callable[[], Any] = (lambda: None) if outer is None else ref(outer)
         self._params, self._syncs = list(module.parameters()), True
         self._reduced: list[bool] | None = None
         self._prepare = never_compiled(SiteDDP.prepare)
@@ -80,7 +81,7 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
     @property
     def require_backward_grad_sync(self) -> bool:
         """Whether the next backward pass averages gradients; Lightning sets it during a call."""
-        outer = self._outer and self._outer()
+        outer = self._outer()
         return bool(self._syncs if outer is None else outer.require_backward_grad_sync)
 
     @require_backward_grad_sync.setter
@@ -92,7 +93,7 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
         trains, before = [p.requires_grad for p in self._params], self._reduced
         if trains == before or not any(trains):
             return before is not None
-        outer, arguments = self._outer and self._outer(), dict(self._arguments)
+        outer, arguments = self._outer(), dict(self._arguments)
         arguments |= {} if outer is None else {name: getattr(outer, name) for name in FLAGS}
         if before is not None and arguments.get("find_unused_parameters"):
             # Parameters may take turns, as in a GAN: the frozen ones count as unused.
@@ -123,8 +124,8 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
         """Calls the module; with gradients as DDP does."""
         if not torch.is_grad_enabled() or not self._prepare(self):
             return self.module(*inputs, **kwargs)
-        if self._outer is not None:
-            self.broadcast_buffers = self._outer().broadcast_buffers
+        if (outer := self._outer()) is not None:
+            self.broadcast_buffers = outer.broadcast_buffers
         if self.joining is not None:
             self.joining.forward_begins()
         elif not self.module.training:

@@ -179,4 +179,4 @@ def _watch_blocks() -> None:
             hook.block_ends(failed=kind is not None)
         return leave(join, kind, *error)
 
-    Join.__enter__, Join.__exit__ = begins, ends  # type: ignore[method-assign, assignment]
+    Join.__enter__, Join.__exit__ = begins, ends  # type: ignore[method-assign, assignment, unused-ignore]
