@@ -49,4 +49,5 @@ def test_a_model_is_compiled_once_for_training_and_once_for_evaluation(ran) -> N
     way, (first, *_) = ran
     inside, outside = first["compiled"]["found"]
     assert inside == (2, True)
-    assert way == "ddp" or outside == (2, True)
+    # Behind torch's own DDP the compiler leaves a plain Sequential alone, so also in a machine.
+    assert way == "ddp" or outside == (1 if way == "machines" else 2, True)

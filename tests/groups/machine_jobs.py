@@ -198,3 +198,20 @@ def attaches(me: Me) -> dict[str, Any]:
     train(nn.Sequential(later, scale), optimizer, range(3, 5))
     state = values(both.state_dict().values())
     return {"own": values(both.parameters()), "saved": state, "N": rounds.worker.members.N}
+
+
+class OwnForward(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.net = net()
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.net(x)
+
+
+def is_compiled(me: Me) -> dict[str, Any]:
+    graphs = []
+    model, optimizer = wrapped(me, OwnForward())
+    compiled = torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph.forward)
+    train(compiled, optimizer, range(5))
+    return {"own": values(model.parameters()), "graphs": len(graphs)}

@@ -152,6 +152,11 @@ def test_attach_forms_sites_in_a_loop_that_asks_for_them(run) -> None:
 
 
 @network
+def test_a_compiled_wrapper_compiles_its_module_once_and_averages_its_gradients(run) -> None:
+    assert [each["graphs"] for each in run.values(jobs.is_compiled)] == [1, 1]
+
+
+@network
 def test_localsgd_logs_the_line_to_change(run) -> None:
     run.values(jobs.uses_localsgd)
     assert "4 workers run on 2 machines" in run.logs[0]
