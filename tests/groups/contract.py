@@ -53,6 +53,12 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "Accelerate with `Timed`": ALL,
     "a second `train()` or `fit`": ALL,
 }
+LONG_ON_MACHINES = (
+    "their best", "Trainer and", "Accelerate with", "a second", "a bound", "`isoloco()`", "`late`",
+    "`fragments`", "`Timed`", "`outer_on`", "`attach`", "`tw.Distributed",
+    "stop, and resume by `Snapshots`",
+)  # fmt: skip
+"""Rows that CI leaves out with four processes; `make exhaustive` runs them."""
 
 
 class Variant(str):
@@ -77,8 +83,7 @@ def cell(row: str) -> Callable[[Any], Any]:
     ways = [pytest.param(*pair, id=pair[0]) for pair in zip(WAYS, promises, strict=True)]
     # Machines have that engine, too, so CI needs little of it alone.
     rare = [] if row == "the default preset" else [pytest.mark.exhaustive]
-    # Trainers take seconds to start, and two of their rows cover the path of a machine.
-    long = row.startswith(("their best", "Trainer and", "Accelerate with", "a second"))
+    long = row.startswith(LONG_ON_MACHINES)
     ways += [
         pytest.param(variant(1), promises[0], id="another engine", marks=rare),
         pytest.param(variant(2), promises[0], id="machines", marks=rare if long else []),
