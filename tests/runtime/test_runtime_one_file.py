@@ -220,7 +220,7 @@ class Sites(Run):
             backward(model, number // self.S, self.done)
 
 
-@pytest.mark.parametrize("who", [(0, 1, 2, 3), (0, 1)], ids=str)
+@pytest.mark.parametrize("who", [(0, 1, 2, 3), (0, 1), (0, 1, 3)], ids=str)
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1), (2, 2)])
 def test_a_state_loads_into_sites_of_another_size(old: int, new: int, who, caplog) -> None:
     method = {**tw.qsparse_local_sgd(H=4, density=0.2), "outer": tw.Nesterov()}

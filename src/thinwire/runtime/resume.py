@@ -161,7 +161,8 @@ def _from_newest(infos: list[Info], in_step: bool, shards: int) -> Info | str:
         senders = [w for w in senders if not any(info.get("alone") for info in ranks[w])]
         if not senders:
             return ", and no rank has loaded the model that belongs to the newest"
-    behind = [w for w in range(N) if (w not in ranks if in_step else w * shards not in loaded)]
+    lacking = {rank // shards for rank in range(len(infos)) if rank not in loaded}
+    behind = [w for w in range(N) if (w not in ranks if in_step else w in lacking)]
     # Workers with models of their own cannot leave one out: all restart from the same.
     others = behind if in_step else [w for w in range(N) if w != senders[0]]
     return {"chain": [senders[0], *others], "behind": behind}
