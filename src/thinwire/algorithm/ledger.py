@@ -89,7 +89,7 @@ class Ledger:
         >>> inner = torch.optim.SGD(model.parameters(), lr=0.1)
         >>> books = Ledger()
         >>> optimizer = tw.LocalSGD(
-        ...     model, inner, compressor=tw.TopK(k=1), exchange=tw.Gather(), ledger=books
+        ...     model, inner, compressor=tw.TopK(k=1), exchange=tw.Auto(), ledger=books
         ... )
         >>> model(torch.ones(1, 2)).sum().backward()
         >>> optimizer.step()

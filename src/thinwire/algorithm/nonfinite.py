@@ -62,12 +62,12 @@ def check_policy(watch: Watch, exchange: Exchange) -> None:
     if policy != "raise" and not exchange.replicates:
         raise ConfigError(
             f"nonfinite={policy!r} needs an exchange in which all workers learn of a NaN in the "
-            f"same round, such as Server() or Ring(); with {exchange!r} use 'raise'"
+            f"same round, such as the default, Auto(); with {exchange!r} use 'raise'"
         )
     if policy == "drop" and not exchange.sits_out:
         raise ConfigError(
             f"{exchange!r} cannot run a round without some workers; use nonfinite='skip' or "
-            "'raise', or Server(), Gather(), Ring() or AllReduce()"
+            "'raise', or the default exchange, Auto()"
         )
 
 

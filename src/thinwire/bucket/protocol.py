@@ -450,12 +450,12 @@ def check(worker: Worker) -> None:
     if not isinstance(exchange, Gather) or exchange != Gather(exchange.feedback, exchange.bound):
         raise ConfigError(
             f"{exchange!r} does not work over a bucket, where each worker posts one object a round "
-            "that all others read; use exchange=Gather()"
+            "that all others read; use the default, exchange=Auto(), also in place of a preset's"
         )
     if not isinstance(exchange.feedback, Feedback):
         raise ConfigError(
             f"{exchange!r} over a bucket would lose what a worker learned if it comes too late for "
-            "a round; use exchange=Gather(), whose error feedback sends it in the next one"
+            "a round; use exchange=Auto(), whose error feedback sends it in the next one"
         )
     why = None
     if worker.site.size > 1:

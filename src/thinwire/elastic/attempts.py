@@ -216,9 +216,7 @@ class Elastic(Group):
                 "could not undo what it skips or drops when it repeats a round; use 'raise'"
             )
         if why:
-            raise ConfigError(
-                f"{exchange!r} cannot be elastic: {why}. Use Gather(), Ring() or Server()"
-            )
+            raise ConfigError(f"{exchange!r} cannot be elastic: {why}. Use the default, Auto()")
 
     def record(self, worker: Worker) -> StateTransfer:
         """Returns all that a worker that is behind needs to receive."""

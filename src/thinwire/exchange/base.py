@@ -475,7 +475,7 @@ def check_feedback(
         if compressor.biased and feedback.permit == "unbiased":
             raise ConfigError(
                 f"{whose}: {compressor!r} is biased and feedback is off, so what it leaves out is "
-                "lost permanently. Turn feedback on (exchange=Server(Feedback())), choose an "
+                "lost permanently. Turn feedback on (Feedback(), or exchange=Auto()), choose an "
                 "unbiased compressor (scale='none', RandK(rescale=True)), or allow the loss: "
                 "NoFeedback(permit='biased')"
             )
