@@ -34,7 +34,7 @@ exhaustive: .venv/ready ## what CI has no time for: every fault at every yield o
 
 # MINIO=path names the server's program, if it is not on the PATH.
 minio: .venv/ready ## the bucket's contract and stores against a real MinIO on loopback, which it starts and ends
-	$(BIN)/python tests/bucket/with_minio.py $(MINIO)
+	$(BIN)/python -m tests.bucket.with_minio $(MINIO)
 
 # About 3 GB, once: PyPI's old torch for Linux brings CUDA. What warns here are old versions, of each other.
 # torchft asks for a newer torch, and atheris for a newer Python: their tests are skipped, as are those of trainers.

@@ -19,8 +19,8 @@ KINDS = ("pause", "death", "leave", "twin", "paused twin", "outage", "expired", 
 
 
 def main() -> None:
-    sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "bucket"))
-    from bucket_stories import SECONDS, WAIT, played
+    sys.path.insert(0, str(Path(__file__).parents[1]))
+    from tests.bucket.bucket_stories import SECONDS, WAIT, played
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--stories", type=int, default=12)

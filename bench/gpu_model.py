@@ -24,13 +24,19 @@ from pathlib import Path
 
 os.environ["TRITON_INTERPRET"] = "1"
 os.environ["PYTHONWARNINGS"] = "ignore::RuntimeWarning"
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "runtime"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
-from impostor import OneOnDevice, as_large_models, impostor, language_model, rounds_of_the_default
 from isal.isal_zlib import crc32
 
 import thinwire as tw
+from tests.runtime.impostor import (
+    OneOnDevice,
+    as_large_models,
+    impostor,
+    language_model,
+    rounds_of_the_default,
+)
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.flat import Spans

@@ -20,11 +20,9 @@ from published import publish
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on
 
-TESTS = Path(__file__).parents[1] / "tests"
-for folder in ("", "hub", "peers"):
-    sys.path.insert(0, str(TESTS / folder))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from test_hub_fuzz import check_fuzz  # noqa: E402
+from tests.hub.test_hub_fuzz import check_fuzz
 
 
 def main() -> None:

@@ -26,9 +26,10 @@ settings.load_profile("seeded")
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"
 
-# What tests start does without what it does not need: see programs/sitecustomize.py.
-QUICK = str(Path(__file__).with_name("programs"))
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [QUICK, os.environ.get("PYTHONPATH")]))
+# Programs that tests start can import `tests`, and start sooner: see programs/sitecustomize.py.
+TESTS = Path(__file__).parent
+FOLDERS = [str(TESTS / "programs"), str(TESTS.parent), os.environ.get("PYTHONPATH")]
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, FOLDERS))
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from thresholds import shrunk
 from torch import nn
 
 import thinwire as tw
+from tests.thresholds import shrunk
 from thinwire.base.flat import Spans
 from thinwire.kernels import polar
 from thinwire.kernels.polar import flatten_spectrum

@@ -6,9 +6,9 @@ import copy
 
 import pytest
 import torch
-from runtime_cases import Run, momentum, replicas_agree, same_bits, sgd, vector
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, momentum, replicas_agree, same_bits, sgd, vector
 
 SIGNTOPK = tw.TopK(density=0.1) >> tw.Sign()
 EXCHANGES = [

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from exchange.law_cases import OUTERS, generator, same_bits, same_values
 
 import thinwire as tw
+from tests.exchange.law_cases import OUTERS, generator, same_bits, same_values
 
 outers = pytest.mark.parametrize("outer", OUTERS, ids=repr)
 

@@ -7,7 +7,9 @@ import json
 from dataclasses import FrozenInstanceError, fields
 
 import pytest
-from exchange.law_cases import (
+
+import thinwire as tw
+from tests.exchange.law_cases import (
     COMPRESSORS,
     EXCHANGES,
     ISOTROPIC,
@@ -19,8 +21,6 @@ from exchange.law_cases import (
     WITHOUT,
     concrete,
 )
-
-import thinwire as tw
 from thinwire.base.value import Value
 from thinwire.compress import Compressor
 

@@ -10,9 +10,8 @@ import random
 from collections import Counter
 from typing import Any
 
-from bucket_sim import Fault, Life, World
-
 import thinwire as tw
+from tests.bucket.bucket_sim import Fault, Life, World
 
 SECONDS, WAIT = 300.0, 60.0
 REPLACED = "another process was started"

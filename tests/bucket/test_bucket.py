@@ -11,11 +11,11 @@ from typing import Any
 import fsspec
 import pytest
 import torch
-from like_s3 import LikeS3
-from waiting import until
-from with_minio import bucket_for
 
 import thinwire as tw
+from tests.bucket.like_s3 import LikeS3
+from tests.bucket.with_minio import bucket_for
+from tests.waiting import until
 from thinwire.base import store as stores
 from thinwire.base.encryption import make_key_file
 from thinwire.base.store import open_store

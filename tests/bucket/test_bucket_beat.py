@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from bucket_sim import Fault, World
-from bucket_stories import played
 
 import thinwire as tw
+from tests.bucket.bucket_sim import Fault, World
+from tests.bucket.bucket_stories import played
 
 TIMED = tw.Timed(seconds=300)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from bucket_sim import Fault, N, World
+
+from tests.bucket.bucket_sim import Fault, N, World
 
 CALLS = 60
 """What each worker asks of the store in about four rounds."""

@@ -19,10 +19,10 @@ import fsspec
 import pytest
 import torch
 from fsspec.implementations.local import LocalFileSystem
-from like_s3 import LikeS3
 from torch import nn
 
 import thinwire as tw
+from tests.bucket.like_s3 import LikeS3
 from thinwire.base import store as stores
 from thinwire.base.encryption import make_key_file
 from thinwire.base.location import locate

@@ -12,10 +12,10 @@ from typing import Any
 
 import fsspec
 import pytest
-from like_s3 import LikeS3
-from with_minio import ENDPOINT, bucket_for
 
 import thinwire as tw
+from tests.bucket.like_s3 import LikeS3
+from tests.bucket.with_minio import ENDPOINT, bucket_for
 from thinwire.base.store import Store, open_store
 
 

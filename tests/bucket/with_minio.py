@@ -1,6 +1,6 @@
 """Runs the tests of buckets against a real MinIO, which it starts on loopback and ends.
 
-python tests/bucket/with_minio.py [PROGRAM]
+python -m tests.bucket.with_minio [PROGRAM]
 """
 
 from __future__ import annotations

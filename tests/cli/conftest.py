@@ -1,11 +1,7 @@
-import os
-from pathlib import Path
-
 import pytest
 
 
 @pytest.fixture
-def jobs(monkeypatch):
-    """Lets worker processes import `launcher_jobs`, and names a job of it."""
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
-    return "launcher_jobs:{}".format
+def jobs():
+    """Returns a function that names a job of `launcher_jobs` for worker processes."""
+    return "tests.cli.launcher_jobs:{}".format

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli.chaos_cases import check, family, player, scenario
 
+from tests.cli.chaos_cases import check, family, player, scenario
 from thinwire.errors import ConfigError
 from thinwire_cli.chaos.hosts import check_allowed
 from thinwire_cli.chaos.scenario import DEADLINE, Event, Scenario

@@ -7,8 +7,8 @@ import time
 
 import numpy as np
 import pytest
-from launcher_jobs import alive
 
+from tests.cli.launcher_jobs import alive
 from thinwire.base.busiest import format_times
 from thinwire.base.link import Link
 from thinwire_cli.demo import sentence, table

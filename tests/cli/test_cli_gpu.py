@@ -95,10 +95,8 @@ def lies(rank: int, N: int, args: dict[str, Any], say: Any) -> None:
 def parts_in_this_process(monkeypatch: pytest.MonkeyPatch, *given: Part) -> None:
     monkeypatch.setattr(gpu, "PARTS", given)
     monkeypatch.setattr(
-        Part, "target", property(lambda self: f"cli.test_cli_gpu:{self.name}"), raising=True
+        Part, "target", property(lambda self: f"tests.cli.test_cli_gpu:{self.name}"), raising=True
     )
-    folder = os.path.dirname(os.path.dirname(__file__))
-    monkeypatch.setenv("PYTHONPATH", folder, prepend=os.pathsep)
 
 
 @pytest.mark.network

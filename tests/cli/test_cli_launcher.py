@@ -5,8 +5,8 @@ import sys
 import time
 
 import pytest
-from launcher_jobs import alive
 
+from tests.cli.launcher_jobs import alive
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire_cli.local_group import LocalGroup
 
@@ -78,4 +78,4 @@ def test_workers_whose_parent_is_killed_end_by_themselves(jobs, tmp_path, monkey
 
 def test_a_launcher_of_none_is_refused():
     with pytest.raises(ConfigError, match="at least one worker"):
-        LocalGroup(0, "launcher_jobs:sleep", {})
+        LocalGroup(0, "tests.cli.launcher_jobs:sleep", {})

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 from matplotlib.figure import Figure
-from run_cases import own_lines, write_run
 
+from tests.runs.run_cases import own_lines, write_run
 from thinwire.base.text import one_line
 from thinwire.runs import Run, RunLog, read_runs
 from thinwire_cli import main

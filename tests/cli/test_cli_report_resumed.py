@@ -7,9 +7,9 @@ import re
 from pathlib import Path
 
 import pytest
-from run_cases import own_lines
-from test_cli_report import report
 
+from tests.cli.test_cli_report import report
+from tests.runs.run_cases import own_lines
 from thinwire.runs import read_runs
 from thinwire_cli.report.mean import mean_curve
 from thinwire_cli.report.series import Series, tasks_of

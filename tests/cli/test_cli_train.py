@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from mnist_files import idx, write_digits
 
 import thinwire as tw
+from tests.mnist_files import idx, write_digits
 from thinwire_cli import main
 from thinwire_cli.train.mnist import FILES, Setting, load_mnist, read_idx, train
 

@@ -13,8 +13,8 @@ import threading
 from dataclasses import asdict, replace
 
 import pytest
-from netlab_hosts import BENCH, needs_relay
 
+from tests.netlab.netlab_hosts import BENCH, needs_relay
 from thinwire.errors import ThinwireError, TransportError
 from thinwire_cli import line, meeting, probes
 from thinwire_cli.line import Machine, too_large

@@ -13,10 +13,10 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
-from exchange.talks import contexts, update_frames
-from exchange.talks import one_round as talk
 
 import thinwire as tw
+from tests.exchange.talks import contexts, update_frames
+from tests.exchange.talks import one_round as talk
 from thinwire import QSGD, Key, Levels, RandK, Rotated, Sign, Ternary, TopK
 from thinwire.base.flat import Spans
 from thinwire.compress import Codes, Compressor

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from exchange.law_cases import COMPRESSORS, EXCHANGES, PEERS, SPANS, each_case, same_bits
 
 import thinwire as tw
+from tests.exchange.law_cases import COMPRESSORS, EXCHANGES, PEERS, SPANS, each_case, same_bits
 from thinwire import QSGD, Identity, Key, Sign, TopK
 from thinwire.base.flat import Spans
 from thinwire.compress import ByTensor, Compressor

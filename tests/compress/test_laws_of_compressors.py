@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from exchange.law_cases import COMPRESSORS, SPANS, each_case, same_bits, vector
 
 import thinwire as tw
+from tests.exchange.law_cases import COMPRESSORS, SPANS, each_case, same_bits, vector
 from thinwire import Key, kernels
 from thinwire.base.flat import Spans
 from thinwire.compress import ByTensor, Codes, Compressor, Payload

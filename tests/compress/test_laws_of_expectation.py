@@ -12,11 +12,11 @@ from statistics import NormalDist
 
 import pytest
 import torch
-from exchange.law_cases import COMPRESSORS as ALL
-from exchange.law_cases import generator, keys, same_bits
 from torch import Tensor
 
 import thinwire as tw
+from tests.exchange.law_cases import COMPRESSORS as ALL
+from tests.exchange.law_cases import generator, keys, same_bits
 from thinwire import QSGD, Levels, RandK, Rotated, Ternary, TopK
 from thinwire.base.flat import Spans
 from thinwire.compress import ByTensor, Chain, Compressor

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 import torch
-from hub_cases import Worker, core
-from simulate.test_simulate_sizes import asks, really_said
 
 import thinwire as tw
+from tests.hub.hub_cases import Worker, core
+from tests.simulate.test_simulate_sizes import asks, really_said
 from thinwire import kernels
 from thinwire.base.flat import Spans
 from thinwire.base.link import Link

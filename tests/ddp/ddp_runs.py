@@ -10,9 +10,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import other_engine
 import torch
-from ports import free_port
+
+from tests.ports import free_port
+from tests.programs import other_engine
 
 HERE = Path(__file__).parent
 THINWIRE_RUN = [sys.executable, "-m", "thinwire_cli", "run"]

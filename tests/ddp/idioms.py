@@ -15,7 +15,6 @@ import warnings
 from contextlib import nullcontext
 from pathlib import Path
 
-import other_engine
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -24,6 +23,8 @@ from torch.distributed.algorithms.join import Join
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim.swa_utils import update_bn
 from torch.utils.checkpoint import checkpoint as recomputed
+
+from tests.programs import other_engine
 
 if "line" in sys.argv[2:]:
     from thinwire import DistributedDataParallel as DDP

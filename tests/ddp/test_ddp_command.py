@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from ddp_runs import THINWIRE_RUN, command
 
 import thinwire as tw
 import thinwire_cli
+from tests.ddp.ddp_runs import THINWIRE_RUN, command
 from thinwire.ddp import prefix
 
 

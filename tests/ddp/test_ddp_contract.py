@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 import torch
-from ddp_runs import two_machines, two_ranks
+
+from tests.ddp.ddp_runs import two_machines, two_ranks
 
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
 WAYS = ["ddp", "run", "line", "machines"]

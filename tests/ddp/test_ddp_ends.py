@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ddp_runs import HERE, THINWIRE_RUN, command
+
+from tests.ddp.ddp_runs import HERE, THINWIRE_RUN, command
 
 pytestmark = pytest.mark.network
 

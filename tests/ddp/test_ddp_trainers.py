@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from ddp_runs import two_machines, two_ranks
+
+from tests.ddp.ddp_runs import two_machines, two_ranks
 
 THERE = all(importlib.util.find_spec(name) for name in ("transformers", "lightning"))
 pytestmark = [

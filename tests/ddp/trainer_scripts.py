@@ -6,11 +6,12 @@ import os
 import sys
 from pathlib import Path
 
-import other_engine
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
+
+from tests.programs import other_engine
 
 FOLDER, STEPS = Path(sys.argv[1]), 19
 N, EACH = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-from elastic.elastic_sim import ROUNDS, D, Fault, Group, Life, Setting, Simulated
 from torch import Tensor
 
 import thinwire as tw
+from tests.elastic.elastic_sim import ROUNDS, D, Fault, Group, Life, Setting, Simulated
 from thinwire.algorithm.ledger import Ledger
 from thinwire.elastic.meet import QuorumRank, QuorumRequest
 from thinwire.errors import RoundTimeout, TransportError

@@ -12,9 +12,9 @@ from functools import cache
 
 import pytest
 import torch
-from elastic.elastic_sim import KINDS, ROUNDS, Fault, Group, Setting, every_fault, told
 
 import thinwire as tw
+from tests.elastic.elastic_sim import KINDS, ROUNDS, Fault, Group, Setting, every_fault, told
 from thinwire.elastic import attempts as rounds
 from thinwire.elastic.history import AttemptLog
 

@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 
 import pytest
-from ports import free_port
 
+from tests.ports import free_port
 from thinwire.base.encryption import make_key_file
 from thinwire.elastic import Lighthouse
 from thinwire_cli.launcher import environment

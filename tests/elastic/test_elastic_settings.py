@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
-from elastic.elastic_sim import Simulated
 
 import thinwire as tw
+from tests.elastic.elastic_sim import Simulated
 from thinwire.elastic import Lighthouse, Quorum
 from thinwire.elastic.history import History
 from thinwire.elastic.meet import decide

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 import torch
-from elastic.elastic_sim import ROUNDS, Fault, Setting, Simulated
-from elastic.site_sim import every_fault, told
-from elastic.test_elastic_faults import SETTINGS
-from elastic.test_elastic_settings import with_torchft
 
 import thinwire as tw
+from tests.elastic.elastic_sim import ROUNDS, Fault, Setting, Simulated
+from tests.elastic.site_sim import every_fault, told
+from tests.elastic.test_elastic_faults import SETTINGS
+from tests.elastic.test_elastic_settings import with_torchft
 from thinwire.algorithm.stats import Stats
 from thinwire.elastic import Quorum
 from thinwire.errors import ConfigError, PeerLost, ThinwireError

@@ -6,11 +6,11 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 
 import torch
-from exchange.law_cases import generator
-from stage import End, Stage, Tamper
 from torch import Tensor
 
 import thinwire as tw
+from tests.exchange.law_cases import generator
+from tests.stage import End, Stage, Tamper
 from thinwire import Key
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor

@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 
 import torch
-from thresholds import MEMORY, PIECES, WIRE, shrunk
 from torch import nn
 
 import thinwire as tw
+from tests.thresholds import MEMORY, PIECES, WIRE, shrunk
 
 DEFAULT = tw.qsparse_local_sgd()["compressor"]
 METHODS = {

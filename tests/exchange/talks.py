@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
-from stage import End, Stage, Tamper
 from torch import Tensor
 
 import thinwire as tw
+from tests.stage import End, Stage, Tamper
 from thinwire import Key
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor

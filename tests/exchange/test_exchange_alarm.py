@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from test_exchange_faults import UNBIASED, rounds_until_all_end
 
 import thinwire as tw
+from tests.exchange.test_exchange_faults import UNBIASED, rounds_until_all_end
 from thinwire import QSGD, Identity, TopK
 from thinwire.topology import Topology
 

@@ -5,11 +5,22 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from peer_talks import Seen, contexts, near, run, to_their_ends, total
-from test_exchange_gossip import CURVES, GOALS, START, UNBIASED, D, N, alike, delta32, delta64, path
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.exchange.peer_talks import Seen, contexts, near, run, to_their_ends, total
+from tests.exchange.test_exchange_gossip import (
+    CURVES,
+    GOALS,
+    START,
+    UNBIASED,
+    D,
+    N,
+    alike,
+    delta32,
+    delta64,
+    path,
+)
 from thinwire import Identity
 from thinwire.wire.frame import Kind
 

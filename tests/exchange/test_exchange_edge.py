@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from peer_talks import Seen, contexts, near, run, total
-from test_exchange_gossip import CURVES, GOALS, START, D, N, alike, delta32, path
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.exchange.peer_talks import Seen, contexts, near, run, total
+from tests.exchange.test_exchange_gossip import CURVES, GOALS, START, D, N, alike, delta32, path
 from thinwire import QSGD, Identity, Sign, TopK
 from thinwire.wire.body import Reader, unpack
 from thinwire.wire.frame import HEADER, Kind

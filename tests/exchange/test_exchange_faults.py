@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import pytest
 import torch
-from broken_frames import FAULTS
-from peer_talks import End, Waits, contexts, fine, normal, round_of, to_their_ends
 from torch import Tensor
 
 import thinwire as tw
+from tests.broken_frames import FAULTS
+from tests.exchange.peer_talks import End, Waits, contexts, fine, normal, round_of, to_their_ends
 from thinwire import QSGD, Identity, Rotated, Sign, TopK
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor

@@ -12,10 +12,10 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from peer_talks import Seen, contexts, near, run, total
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.exchange.peer_talks import Seen, contexts, near, run, total
 from thinwire import QSGD, Identity, Levels, Sign, TopK
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor

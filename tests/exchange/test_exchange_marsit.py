@@ -7,10 +7,20 @@ from statistics import NormalDist
 
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from peer_talks import Seen, contexts, fine, identical, near, normal, round_of, run, total
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.exchange.peer_talks import (
+    Seen,
+    contexts,
+    fine,
+    identical,
+    near,
+    normal,
+    round_of,
+    run,
+    total,
+)
 from thinwire import QSGD, Identity, Sign, TopK
 from thinwire.base.flat import Spans
 from thinwire.wire.frame import HEADER, Kind

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from peer_talks import near
 from torch import Tensor
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.exchange.peer_talks import near
 
 N, ROUNDS, D = 4, 20, 12
 SERVERLESS = ("qsparse_async", "qprsgd_gossip", "choco_sgd", "deep_squeeze", "d_psgd", "squarm_sgd")

@@ -7,9 +7,9 @@ from collections.abc import Generator
 
 import pytest
 import torch
-from peer_talks import to_their_ends
 
 import thinwire as tw
+from tests.exchange.peer_talks import to_their_ends
 from thinwire import QSGD, TopK
 from thinwire.algorithm.stats import Stats
 from thinwire.wire.frame import HEADER

@@ -8,11 +8,11 @@ from itertools import pairwise
 
 import pytest
 import torch
-from exchange.law_cases import generator, same_bits
-from peer_talks import End, contexts, fine, near, normal, round_of, total
 from torch import Tensor
 
 import thinwire as tw
+from tests.exchange.law_cases import generator, same_bits
+from tests.exchange.peer_talks import End, contexts, fine, near, normal, round_of, total
 from thinwire import QSGD, Identity, Levels, RandK, Sign, TopK
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor

@@ -9,10 +9,19 @@ import math
 
 import pytest
 import torch
-from peer_talks import INPUTS, contexts, fine, normal, round_of, square, total, within
 from torch import Tensor
 
 import thinwire as tw
+from tests.exchange.peer_talks import (
+    INPUTS,
+    contexts,
+    fine,
+    normal,
+    round_of,
+    square,
+    total,
+    within,
+)
 from thinwire import QSGD, Identity, Levels, RandK, Rotated, Ternary
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor

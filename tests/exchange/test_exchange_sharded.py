@@ -6,12 +6,12 @@ import logging
 
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from exchange.sized_runs import DEFAULT, digest, learn, model_of, trained, worker_of
-from peer_talks import contexts, fine, near, normal, round_of, total
-from runtime_cases import close
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.exchange.peer_talks import contexts, fine, near, normal, round_of, total
+from tests.exchange.sized_runs import DEFAULT, digest, learn, model_of, trained, worker_of
+from tests.runtime.runtime_cases import close
 from thinwire import QSGD, Identity, RandK, Sign, TopK, TwoLevel
 from thinwire.base.flat import Spans
 from thinwire.compress import ByTensor

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from peer_talks import run
 
 import thinwire as tw
+from tests.exchange.peer_talks import run
 from thinwire import TopK
 from thinwire.base.value import Value
 from thinwire.wire.frame import Kind

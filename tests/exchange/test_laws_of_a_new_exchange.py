@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import Run, same_bits
-from test_simulate_sizes import asks, really_said, shape
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, same_bits
+from tests.simulate.test_simulate_sizes import asks, really_said, shape
 from thinwire.exchange.traffic import Sizes, TrafficContext
 
 PAGE = Path(__file__).parents[2] / "docs" / "architecture.md"

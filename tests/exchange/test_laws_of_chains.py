@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from runtime_cases import same_bits
-from stage import End, Stage, Tamper
-from talks import RUN, contexts, one_round
 
 import thinwire as tw
+from tests.exchange.talks import RUN, contexts, one_round
+from tests.runtime.runtime_cases import same_bits
+from tests.stage import End, Stage, Tamper
 from thinwire.algorithm.stats import Stats
 from thinwire.base import host
 from thinwire.base.flat import Spans

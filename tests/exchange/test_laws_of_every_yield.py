@@ -15,9 +15,9 @@ from itertools import combinations
 
 import pytest
 import torch
-from exchange.plain_sim import D, Fault, Group, Setting, each_way, every_fault, learned
 
 import thinwire as tw
+from tests.exchange.plain_sim import D, Fault, Group, Setting, each_way, every_fault, learned
 from thinwire import QSGD, Choco, Identity, Sign, TopK
 from thinwire.algorithm.ledger import conservation_error
 from thinwire.errors import ConfigError, FrameError, PeerLost, TransportError

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 import torch
-from exchange.law_cases import EXCHANGES, generator, same_bits, same_values
-from exchange.talks import End, body_of, contexts, one_round, update_frames
-from exchange.test_laws_of_every_yield import SETTINGS
-from peer_talks import total
 
 import thinwire as tw
+from tests.exchange.law_cases import EXCHANGES, generator, same_bits, same_values
+from tests.exchange.peer_talks import total
+from tests.exchange.talks import End, body_of, contexts, one_round, update_frames
+from tests.exchange.test_laws_of_every_yield import SETTINGS
 from thinwire import QSGD, Identity, Levels, RandK, Rotated, Sign, Ternary, TopK
 from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans

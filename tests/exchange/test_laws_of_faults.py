@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
-from broken_frames import FAULTS, address_of, flip, reseal
-from exchange.law_cases import EXCHANGES, generator, same_bits
-from exchange.talks import End, contexts, one_round
 
 import thinwire as tw
+from tests.broken_frames import FAULTS, address_of, flip, reseal
+from tests.exchange.law_cases import EXCHANGES, generator, same_bits
+from tests.exchange.talks import End, contexts, one_round
 from thinwire import QSGD, Identity, RandK, Rotated, Sign, TopK
 from thinwire.base.flat import Spans
 from thinwire.exchange import RoundContext

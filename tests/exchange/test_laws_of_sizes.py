@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from exchange.law_cases import COMPRESSORS, generator, same_bits, same_values
-from exchange.sized_runs import METHODS, digest, in_lock_step, trained
-from peer_talks import contexts, fine, normal, round_of, total
-from thresholds import FEW_PARTS, MEMORY, PIECES, SMALL, WIRE, shrunk
 
 import thinwire as tw
+from tests.exchange.law_cases import COMPRESSORS, generator, same_bits, same_values
+from tests.exchange.peer_talks import contexts, fine, normal, round_of, total
+from tests.exchange.sized_runs import METHODS, digest, in_lock_step, trained
+from tests.thresholds import FEW_PARTS, MEMORY, PIECES, SMALL, WIRE, shrunk
 from thinwire import kernels
 from thinwire.base.encryption import make_key_file
 from thinwire.base.flat import Spans
@@ -79,12 +78,10 @@ def test_many_pieces_balance_the_books(N: int, small: dict) -> None:
 @pytest.mark.network
 @pytest.mark.in_ci("[3]")
 @pytest.mark.parametrize("N", [2, 3, 5])
-def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path, monkeypatch) -> None:
-    folders = str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(folders))
+def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path) -> None:
     make_key_file(tmp_path / "run.key")
     keys = [str(tmp_path / "run.key")] if N <= 3 else []
-    with LocalGroup(N, "exchange.sized_runs:over_gloo", {"keys": keys}) as ranks:
+    with LocalGroup(N, "tests.exchange.sized_runs:over_gloo", {"keys": keys}) as ranks:
         ended = list(ranks.messages(600))
     for name in METHODS:
         for rank, expected in enumerate(in_lock_step(name, N)):

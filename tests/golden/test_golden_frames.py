@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from golden.golden_frames import HERE, KEY, OPERATORS, SPANS, frames, vector_for
 
+from tests.golden.golden_frames import HERE, KEY, OPERATORS, SPANS, frames, vector_for
 from thinwire import kernels
 from thinwire.kernels import reference
 from thinwire.wire.body import Reader, as_tensor, pack, unpack

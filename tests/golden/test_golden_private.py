@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mail import MailTransport, Network, together
-
+from tests.transport.mail import MailTransport, Network, together
 from thinwire.base.encryption import SharedKey
 from thinwire.transport import CommStep, PrivateTransport, Recv, Send
 

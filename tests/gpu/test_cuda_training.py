@@ -8,10 +8,10 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
-from ports import free_port
 from torch import nn
 
 import thinwire as tw
+from tests.ports import free_port
 
 pytestmark = [
     pytest.mark.gpu,

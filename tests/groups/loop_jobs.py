@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 from torch import nn
-from ways import H, Me, net
 
 import thinwire as tw
+from tests.groups.ways import H, Me, net
 from thinwire.exchange.consensus import digest
 from thinwire.trainers.site_ddp import SiteDDP
 

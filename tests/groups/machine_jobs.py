@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from loop_jobs import normed, values
 from torch import Tensor, nn
-from ways import H, Me, net
 
 import thinwire as tw
+from tests.groups.loop_jobs import normed, values
+from tests.groups.ways import H, Me, net
 
 
 def rows(step: int, ranks: slice) -> Tensor:

@@ -10,8 +10,10 @@ from thinwire.kernels import cpu
 
 with suppress(ImportError):
     import torchft  # noqa: F401
-import loop_jobs  # noqa: F401
-import machine_jobs  # noqa: F401
+from tests.groups import (
+    loop_jobs,  # noqa: F401
+    machine_jobs,  # noqa: F401
+)
 
 torch.set_num_threads(1)
 cpu.warm()

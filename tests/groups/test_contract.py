@@ -6,14 +6,14 @@ import logging
 import re
 from pathlib import Path
 
-import loop_jobs as jobs
 import pytest
 import torch
-from contract import REFUSED, TABLE, YES, cell, markdown
-from ways import net, run_of
-from with_minio import bucket_for
 
 import thinwire as tw
+from tests.bucket.with_minio import bucket_for
+from tests.groups import loop_jobs as jobs
+from tests.groups.contract import REFUSED, TABLE, YES, cell, markdown
+from tests.groups.ways import net, run_of
 from thinwire.base.store import open_store
 from thinwire.bucket.reader import newest_model
 
@@ -236,7 +236,7 @@ def test_the_state_may_be_on_the_host_and_halved(way, promise, tmp_path) -> None
 
 
 def bounded(way: str, folder: Path, rates: list[float], bound):
-    from live_hub import Limits
+    from tests.hub.live_hub import Limits
 
     folder.mkdir()
     limits = Limits(bound=getattr(bound, "times", bound))
@@ -386,6 +386,6 @@ def test_identical_first_updates_are_named(way, promise, tmp_path, caplog) -> No
 def test_the_docs_print_the_table_and_each_row_has_a_test() -> None:
     here = Path(__file__).parent
     page = (here.parents[1] / "docs" / "groups.md").read_text(encoding="utf-8")
-    assert markdown() in page, "paste what `python tests/groups/contract.py` prints"
+    assert markdown() in page, "paste what `python -m tests.groups.contract` prints"
     tests = "".join(file.read_text(encoding="utf-8") for file in here.glob("test_*.py"))
     assert set(re.findall(r"^@cell\(.(.*).\)$", tests, re.MULTILINE)) == set(TABLE)

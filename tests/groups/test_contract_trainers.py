@@ -7,11 +7,11 @@ from importlib.util import find_spec
 from typing import Any
 
 import pytest
-from contract import REFUSED, cell
-from test_contract import check_learned, check_one_model
-from ways import H, Job, run_of
 
 import thinwire as tw
+from tests.groups.contract import REFUSED, cell
+from tests.groups.test_contract import check_learned, check_one_model
+from tests.groups.ways import H, Job, run_of
 
 pytestmark = [
     pytest.mark.xdist_group("contract of trainers"),
@@ -23,7 +23,9 @@ TRAINERS = ("Trainer", "Lightning", "Accelerate")
 LR, STEPS, SAVES_AT = 0.1, 41, 5
 each_trainer = pytest.mark.parametrize("trainer", TRAINERS)
 
-trains, is_given_localsgd = (Job("trainer_jobs", name) for name in ("trains", "is_given_localsgd"))
+trains, is_given_localsgd = (
+    Job("tests.groups.trainer_jobs", name) for name in ("trains", "is_given_localsgd")
+)
 
 
 def rates(first: int, last: int, steps: int = STEPS) -> Any:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import machine_jobs as jobs
 import pytest
 import torch
-from contract import variant
-from loop_jobs import values
 from torch import nn
-from ways import H, Run, net, run_of
 
 import thinwire as tw
+from tests.groups import machine_jobs as jobs
+from tests.groups.contract import variant
+from tests.groups.loop_jobs import values
+from tests.groups.ways import H, Run, net, run_of
 from thinwire.replica.site import Site
 from thinwire.trainers.sites import divided
 

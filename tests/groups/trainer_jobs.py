@@ -15,15 +15,15 @@ import transformers
 from accelerate import Accelerator
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
-from loop_jobs import values
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
-from ways import H, Me, net
 
 import thinwire as tw
+from tests.groups.loop_jobs import values
+from tests.groups.ways import H, Me, net
 from thinwire.huggingface import ThinwireCallback
 from thinwire.lightning import ThinwireStrategy
 

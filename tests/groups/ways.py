@@ -21,18 +21,18 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import other_engine
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from with_minio import bucket_for
 
 import thinwire as tw
+from tests.bucket.with_minio import bucket_for
+from tests.programs import other_engine
 from thinwire.trainers.sites import with_sites
 
 H = 2
-PRELOADED = ["preloaded"]
+PRELOADED = ["tests.groups.preloaded"]
 
 
 def net(seed: int = 0) -> nn.Module:
@@ -160,14 +160,11 @@ class Run:
             enough: after so many have ended, the others are killed; by default all must end.
         """
         context = multiprocessing.get_context("forkserver")
-        # The server of forks does not get this process's `sys.path`.
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("PYTHONPATH", os.pathsep.join([os.environ["PYTHONPATH"], *sys.path]))
-            if isinstance(job, Job) and job.module not in PRELOADED:
-                PRELOADED.append(job.module)
-                multiprocessing.forkserver._forkserver._stop()
-            context.set_forkserver_preload(PRELOADED)
-            multiprocessing.forkserver.ensure_running()
+        if isinstance(job, Job) and job.module not in PRELOADED:
+            PRELOADED.append(job.module)
+            multiprocessing.forkserver._forkserver._stop()
+        context.set_forkserver_preload(PRELOADED)
+        multiprocessing.forkserver.ensure_running()
         ranks, self.lives = list(range(self.N) if ranks is None else ranks), self.lives + 1
         each = getattr(self.way, "each", 1)
         places = [(rank, local) for rank in ranks for local in range(each)]
@@ -243,8 +240,7 @@ def run_of(
             lighthouse = servers.enter_context(Lighthouse(there or N, 60.0, "127.0.0.1:0"))
             run.address = f"http://127.0.0.1:{lighthouse.address.rpartition(':')[2]}"
         if way == "hub":
-            from live_hub import live
-
+            from tests.hub.live_hub import live
             from thinwire.hub.settings import HubSettings
 
             hub = {"settings": HubSettings(H=H), "model": net(), **hub}

@@ -6,7 +6,8 @@ import ast
 import re
 
 import pytest
-from house_source import files, imports, module_of, room_of, tree_of
+
+from tests.house.house_source import files, imports, module_of, room_of, tree_of
 
 PRIVATE = re.compile(r"_[a-z]\w*|f_locals")
 OF_PYTHON = {"_exit", "_getframe", "_current_frames", "_replace", "_asdict", "_fields"}

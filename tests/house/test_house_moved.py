@@ -8,9 +8,9 @@ import sys
 from importlib import import_module
 
 import pytest
-from house_source import SRC
 
 import thinwire as tw
+from tests.house.house_source import SRC
 from thinwire.moved import MOVED, today
 
 STUBS = SRC / "thinwire-stubs"

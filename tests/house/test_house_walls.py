@@ -8,7 +8,8 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
-from house_source import (
+
+from tests.house.house_source import (
     LEVEL,
     SRC,
     dotted_name,

@@ -11,10 +11,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from house_source import SRC, files, module_of, tree_of
-from unpatched import users_environment
 
 import thinwire as tw
+from tests.house.house_source import SRC, files, module_of, tree_of
+from tests.unpatched import users_environment
 
 ROOT = SRC.parent
 SENTENCE = re.compile(r"[A-Z0-9`].*[.:]\Z", re.DOTALL)

@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable
 
 import torch
-from live_hub import join, net, train
 from torch.utils.data import DataLoader, TensorDataset
 
 import thinwire as tw
+from tests.hub.live_hub import join, net, train
 from thinwire.errors import ThinwireError
 
 address = sys.argv[1]

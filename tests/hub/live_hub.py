@@ -15,9 +15,9 @@ from typing import Any
 
 import grpc
 import torch
-from hub_cases import same_state  # noqa: F401  (handed on to the tests)
 
 import thinwire as tw
+from tests.hub.hub_cases import same_state  # noqa: F401  (handed on to the tests)
 from thinwire.hub import protocol
 from thinwire.hub.access import AccessControl
 from thinwire.hub.hub_pb2 import Down, Hello, Up

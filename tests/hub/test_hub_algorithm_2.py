@@ -11,10 +11,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from exchange.talks import RUN, SEED
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.exchange.talks import RUN, SEED
 from thinwire.algorithm.one_round import RoundState, one_round
 from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans

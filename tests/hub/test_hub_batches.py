@@ -8,7 +8,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from hub_cases import (
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import thinwire as tw
+from tests.hub.hub_cases import (
     PER_WORKER,
     RUN,
     SEED,
@@ -20,10 +24,6 @@ from hub_cases import (
     first_model,
     same_state,
 )
-from hypothesis import given, settings
-from hypothesis import strategies as st
-
-import thinwire as tw
 from thinwire.hub.core import TOGETHER, Core, UpdateRequest, UpdateResult
 from thinwire.hub.executor import CoreExecutor, GroupCommit
 from thinwire.hub.journal import Joined, Journal, Record

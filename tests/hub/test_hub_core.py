@@ -8,8 +8,12 @@ from dataclasses import replace
 
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from hub_cases import (
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.hub.hub_cases import (
     PER_WORKER,
     RUN,
     SEED,
@@ -22,10 +26,6 @@ from hub_cases import (
     same_state,
     told,
 )
-from hypothesis import given, settings
-from hypothesis import strategies as st
-
-import thinwire as tw
 from thinwire.base.flat import Spans
 from thinwire.errors import ConfigError
 from thinwire.hub.core import Core, UpdateRequest

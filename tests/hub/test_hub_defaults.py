@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
-from hub_cases import Worker, core, first_model, same_state
-from live_hub import join, live, train
 from typer.testing import CliRunner
 
 import thinwire as tw
+from tests.hub.hub_cases import Worker, core, first_model, same_state
+from tests.hub.live_hub import join, live, train
 from thinwire.hub import server
 from thinwire.hub.settings import HubSettings
 from thinwire_cli import app, hub

@@ -10,8 +10,8 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from hub_cases import begun
 
+from tests.hub.hub_cases import begun
 from thinwire.base.files import NoLocks, lock, sync_folder, write_atomically
 from thinwire.errors import ConfigError
 from thinwire.hub.journal import Journal, Record

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from far_hub import Relay
-from live_hub import AccessControl, certificates, join, live, train
-from test_hub_places import wide
+
+from tests.hub.far_hub import Relay
+from tests.hub.live_hub import AccessControl, certificates, join, live, train
+from tests.hub.test_hub_places import wide
 
 
 @pytest.mark.network

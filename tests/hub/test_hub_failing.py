@@ -10,10 +10,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from hub_cases import RUN, SEED, SIGNTOPK, SPANS, STREAM, begun, core, first_model
-from live_hub import SETTINGS, AccessControl, certificates, live, net
 
 import thinwire as tw
+from tests.hub.hub_cases import RUN, SEED, SIGNTOPK, SPANS, STREAM, begun, core, first_model
+from tests.hub.live_hub import SETTINGS, AccessControl, certificates, live, net
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.hub import server as server_module
 from thinwire.hub.core import Core, UpdateRequest

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from live_hub import AccessControl, Live, certificates, join, live, train
-from waiting import until
 
+from tests.hub.live_hub import AccessControl, Live, certificates, join, live, train
+from tests.waiting import until
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import proxy_for
 

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from live_hub import live
+
+from tests.hub.live_hub import live
 
 
 @pytest.mark.slow
 @pytest.mark.network
 def test_no_forked_child_stops_its_parent_or_makes_it_print(tmp_path: Path) -> None:
-    ctx = Path(__file__).parent
-    path = os.pathsep.join([str(ctx), str(ctx.parent), *sys.path])
     with live(tmp_path) as hub:
         done = subprocess.run(
-            [sys.executable, ctx / "forking_worker.py", f"127.0.0.1:{hub.port}"],
-            env={**os.environ, "PYTHONPATH": path},
+            [sys.executable, "-m", "tests.hub.forking_worker", f"127.0.0.1:{hub.port}"],
             capture_output=True, text=True, timeout=150, check=False,
         )  # fmt: skip
         # The parent's two lines, and none of a child.

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from hub_cases import same_state
-from live_hub import SETTINGS, AccessControl, Live, Rude, join, live, train
 
 import thinwire as tw
+from tests.hub.hub_cases import same_state
+from tests.hub.live_hub import SETTINGS, AccessControl, Live, Rude, join, live, train
 from thinwire.hub import protocol
 from thinwire.hub.hub_pb2 import Beat, Hello, Piece, Up
 from thinwire.wire.body import pack

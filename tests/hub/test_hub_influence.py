@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from hub_cases import SIGNTOPK, STREAM, Worker, core, first_model, same_state
-from live_hub import certificates, join, live
-from live_hub import train as train_live
 
 import thinwire as tw
+from tests.hub.hub_cases import SIGNTOPK, STREAM, Worker, core, first_model, same_state
+from tests.hub.live_hub import certificates, join, live
+from tests.hub.live_hub import train as train_live
 from thinwire.errors import ConfigError
 from thinwire.hub.access import AccessControl
 from thinwire.hub.core import UpdateRequest, UpdateResult

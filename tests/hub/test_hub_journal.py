@@ -12,9 +12,9 @@ import time
 from pathlib import Path
 
 import pytest
-from hub_cases import PER_WORKER, SIGNTOPK, STREAM, Worker, begun, core, same_state
 
 import thinwire as tw
+from tests.hub.hub_cases import PER_WORKER, SIGNTOPK, STREAM, Worker, begun, core, same_state
 from thinwire.errors import ConfigError
 from thinwire.hub import journal as journal_module
 from thinwire.hub.journal import HEAD, MAGIC, MARK, Journal, Record, record_at

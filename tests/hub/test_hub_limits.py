@@ -7,8 +7,8 @@ import logging
 from pathlib import Path
 
 import pytest
-from live_hub import Limits, Rude, hello, join, live, train
 
+from tests.hub.live_hub import Limits, Rude, hello, join, live, train
 from thinwire.hub.endpoint import HubRefused
 from thinwire.hub.hub_pb2 import Piece, Up
 from thinwire.hub.protocol import LONGEST, Rejected, one_line

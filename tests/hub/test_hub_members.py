@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
-from hub_cases import SIGNTOPK, STREAM, Worker, core, same_state
 
 import thinwire as tw
+from tests.hub.hub_cases import SIGNTOPK, STREAM, Worker, core, same_state
 from thinwire.hub import metrics as metrics_module
 from thinwire.hub import service as service_module
 from thinwire.hub import state as state_module

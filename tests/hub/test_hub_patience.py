@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import grpc
 import pytest
 import torch
-from live_hub import Limits, join, live, train
 
+from tests.hub.live_hub import Limits, join, live, train
 from thinwire.errors import ConfigError, NonFiniteError, TransportError
 from thinwire.hub import endpoint
 from thinwire.hub.endpoint import FIRST_WAIT, LONGEST_WAIT, Backoff, Call, Ended, HubEndpoint

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from exchange.law_cases import same_bits
-from hub_cases import PER_WORKER, SIGNTOPK, SPANS, Worker, core, first_model, told
-from live_hub import join, live, train
 
 import thinwire as tw
+from tests.exchange.law_cases import same_bits
+from tests.hub.hub_cases import PER_WORKER, SIGNTOPK, SPANS, Worker, core, first_model, told
+from tests.hub.live_hub import join, live, train
 from thinwire.errors import ConfigError, FrameError
 from thinwire.exchange.hub import Form, Head
 from thinwire.hub.core import Core

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from house.house_source import SRC
 
+from tests.house.house_source import SRC
 from thinwire.hub import protocol
 
 PROTO = SRC / "thinwire" / "hub" / "hub.proto"

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 import torch
 from cryptography import x509
-from live_hub import AccessControl, certificates, join, live, net, train
-from waiting import until
 
+from tests.hub.live_hub import AccessControl, certificates, join, live, net, train
+from tests.waiting import until
 from thinwire.errors import ConfigError
 from thinwire.hub.access import end_of
 from thinwire.hub.endpoint import HubEndpoint, HubRefused

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 
 import pytest
-from hub_cases import PER_WORKER, STREAM, Worker, core
 
 import thinwire as tw
+from tests.hub.hub_cases import PER_WORKER, STREAM, Worker, core
 from thinwire.hub.state import decode, encode
 
 

@@ -18,8 +18,10 @@ from pathlib import Path
 import grpc
 import pytest
 import torch
-from hub_cases import same_state
-from live_hub import (
+
+import thinwire as tw
+from tests.hub.hub_cases import same_state
+from tests.hub.live_hub import (
     SETTINGS,
     AccessControl,
     Limits,
@@ -33,9 +35,7 @@ from live_hub import (
     net,
     train,
 )
-from waiting import until
-
-import thinwire as tw
+from tests.waiting import until
 from thinwire.errors import ConfigError, NonFiniteError, TransportError
 from thinwire.hub import server as server_module
 from thinwire.hub.endpoint import HubEndpoint, HubRefused

@@ -190,9 +190,9 @@ def test_a_model_comes_from_a_checkpoint_or_a_function(tmp_path: Path, monkeypat
 
 
 def test_prometheus_text_counts_staleness_cumulatively() -> None:
-    from hub_cases import Worker, core
     from prometheus_client import CollectorRegistry, generate_latest
 
+    from tests.hub.hub_cases import Worker, core
     from thinwire.hub.state import BUCKETS
 
     hub = core(tw.Hub(downlink=tw.Exact()))
@@ -217,7 +217,7 @@ def test_prometheus_text_counts_staleness_cumulatively() -> None:
 
 
 def test_a_rate_is_of_the_last_minute_and_silence_of_the_last_word() -> None:
-    from hub_cases import core
+    from tests.hub.hub_cases import core
 
     hub = core(tw.Hub())
     hub.join("a", 1.0, 1000.0)

@@ -7,10 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import hub_site_program as program
 import pytest
 import torch
-from live_hub import live
+
+from tests.hub import hub_site_program as program
+from tests.hub.live_hub import live
 
 pytestmark = pytest.mark.network
 

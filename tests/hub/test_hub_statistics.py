@@ -9,8 +9,7 @@ import torch
 from torch import nn
 
 pytest.importorskip("grpc")
-from live_hub import join, live, train
-
+from tests.hub.live_hub import join, live, train
 from thinwire.hub.endpoint import HubRefused
 from thinwire.hub.reader import hub_model
 from thinwire.hub.statistics import read_layout

@@ -8,8 +8,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from live_hub import Limits, join, live, train
 
+from tests.hub.live_hub import Limits, join, live, train
 from thinwire.errors import TransportError
 from thinwire.hub import endpoint
 from thinwire.hub.endpoint import Awake, Backoff, Ended, HubEndpoint

@@ -13,11 +13,20 @@ from pathlib import Path
 
 import pytest
 import torch
-from live_hub import SETTINGS, AccessControl, Limits, Rude, certificates, join, live, train
 from rich.console import Console
-from waiting import until
 
 import thinwire as tw
+from tests.hub.live_hub import (
+    SETTINGS,
+    AccessControl,
+    Limits,
+    Rude,
+    certificates,
+    join,
+    live,
+    train,
+)
+from tests.waiting import until
 from thinwire.errors import ConfigError, TransportError
 from thinwire.hub.endpoint import HubEndpoint, HubRefused
 from thinwire.hub.hub_pb2 import Up

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from kernel_cases import KEY, same, some_counts
 
+from tests.kernels.kernel_cases import KEY, same, some_counts
 from thinwire.base import host
 from thinwire.kernels import reference
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from comparisons import COMPARISONS, Compared, rotations
-from kernel_cases import CASES, KEY, SIZES, same
 
+from tests.kernels.comparisons import COMPARISONS, Compared, rotations
+from tests.kernels.kernel_cases import CASES, KEY, SIZES, same
 from thinwire.kernels import cpu, reference
 
 

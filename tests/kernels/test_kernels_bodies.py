@@ -9,9 +9,9 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kernel_cases import same
 
 import thinwire as tw
+from tests.kernels.kernel_cases import same
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor
 from thinwire.hub.core import Steps

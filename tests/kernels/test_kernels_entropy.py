@@ -9,8 +9,8 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from kernel_cases import same
 
+from tests.kernels.kernel_cases import same
 from thinwire.kernels import Kernels, conventions, cpu, packed_bytes, reference
 from thinwire.kernels.reference.codes import _entropy_coded, entropy_shape, entropy_shares
 

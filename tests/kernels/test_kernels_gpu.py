@@ -14,9 +14,9 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from comparisons import COMPARISONS, Compared, rotations
-from kernel_cases import KEY, NAMED, same, some_counts, vector
 
+from tests.kernels.comparisons import COMPARISONS, Compared, rotations
+from tests.kernels.kernel_cases import KEY, NAMED, same, some_counts, vector
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.errors import ConfigError
@@ -360,7 +360,7 @@ def test_the_gpu_table_refuses_vectors_of_the_host_but_under_the_interpreter(
 @pytest.mark.slow
 def test_a_device_chooses_its_table_and_use_overrides_it(gpu: Kernels) -> None:
     cuda = torch.device("cuda", 0)
-    from impostor import impostor
+    from tests.runtime.impostor import impostor
 
     with nullcontext() if torch.cuda.is_available() else impostor():
         assert (kernels.active().name, kernels.active(cuda).name) == ("cpu", "gpu")

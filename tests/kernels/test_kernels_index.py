@@ -9,8 +9,8 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from kernel_cases import CASES, KEY, same, some_counts
 
+from tests.kernels.kernel_cases import CASES, KEY, same, some_counts
 from thinwire.kernels import Kernels, conventions, cpu, index_bytes_bound, reference
 
 

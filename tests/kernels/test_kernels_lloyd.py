@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from kernel_cases import CASES, same
 
+from tests.kernels.kernel_cases import CASES, same
 from thinwire.kernels import Kernels, cpu, reference
 
 

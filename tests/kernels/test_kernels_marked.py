@@ -6,8 +6,8 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kernel_cases import same
 
+from tests.kernels.kernel_cases import same
 from thinwire.kernels import BodyShape, MarkedVector, cpu, index_bytes_bound, reference
 
 CUTS = [[0, 5000], [0, 40, 40, 3000, 3064, 5000], [0, 1, 5000]]

@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from kernel_cases import CASES, same
 
+from tests.kernels.kernel_cases import CASES, same
 from thinwire.kernels import Entries, PendingUpdate, cpu, masks, reference
 
 DRAWN = torch.randn(620_000, generator=torch.Generator().manual_seed(0))

@@ -10,8 +10,8 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kernel_cases import CASES, KEY, NAMED, same, some_counts
 
+from tests.kernels.kernel_cases import CASES, KEY, NAMED, same, some_counts
 from thinwire import kernels
 from thinwire.kernels import Kernels, cpu
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 import torch
-from waiting import until
 
 import thinwire as tw
+from tests.waiting import until
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.kernels import meanwhile

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from kernel_cases import same
 
+from tests.kernels.kernel_cases import same
 from thinwire.kernels import PendingUpdate, cpu, reference
 
 SIZES = [(0,), (5, 0, 7), (5000, 3, 9000), (70_000,)]

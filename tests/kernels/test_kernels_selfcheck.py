@@ -23,9 +23,8 @@ pytest.importorskip("triton", minversion="3.6")
 if torch.cuda.is_available():
     pytest.skip("here is a real device: tests/gpu", allow_module_level=True)
 
-import impostor
-from impostor import CUDA
-
+from tests.runtime import impostor
+from tests.runtime.impostor import CUDA
 from thinwire.kernels import gpu
 from thinwire.kernels.gpu import select, support
 from thinwire.kernels.gpu.support import Aligned, Number, Pointer

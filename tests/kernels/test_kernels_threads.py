@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from kernel_cases import KEY, same
 
+from tests.kernels.kernel_cases import KEY, same
 from thinwire.kernels import Entries, PendingUpdate, conventions, cpu, reference
 
 N = 2 * conventions.SEGMENT + 70_001

@@ -10,7 +10,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from netlab_hosts import (
+
+from tests.netlab.netlab_hosts import (
     BENCH,
     NOTHING,
     SLEEPER,
@@ -22,7 +23,6 @@ from netlab_hosts import (
     running,
     script_of,
 )
-
 from thinwire.base.link import Link
 from thinwire.errors import ThinwireError
 

@@ -5,7 +5,8 @@ import json
 import time
 
 import pytest
-from netlab_hosts import BENCH, needs_relay, script_of
+
+from tests.netlab.netlab_hosts import BENCH, needs_relay, script_of
 
 pytestmark = pytest.mark.network
 

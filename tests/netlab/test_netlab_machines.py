@@ -6,7 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
-from netlab_hosts import lab, needs_root
+
+from tests.netlab.netlab_hosts import lab, needs_root
 
 PROGRAM = Path(__file__).with_name("machines_program.py")
 

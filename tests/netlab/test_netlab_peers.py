@@ -10,9 +10,9 @@ from argparse import Namespace
 from pathlib import Path
 
 import pytest
-from mnist_files import write_digits
-from netlab_hosts import BENCH, needs_root, program
 
+from tests.mnist_files import write_digits
+from tests.netlab.netlab_hosts import BENCH, needs_root, program
 from thinwire.errors import ConfigError
 
 GIVEN = {

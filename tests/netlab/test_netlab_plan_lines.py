@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from netlab_hosts import BENCH, NOTHING, left_behind, needs_relay, popen
+
+from tests.netlab.netlab_hosts import BENCH, NOTHING, left_behind, needs_relay, popen
 
 
 @needs_relay

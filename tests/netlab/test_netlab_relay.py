@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 
 import pytest
-from netlab_hosts import BENCH, NOTHING, lab, left_behind, needs_relay, script_of
 
+from tests.netlab.netlab_hosts import BENCH, NOTHING, lab, left_behind, needs_relay, script_of
 from thinwire.errors import ConfigError, ThinwireError
 
 pytestmark = pytest.mark.network

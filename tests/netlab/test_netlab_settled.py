@@ -7,9 +7,9 @@ import re
 from pathlib import Path
 
 import pytest
-from netlab_hosts import BENCH, NOTHING, left_behind, needs_root, popen
 
 import thinwire as tw
+from tests.netlab.netlab_hosts import BENCH, NOTHING, left_behind, needs_root, popen
 
 
 @pytest.fixture

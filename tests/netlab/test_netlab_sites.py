@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from mnist_files import write_digits
-from netlab_hosts import BENCH, NOTHING, lab, left_behind, needs_root, script_of
+
+from tests.mnist_files import write_digits
+from tests.netlab.netlab_hosts import BENCH, NOTHING, lab, left_behind, needs_root, script_of
 
 TALK = """import os, pathlib, re, torch, torch.distributed as dist
 

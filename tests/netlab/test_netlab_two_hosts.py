@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from netlab_hosts import BENCH, NOTHING, left_behind, needs_root, popen
 
+from tests.netlab.netlab_hosts import BENCH, NOTHING, left_behind, needs_root, popen
 from thinwire.errors import ThinwireError
 
 ROOT = BENCH.parents[1]

@@ -1,11 +1,7 @@
-import os
-
 import pytest
 
 
 @pytest.fixture
-def jobs(monkeypatch):
-    """Lets worker processes import `plan_jobs`, and names a job of it."""
-    ctx = os.path.dirname(__file__)
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([ctx, os.environ.get("PYTHONPATH", "")]))
-    return "plan_jobs:{}".format
+def jobs():
+    """Returns a function that names a job of `plan_jobs` for worker processes."""
+    return "tests.plan.plan_jobs:{}".format

@@ -486,7 +486,7 @@ CASES["far, nan"] = on_a_long_line(CASES["nan, large, gather"])
 
 
 def main(names: list[str], folder: Path) -> None:
-    import order_cases  # which uses this program
+    from tests.process import order_cases  # which uses this program
 
     cases = {**CASES, **order_cases.CASES}
     rank, results = dist.get_rank(), {}

@@ -14,11 +14,11 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import engines_program as program
 import torch
 import torch.distributed as dist
 
 import thinwire as tw
+from tests.process import engines_program as program
 from thinwire.transport import waits
 
 waits.TICK = 0.25

@@ -8,11 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import distributed_worker as worker
 import pytest
 import torch
 
 import thinwire as tw
+from tests import distributed_worker as worker
 
 N, STEPS = 4, 12
 SIGNTOPK = tw.TopK(density=0.05) >> tw.Sign()

@@ -9,11 +9,11 @@ import time
 from pathlib import Path
 from typing import Any
 
-import engines_program as program
 import pytest
 import torch
 
 import thinwire as tw
+from tests.process import engines_program as program
 from thinwire.exchange import chain
 
 # A gang is started once for all of its tests, which one of pytest's processes runs for that.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import engines_program as program
 import pytest
 import torch
-from test_process_gang import read, torchrun
 
 import thinwire as tw
+from tests.process import engines_program as program
+from tests.process.test_process_gang import read, torchrun
 
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("gossip")]
 N, DEAD = 4, 3

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-import engines_program as program
-import order_cases
 import pytest
 import torch
-from test_process_gang import N, case, fine, in_one_process, read, same_on_all, torchrun
 
+from tests.process import engines_program as program
+from tests.process import order_cases
+from tests.process.test_process_gang import (
+    N,
+    case,
+    fine,
+    in_one_process,
+    read,
+    same_on_all,
+    torchrun,
+)
 from thinwire.transport import groups
 from thinwire.transport.waits import Progress, Waits
 

@@ -8,13 +8,13 @@ import sys
 import time
 from typing import Any
 
-import overlap_program as program
 import pytest
 import torch
-from ports import free_port
 from torch import nn
 
 import thinwire as tw
+from tests.ports import free_port
+from tests.process import overlap_program as program
 
 N = 2
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("overlap")]

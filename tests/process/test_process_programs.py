@@ -6,8 +6,8 @@ import pickle
 
 import pytest
 import torch
-from two_ranks_of import two_ranks_of
 
+from tests.runtime.two_ranks_of import two_ranks_of
 from thinwire.replica.unsent import SaveHook, Unsent
 
 

@@ -16,7 +16,7 @@ import thinwire as tw
 
 if not hasattr(torch.distributed.fsdp, "fully_shard"):
     pytest.skip("this torch has no fully_shard", allow_module_level=True)
-import site_program as program
+from tests.process import site_program as program
 
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("sites")]
 Ranks = list[dict[str, Any]]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from runtime_cases import Run, replicas_agree, same_bits, sgd
 from torch import nn
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, replicas_agree, same_bits, sgd
 from thinwire.exchange.consensus import judge
 from thinwire.wire.frame import HEADER
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import importlib.util
 import sys
-from pathlib import Path
 from types import ModuleType
 
-RECIPES = Path(__file__).parents[2] / "recipes"
+from tests.recipes import RECIPES
 
 
 def program(recipe: str) -> ModuleType:

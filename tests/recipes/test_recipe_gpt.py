@@ -15,9 +15,9 @@ import torch
 from gpt_cell import Cell, finished, inner_optimizer, run, step_size
 from gpt_methods import METHODS, Method, grid, variants
 from gpt_model import GPT, Shape, parameters
-from programs import program
 
 import thinwire as tw
+from tests.recipes.programs import program
 
 gpt_run = program("gpt")
 TINY = Shape(layers=1, heads=2, width=16, context=16)

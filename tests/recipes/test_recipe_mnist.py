@@ -10,11 +10,11 @@ from pathlib import Path
 import mnist_schemes
 import mnist_table
 import pytest
-from mnist_files import write_digits
 from mnist_schemes import DRAWN, FIGURES, SCHEMES, file_of, protocol_a, protocol_b, runs_of
-from programs import program
 
 import thinwire as tw
+from tests.mnist_files import write_digits
+from tests.recipes.programs import program
 from thinwire.runs import read_runs
 from thinwire_cli.train.mnist import Setting
 

@@ -1,6 +1,6 @@
 """The programs that wrote the samples, and that open them again as a user's program would.
 
-python tests/released/programs.py FOLDER    # writes the sample that the folder's name stands for
+python -m tests.released.programs FOLDER    # writes the sample that the folder's name stands for
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ def in_bucket(folder: Path, rounds: int) -> tuple[list[Any], list[Any]]:
 
 def write_hub(folder: Path) -> dict[str, Any]:
     """Writes a hub with statistics in its snapshot, and more of them in its journal."""
-    from live_hub import join, live
+    from tests.hub.live_hub import join, live
 
     with tempfile.TemporaryDirectory() as scratch:
         for life in range(2):

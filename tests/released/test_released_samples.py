@@ -11,9 +11,18 @@ from typing import Any
 
 import pytest
 import torch
-from released.programs import SIGNTOPK, Run, checksum, figures, gradients, in_bucket, key_for, net
 
 import thinwire as tw
+from tests.released.programs import (
+    SIGNTOPK,
+    Run,
+    checksum,
+    figures,
+    gradients,
+    in_bucket,
+    key_for,
+    net,
+)
 from thinwire.base.store import open_store
 from thinwire.bucket import layout
 from thinwire.bucket.reader import newest_model
@@ -77,8 +86,7 @@ def test_a_worker_rejoins_a_bucket_and_the_model_can_be_exported(sample: Path) -
 @samples("hub-*")
 def test_a_hub_restarts_from_its_state_and_its_worker_resumes(sample: Path) -> None:
     pytest.importorskip("grpc")
-    from live_hub import join, live
-
+    from tests.hub.live_hub import join, live
     from thinwire.hub.settings import HubSettings
 
     expected, model = read(sample), net(9)
@@ -106,7 +114,7 @@ def test_a_worker_that_joins_a_bucket_gets_its_statistics(sample: Path) -> None:
 @samples("statistics-of-a-hub")
 def test_a_hub_restarts_with_its_statistics(sample: Path) -> None:
     pytest.importorskip("grpc")
-    from live_hub import join, live
+    from tests.hub.live_hub import join, live
 
     with live(sample / "state", model=net()) as hub:
         optimizer, model = join(hub, model=net(9))
@@ -135,12 +143,12 @@ def test_a_trainer_resumes_mid_round_from_an_old_and_a_new_checkpoint(sample: Pa
     new = sample.parent / "new" / sample.name
     # In a process of its own, since trainers leave a process group and variables behind.
     program = (
-        "import json, pathlib, sys; from released.trainer_programs import train; "
+        "import json, pathlib, sys; from tests.released.trainer_programs import train; "
         "print(json.dumps([train(pathlib.Path(folder)) for folder in sys.argv[1:]]))"
     )
     done = subprocess.run(
         [sys.executable, "-c", program, sample, new, new],
-        cwd=SAMPLES.parents[1], capture_output=True, text=True, timeout=300, check=False,
+        capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     old, uninterrupted, resumed = json.loads(done.stdout.splitlines()[-1])

@@ -1,6 +1,6 @@
 """The programs that wrote the samples of trainers' checkpoints, and that resume from them.
 
-python tests/released/trainer_programs.py FOLDER    # its name is a key of `TRAINERS`
+python -m tests.released.trainer_programs FOLDER    # its name is a key of `TRAINERS`
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from released.programs import SIGNTOPK, figures, net, wave
 from torch import nn
 from torch.utils.data import DataLoader
 
 import thinwire as tw
+from tests.released.programs import SIGNTOPK, figures, net, wave
 
 SAVED, LAST = 5, 12
 """The step of the checkpoint, which lies between two rounds, and the last step."""

@@ -10,10 +10,10 @@ import logging
 
 import pytest
 import torch
-from exchange.plain_sim import Fault, Group, Setting, each_way, every_fault
 from torch import nn
 
 import thinwire as tw
+from tests.exchange.plain_sim import Fault, Group, Setting, each_way, every_fault
 from thinwire.errors import NonFiniteError
 
 UNBIASED = tw.QSGD(bits=8, norm="max", scale="none", coding="fixed")

@@ -6,10 +6,10 @@ import copy
 
 import pytest
 import torch
-from runtime_cases import Run, close, replicas_agree, same_bits, sgd
 from torch import nn
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, close, replicas_agree, same_bits, sgd
 from thinwire.runtime.consistency import compare_replicas
 
 NAMES = ("running_mean", "running_var")

@@ -6,9 +6,17 @@ import copy
 
 import pytest
 import torch
-from runtime_cases import Run, momentum, net, replicas_agree, same_bits, through_a_file, vector
 
 import thinwire as tw
+from tests.runtime.runtime_cases import (
+    Run,
+    momentum,
+    net,
+    replicas_agree,
+    same_bits,
+    through_a_file,
+    vector,
+)
 
 EVERY = {
     "server": tw.qsparse_local_sgd(H=2),

@@ -6,7 +6,10 @@ import copy
 
 import pytest
 import torch
-from runtime_cases import (
+from torch import nn
+
+import thinwire as tw
+from tests.runtime.runtime_cases import (
     Run,
     averaged_witness,
     backward,
@@ -18,9 +21,6 @@ from runtime_cases import (
     sgd,
     vector,
 )
-from torch import nn
-
-import thinwire as tw
 
 HALVES = [torch.bfloat16, torch.float16]
 SIGNTOPK = tw.TopK(density=0.1) >> tw.Sign()

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from runtime_cases import Run, backward, close, same_bits, sgd
 from torch import Tensor, nn
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, backward, close, same_bits, sgd
 from thinwire.exchange.statistics import agree_beside, mean_of_layers, no_exchange
 from thinwire.runtime.finish import take_written
 from thinwire.snapshots.export import agreed_model, agreed_now, newest

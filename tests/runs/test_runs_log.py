@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from run_cases import write_run
 
 import thinwire as tw
+from tests.runs.run_cases import write_run
 from thinwire.runs import RunLog, TensorBoard, WeightsAndBiases, read_runs
 from thinwire.runs.measure import consensus_distance, norm
 from thinwire.wire.body import CLASSES

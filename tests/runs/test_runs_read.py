@@ -7,9 +7,9 @@ import random
 from pathlib import Path
 
 import pytest
-from run_cases import own_lines, write_run
 
 import thinwire as tw
+from tests.runs.run_cases import own_lines, write_run
 from thinwire.runs import RunLog, read_runs
 
 LOSSES = [0.9, 0.5, 0.25]

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 import torch
-from run_cases import own_lines
 
 import thinwire as tw
+from tests.runs.run_cases import own_lines
 from thinwire.runs import Run, read_runs
 
 EACH, WORKERS, EVERY = 100, 4, 8

@@ -16,11 +16,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from agreed_program import of_rank_0, sum_of, vector
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
+from tests.runtime.agreed_program import of_rank_0, sum_of, vector
 
 PROGRAMS = {}
 

@@ -8,11 +8,11 @@ from itertools import pairwise
 
 import pytest
 import torch
-from exchange.plain_sim import Fault, Group, Setting, each_way, every_fault
-from exchange.test_laws_of_every_yield import SETTINGS, check
 from torch import nn
 
 import thinwire as tw
+from tests.exchange.plain_sim import Fault, Group, Setting, each_way, every_fault
+from tests.exchange.test_laws_of_every_yield import SETTINGS, check
 from thinwire.algorithm.fragments import cut, steps_to
 from thinwire.algorithm.ledger import conservation_error
 from thinwire.replica.settings import Settings

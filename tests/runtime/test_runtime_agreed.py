@@ -7,12 +7,12 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from agreed_program import PROGRAMS
-from runtime_cases import Run, momentum, net, same_bits, vector
 from torch import nn
-from two_ranks_of import two_ranks_of
 
 import thinwire as tw
+from tests.runtime.agreed_program import PROGRAMS
+from tests.runtime.runtime_cases import Run, momentum, net, same_bits, vector
+from tests.runtime.two_ranks_of import two_ranks_of
 from thinwire.runtime.finish import judge
 
 SETTINGS = {

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from runtime_cases import (
+
+import thinwire as tw
+from tests.runtime.runtime_cases import (
     Run,
     backward,
     close,
@@ -15,8 +17,6 @@ from runtime_cases import (
     same_bits,
     vector,
 )
-
-import thinwire as tw
 
 
 def scaled_backward(scaler: torch.amp.GradScaler, model, optimizer, step: int) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from two_ranks_of import two_ranks_of
 
 import thinwire as tw
+from tests.runtime.two_ranks_of import two_ranks_of
 
 
 @pytest.fixture(scope="module")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from exchange.plain_sim import Fault, Group, Setting, every_fault
 
 import thinwire as tw
+from tests.exchange.plain_sim import Fault, Group, Setting, every_fault
 from thinwire.errors import FrameError, TransportError
 from thinwire.exchange.consensus import compare
 from thinwire.runtime.finish import take_written

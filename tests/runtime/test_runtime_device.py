@@ -25,7 +25,7 @@ pytest.importorskip("triton", minversion="3.6")
 if torch.cuda.is_available():
     pytest.skip("here is a real one: tests/gpu", allow_module_level=True)
 
-from impostor import (
+from tests.runtime.impostor import (
     CUDA,
     Far,
     OneOnDevice,

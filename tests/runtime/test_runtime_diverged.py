@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from runtime_cases import Run, momentum
-from snapshot_cases import Kept, files_of
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, momentum
+from tests.snapshots.snapshot_cases import Kept, files_of
 from thinwire.base.flat import Spans
 from thinwire.exchange.consensus import digests, first_difference
 from thinwire.runtime.consistency import compare_replicas

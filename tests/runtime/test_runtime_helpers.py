@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from runtime_cases import (
+
+from tests.runtime.runtime_cases import (
     Run,
     averaged_witness,
     close,
@@ -17,7 +18,6 @@ from runtime_cases import (
     vector,
     whole_state,
 )
-
 from thinwire.base import flat
 
 

@@ -7,7 +7,10 @@ import pickle
 
 import pytest
 import torch
-from runtime_cases import (
+from torch import nn
+
+import thinwire as tw
+from tests.runtime.runtime_cases import (
     IN,
     OUT,
     Run,
@@ -24,9 +27,6 @@ from runtime_cases import (
     sgd,
     vector,
 )
-from torch import nn
-
-import thinwire as tw
 
 O = torch.optim  # noqa: E741
 LINEAR = {

@@ -6,12 +6,11 @@ import logging
 import os
 import signal
 import time
-from pathlib import Path
 
 import pytest
-from runtime_cases import Run
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run
 from thinwire.transport.waits import Watchdog
 from thinwire_cli.local_group import LocalGroup
 
@@ -138,13 +137,9 @@ def wait_for(rank: int, N: int, args: dict, say) -> None:
 
 @pytest.mark.network
 @pytest.mark.slow
-def test_a_stopped_rank_is_named_after_the_deadline_and_ends_the_run_after_the_hard_one(
-    monkeypatch,
-) -> None:
-    path = os.pathsep.join((str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")))
-    monkeypatch.setenv("PYTHONPATH", path)
+def test_a_stopped_rank_is_named_after_the_deadline_and_ends_the_run_after_the_hard_one() -> None:
     hard, pids, logs, raised = 3.0, {}, {}, {}
-    with LocalGroup(3, "test_runtime_late:wait_for", {"hard": hard}) as ranks:
+    with LocalGroup(3, "tests.runtime.test_runtime_late:wait_for", {"hard": hard}) as ranks:
         for message in ranks.messages():
             rank = message["rank"]
             if message["event"] == "pid":

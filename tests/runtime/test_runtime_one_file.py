@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import Run, adam, backward, net, same_bits, through_a_file, vector
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, adam, backward, net, same_bits, through_a_file, vector
 
 METHODS = {name: preset() for name, preset in tw.PRESETS.items() if name != "diloco"}
 METHODS |= {

@@ -7,9 +7,9 @@ import zlib
 
 import pytest
 import torch
-from runtime_cases import Run, net, put, same_bits, sgd, vector
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, net, put, same_bits, sgd, vector
 from thinwire.base import host, piecewise
 from thinwire.exchange import chain
 from thinwire.runtime.finish import take_written

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import copy
 import logging
-import os
-from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import (
+
+import thinwire as tw
+from tests.runtime.runtime_cases import (
     Run,
     backward,
     close,
@@ -20,8 +20,6 @@ from runtime_cases import (
     sgd,
     vector,
 )
-
-import thinwire as tw
 from thinwire_cli.local_group import LocalGroup
 
 SIGNTOPK = tw.TopK(k=4) >> tw.Sign()
@@ -244,12 +242,10 @@ def poisoned_anchors(rank: int, N: int, args: dict, say) -> None:
 @pytest.mark.network
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["skip", "drop"])
-def test_processes_do_the_same_as_the_simulation_to_the_last_bit(policy, monkeypatch) -> None:
-    path = os.pathsep.join((str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")))
-    monkeypatch.setenv("PYTHONPATH", path)
+def test_processes_do_the_same_as_the_simulation_to_the_last_bit(policy) -> None:
     names = [name for name in SITTING_OUT if name != "all-reduce"]  # Its order is the engine's.
     args = {"names": names, "policy": policy}
-    with LocalGroup(3, "test_runtime_policy:poisoned_anchors", args) as ranks:
+    with LocalGroup(3, "tests.runtime.test_runtime_policy:poisoned_anchors", args) as ranks:
         said = {
             (m["name"], m["rank"]): m["anchor"] for m in ranks.messages() if m["event"] == "end"
         }

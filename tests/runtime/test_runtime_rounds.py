@@ -4,9 +4,19 @@ from __future__ import annotations
 
 import pytest
 import torch
-from runtime_cases import Run, adam, backward, momentum, net, replicas_agree, same_bits, sgd, vector
 
 import thinwire as tw
+from tests.runtime.runtime_cases import (
+    Run,
+    adam,
+    backward,
+    momentum,
+    net,
+    replicas_agree,
+    same_bits,
+    sgd,
+    vector,
+)
 from thinwire.exchange import all_gather
 from thinwire.wire.frame import HEADER
 

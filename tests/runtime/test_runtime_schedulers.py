@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from runtime_cases import Run, backward, close, momentum, net, replicas_agree, vector
 from torch.optim import lr_scheduler as schedules
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run, backward, close, momentum, net, replicas_agree, vector
 
 SCHEDULERS = {
     "LambdaLR": lambda o: schedules.LambdaLR(o, lambda step: 1 / (1 + step)),

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 import torch
-from runtime_cases import (
+
+import thinwire as tw
+from tests.runtime.runtime_cases import (
     Run,
     adam,
     momentum,
@@ -17,8 +19,6 @@ from runtime_cases import (
     through_a_file,
     whole_state,
 )
-
-import thinwire as tw
 
 N, STEPS = 2, 7
 PRESETS: dict[str, tw.Preset] = {

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from ports import free_port
+from tests.ports import free_port
 
 
 def two_ranks_of(name: str) -> list[dict]:

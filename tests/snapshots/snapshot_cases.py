@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from runtime_cases import Inner, Run, backward, momentum, net
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Inner, Run, backward, momentum, net
 
 _FOLDERS = itertools.count()
 

@@ -33,7 +33,7 @@ def test_peft_loads_the_export(tmp_path: Path, kept_in: str, more: dict) -> None
     with ExitStack() as stack:
         group = tw.Bucket(run, 0, 1) if kept_in == "bucket" else None
         if kept_in == "hub":
-            from live_hub import HubSettings, live
+            from tests.hub.live_hub import HubSettings, live
 
             settings = HubSettings(H=2, exchange=tw.Hub(downlink=tw.Exact()))
             group = tw.HubGroup(

@@ -9,9 +9,9 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from snapshot_cases import Kept
 
 import thinwire as tw
+from tests.snapshots.snapshot_cases import Kept
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import same_bits, whole_state
-from snapshot_cases import Kept, files_of, in_memory
 
 import thinwire as tw
+from tests.runtime.runtime_cases import same_bits, whole_state
+from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots.folder import File
 
 METHOD = {"H": 4, "compressor": tw.TopK(k=2), "exchange": tw.Server()}

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import net, same_bits, sgd, whole_state
-from snapshot_cases import Kept, files_of, in_memory
 
 import thinwire as tw
+from tests.runtime.runtime_cases import net, same_bits, sgd, whole_state
+from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots import folder as folders
 from thinwire.snapshots.content import filler, to_plain
 from thinwire.snapshots.folder import File, folder_of

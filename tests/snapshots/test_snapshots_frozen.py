@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from replica.test_replica_frozen import Adapted
 
 import thinwire as tw
+from tests.replica.test_replica_frozen import Adapted
 from thinwire.snapshots import frozen
 from thinwire.snapshots.export import export
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from runtime_cases import through_a_file
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -17,6 +16,7 @@ from torch.utils.data import (
 )
 
 import thinwire as tw
+from tests.runtime.runtime_cases import through_a_file
 
 SIZE, EPOCHS = 22, 3
 DATA = range(SIZE)

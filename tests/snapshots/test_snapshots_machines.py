@@ -8,10 +8,10 @@ import shutil
 from pathlib import Path
 
 import pytest
-from runtime_cases import net, same_bits, sgd, whole_state
-from snapshot_cases import Kept, files_of, in_memory
 
 import thinwire as tw
+from tests.runtime.runtime_cases import net, same_bits, sgd, whole_state
+from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots import start
 from thinwire.snapshots.folder import File, Folder
 

@@ -1,10 +1,10 @@
 """The request to stop travels with the round, so that `after_step` waits for nobody."""
 
 import pytest
-from runtime_cases import Run
-from snapshot_cases import Kept, files_of
 
 import thinwire as tw
+from tests.runtime.runtime_cases import Run
+from tests.snapshots.snapshot_cases import Kept, files_of
 
 WAYS = {
     "gather": (2, {"exchange": tw.Gather()}),

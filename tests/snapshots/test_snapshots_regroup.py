@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import close, dense_mean, same_bits
-from snapshot_cases import Kept, in_memory
 
 import thinwire as tw
+from tests.runtime.runtime_cases import close, dense_mean, same_bits
+from tests.snapshots.snapshot_cases import Kept, in_memory
 from thinwire.snapshots.folder import File
 
 UNBIASED = tw.QSGD(bits=8, norm="max", scale="none")

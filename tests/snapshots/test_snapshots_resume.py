@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from runtime_cases import same_bits, whole_state
-from snapshot_cases import Kept, in_memory
 
 import thinwire as tw
+from tests.runtime.runtime_cases import same_bits, whole_state
+from tests.snapshots.snapshot_cases import Kept, in_memory
 
 STEPS = 5
 PRESETS: dict[str, tw.Preset] = {

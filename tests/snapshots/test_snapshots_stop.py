@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import adam, backward, net, same_bits, vector
-from snapshot_cases import Kept, files_of
 
 import thinwire as tw
+from tests.runtime.runtime_cases import adam, backward, net, same_bits, vector
+from tests.snapshots.snapshot_cases import Kept, files_of
 from thinwire.snapshots import last_round
 from thinwire.snapshots.export import export
 from thinwire.snapshots.folder import File

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from runtime_cases import adam, backward, close, net, same_bits, vector
 
 import thinwire as tw
+from tests.runtime.runtime_cases import adam, backward, close, net, same_bits, vector
 
 STORIES, RESUMES = 200, 3
 SPARSE = tw.qsparse_local_sgd(H=3, density=0.2)

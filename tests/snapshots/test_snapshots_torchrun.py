@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import snapshot_worker
 import torch
-from runtime_cases import same_bits, with_rounds_bytes_alone
-from snapshot_worker import Worker
 
 import thinwire as tw
+from tests.runtime.runtime_cases import same_bits, with_rounds_bytes_alone
+from tests.snapshots import snapshot_worker
+from tests.snapshots.snapshot_worker import Worker
 
 N, STEPS = 3, 26
 """Thirteen rounds; every second leaves a snapshot, and the end of the run the last one."""

@@ -6,8 +6,8 @@ import json
 
 import numpy as np
 import pytest
-from topology_cases import CASES, ROUNDS, identify
 
+from tests.topology.topology_cases import CASES, ROUNDS, identify
 from thinwire import ConfigError
 from thinwire.base.value import Value
 from thinwire.topology import Static, Topology

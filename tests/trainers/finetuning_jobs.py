@@ -19,18 +19,18 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from datasets import Dataset
 from lightning.pytorch.plugins.environments import TorchElasticEnvironment
-from loop_jobs import values
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.data import DataLoader
-from trainer_jobs import launched
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast, Trainer
 from trl import DPOConfig, DPOTrainer, KTOConfig, KTOTrainer, SFTConfig, SFTTrainer
-from ways import Me
 
 import thinwire as tw
+from tests.groups.loop_jobs import values
+from tests.groups.trainer_jobs import launched
+from tests.groups.ways import Me
 from thinwire.accelerate import skip_broadcast
 from thinwire.huggingface import ThinwireCallback
 from thinwire.internals.torch import collectives

@@ -14,7 +14,8 @@ from typing import Any
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
-from lightning_cases import Net, data, flat, trainer
+
+from tests.trainers.lightning_cases import Net, data, flat, trainer
 
 BROKEN_AT = (18, 30)
 """Steps, of the first life and the second."""

@@ -36,9 +36,9 @@ def disk_of(top: Path, story: str) -> Path:
 
 
 def huggingface(top: Path) -> dict[str, Any]:
-    from huggingface_cases import trainer, vector
     from transformers import TrainerCallback
 
+    from tests.trainers.huggingface_cases import trainer, vector
     from thinwire.huggingface import last_checkpoint
 
     class Steps(TrainerCallback):
@@ -62,7 +62,8 @@ def huggingface(top: Path) -> dict[str, Any]:
 
 def lightning(top: Path) -> dict[str, Any]:
     from lightning.pytorch.callbacks import ModelCheckpoint
-    from lightning_cases import Net, data, flat, trainer
+
+    from tests.trainers.lightning_cases import Net, data, flat, trainer
 
     class Scheduled(Net):
         def __init__(self) -> None:

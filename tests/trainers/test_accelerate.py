@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from two_ranks import run
 
 import thinwire as tw
+from tests.trainers.two_ranks import run
 from thinwire.trainers import accelerate
 
 PROGRAM = "accelerate_program.py"

@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ways import Job, run_of
 
+from tests.groups.ways import Job, run_of
+
+JOBS = "tests.trainers.finetuning_jobs"
 pytestmark = [
     pytest.mark.network,
     pytest.mark.xdist_group("fine-tuning"),
@@ -20,7 +22,7 @@ pytestmark = [
 def ranks(folder: Path, job: str, **given: Any) -> tuple[list[Any], str]:
     """Returns each rank's value, and rank 0's log."""
     with run_of("process group", folder) as run:
-        return run.values(Job("finetuning_jobs", job), **given), run.logs[0]
+        return run.values(Job(JOBS, job), **given), run.logs[0]
 
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts bytes as Linux does")
@@ -68,7 +70,7 @@ def test_kto_gathers_from_all_ranks(tmp_path) -> None:
 
 
 def test_a_reference_model_follows_the_policy_only_after_a_round(tmp_path) -> None:
-    job = Job("finetuning_jobs", "reference_follows")
+    job = Job(JOBS, "reference_follows")
     with run_of("process group", tmp_path) as run:
         first, second = run.values(job, every=4)
         refused = run.start(job, every=3)
@@ -80,7 +82,7 @@ def test_a_reference_model_follows_the_policy_only_after_a_round(tmp_path) -> No
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning"])
 def test_datasets_of_unequal_length_are_refused(tmp_path, trainer) -> None:
     with run_of("process group", tmp_path) as run:
-        for ended in run.start(Job("finetuning_jobs", "unequal_data"), trainer=trainer):
+        for ended in run.start(Job(JOBS, "unequal_data"), trainer=trainer):
             assert re.match(r"ConfigError: rank 0 has 8 steps.* 1 has 14.*max_steps", ended.error)
 
 
@@ -114,8 +116,8 @@ def test_an_inner_optimizer_that_sends_is_named_once(tmp_path, kind, attach) -> 
 )
 def test_the_example_resumes_on_two_disks_and_its_adapter_loads(tmp_path, way) -> None:
     with run_of(way, tmp_path) as run:
-        before = run.values(Job("finetuning_jobs", "example"), steps=8)
-        first, second = run.values(Job("finetuning_jobs", "example"), steps=16)
+        before = run.values(Job(JOBS, "example"), steps=8)
+        first, second = run.values(Job(JOBS, "example"), steps=16)
     assert first["saved"] == first["held"] == second["saved"] != before[0]["saved"]
     assert re.search(r"resumed from .*checkpoint-8", run.logs[0])
     assert first["rounds"] == 2
@@ -125,13 +127,12 @@ def test_the_example_resumes_on_two_disks_and_its_adapter_loads(tmp_path, way) -
 @pytest.mark.exhaustive
 @pytest.mark.filterwarnings("ignore:`torch.jit.*deprecated")  # Importing the trainers calls it.
 def test_the_example_trains_on_a_hub(tmp_path) -> None:
-    from finetuning_jobs import LoraConfig, base, get_peft_model
-
+    from tests.trainers.finetuning_jobs import LoraConfig, base, get_peft_model
     from thinwire.hub.settings import HubSettings
 
     model = get_peft_model(base(), LoraConfig(r=8, task_type="CAUSAL_LM"))
     with run_of("hub", tmp_path, settings=HubSettings(H=8), model=model) as run:
-        found = run.values(Job("finetuning_jobs", "example"), steps=16)
+        found = run.values(Job(JOBS, "example"), steps=16)
     for worker in found:
         assert worker["saved"] == worker["held"]
         assert worker["rounds"] >= 1

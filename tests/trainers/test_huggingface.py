@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from two_ranks import example, run
+
+from tests.trainers.two_ranks import example, run
 
 PROGRAM = "huggingface_program.py"
 pytestmark = [

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from two_ranks import example, run
+
+from tests.trainers.two_ranks import example, run
 
 PROGRAM = "lightning_program.py"
 pytestmark = [

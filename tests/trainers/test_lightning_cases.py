@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from two_ranks import run
+
+from tests.trainers.two_ranks import run
 
 pytestmark = [
     pytest.mark.network,

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from two_ranks import run
+
+from tests.trainers.two_ranks import run
 
 SAVED_AT = {"huggingface": 6, "lightning": 26, "accelerate": 6}
 

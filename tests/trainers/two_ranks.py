@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from unpatched import users_environment
+
+from tests.unpatched import users_environment
 
 N = 2
 

@@ -6,8 +6,8 @@ import logging
 
 import pytest
 import torch.distributed as dist
-from waiting import until
 
+from tests.waiting import until
 from thinwire.errors import ALL
 from thinwire.transport import barriers, waits
 from thinwire.transport.waits import Progress, Waits

@@ -5,9 +5,9 @@ from threading import Barrier
 
 import pytest
 import torch
-from mail import MailTransport, Network, together
 
 import thinwire as tw
+from tests.transport.mail import MailTransport, Network, together
 from thinwire.base.encryption import SharedKey, make_key_file
 from thinwire.errors import ConfigError, FrameError
 from thinwire.transport import CommStep, PrivateTransport, Recv, Send

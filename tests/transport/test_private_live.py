@@ -1,7 +1,5 @@
 """Private groups over Gloo: the same bits as without a key, and a rank without it is named."""
 
-import os
-
 import pytest
 
 from thinwire.base.encryption import make_key_file
@@ -9,12 +7,9 @@ from thinwire_cli.local_group import LocalGroup
 
 
 @pytest.fixture
-def messages(monkeypatch):
-    folder = os.path.dirname(__file__)
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([folder, os.environ.get("PYTHONPATH", "")]))
-
+def messages():
     def run(N, job, **args):
-        with LocalGroup(N, f"private_jobs:{job}", args) as ranks:
+        with LocalGroup(N, f"tests.transport.private_jobs:{job}", args) as ranks:
             return list(ranks.messages())
 
     return run

@@ -1,4 +1,4 @@
-"""A coverage-guided fuzzer of every decoder: python tests/wire/fuzz_decoders.py -runs=1000000.
+"""A coverage-guided fuzzer of every decoder: python -m tests.wire.fuzz_decoders -runs=1000000.
 
 It needs atheris (`pip install -e '.[fuzz]'`); options are libFuzzer's. Each input is a byte that
 chooses a decoder, one that chooses what it expects, then what it is given. Coverage is that of the
