@@ -44,7 +44,12 @@ FLAGS = ("find_unused_parameters", "gradient_as_bucket_view", "static_graph")
 _Unchanged: Any = type(
     TORCHS.__name__,
     (TORCHS,),
-    {**vars(TORCHS), "__init__": inspect.unwrap(TORCHS.__init__), "__module__": __name__},
+    {
+        **vars(TORCHS),
+        "__init__": inspect.unwrap(TORCHS.__init__),
+        "__module__": __name__,
+        "__doc__": None,
+    },
 )
 
 
