@@ -287,8 +287,8 @@ def test_long_frames_that_go_round_end_in_the_same_bits(name: str, monkeypatch) 
 def test_workers_that_wait_for_each_other_would_be_noticed(monkeypatch) -> None:
     all_say = gather.all_gather
 
-    def silent(*given):
-        coroutine, answer = all_say(*given), None
+    def silent(*given, **named):
+        coroutine, answer = all_say(*given, **named), None
         with suppress(StopIteration):
             while True:
                 answer = yield replace(coroutine.send(answer), sends=())

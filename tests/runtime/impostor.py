@@ -145,6 +145,8 @@ class Impostor(TorchFunctionMode):
         elif func is torch.Tensor.__setitem__ and isinstance(args[0], Far):
             if isinstance(args[1], slice) and isinstance(args[2], int | float):
                 return args[0][args[1]].fill_(args[2])  # Torch would make a "meta" number of it.
+        elif func is torch.Tensor.tolist and isinstance(args[0], Far):
+            return bring(args[0]).tolist()  # Torch refuses it for a subclass.
         elif kwargs.get("device") == CUDA:
             return Far(func(*args, **{**kwargs, "device": torch.device("cpu")}))
         return func(*args, **kwargs)
