@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+import time
+from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -18,7 +22,8 @@ from tests.process.test_process_gang import (
     same_on_all,
     torchrun,
 )
-from thinwire.transport import groups
+from thinwire.errors import RoundTimeout
+from thinwire.transport import board, groups
 from thinwire.transport.waits import Progress, Waits
 
 # One start for all tests that need ranks, which one of pytest's processes runs for that.
@@ -155,22 +160,39 @@ def test_nobody_judges_a_process_whose_rounds_run_in_two_threads() -> None:
     assert not a_of_1.ended
 
 
-def test_who_waits_long_for_others_to_make_theirs_says_so_once(caplog) -> None:
+def test_who_waits_long_for_others_to_make_theirs_says_so_once(caplog, monkeypatch) -> None:
     class Comes:
         """Looked at for a quarter of an hour, without its time."""
 
-        looks = 0
+        now = 0.0
+
+        def monotonic(self) -> float:
+            return self.now
 
         def wait(self, seconds: float) -> bool:
-            self.looks += 1
-            return self.looks * seconds > 900
+            self.now += seconds
+            return self.now > 900
 
-    meeting = groups._Meeting.__new__(groups._Meeting)
-    vars(meeting).update(over=Comes(), awaited=1, error=None)
+    meeting, clock = groups._Meeting.__new__(groups._Meeting), Comes()
+    monkeypatch.setattr(groups, "time", clock)
+    vars(meeting).update(over=clock, awaited=1, error=None)
     meeting.finish(Progress("", "", 0, [0, 1]), None, lambda: None)
     assert [record.message for record in caplog.records] == [
         "rank 0 makes a LocalSGD, and has waited 5 s for rank 1 to make it too"
     ]
+
+
+@pytest.mark.parametrize("answers_in", [0.1, 60], ids=["slow", "dead"])
+def test_a_deadline_counts_the_time_in_the_store(monkeypatch, answers_in: float) -> None:
+    monkeypatch.setattr(board, "ANSWERS_IN", 0.2)
+    monkeypatch.setattr(groups, "GLANCE", 0.001)
+    meeting, ends = groups._Meeting.__new__(groups._Meeting), threading.Event()
+    vars(meeting).update(over=ends, awaited=1, error=None)
+    look, began = partial(board.Impatient(ends, 0.2).wait, answers_in), time.monotonic()
+    with pytest.raises(RoundTimeout, match="store does not answer" if answers_in > 1 else None):
+        meeting.finish(Progress("", "", 0, [0, 1]), timedelta(seconds=0.2), look)
+    ends.set()
+    assert time.monotonic() - began < 10
 
 
 def late_run(monkeypatch) -> tuple[Any, Waits, Progress]:

@@ -39,6 +39,7 @@ from thinwire.runtime.group import Group, warn_of_twins
 from thinwire.runtime.handshake import join
 from thinwire.runtime.round import Round
 from thinwire.transport import Alone, CommCoroutine, Paced, Private
+from thinwire.transport.board import Impatient
 from thinwire.transport.lines import LINES
 from thinwire.transport.places import check_places, nothing_wrong
 from thinwire.transport.private import NO_SUMS
@@ -85,18 +86,20 @@ class ProcessGroup(Group):
             within = ranks_within(given, site)
         with nullcontext() if across is None else LINES.starting(dist.get_rank()):
             if across is not None:
-                post_machine()
+                store = default_store()
+                store = store if deadline.hard is None else Impatient(store, deadline.hard)
+                post_machine(store, dist.get_rank())
                 if not (isinstance(site, Site) and site.formed):
                     # Else all ranks have divided themselves by one rule.
-                    look = check_places(across, within)
+                    look = check_places(store, across, within)
             members.transport = transport = transport_of(ranks, deadline.hard, look)
+            if across is not None:
+                members.machines = posted_machines(store, across)
         if isinstance(ranks, Seat):
             members.rank, members.N = ranks.rank, ranks.N
         elif transport is not None:
             members.rank, members.N = transport.rank, transport.size
         members.size = members.N
-        if across is not None:
-            members.machines = posted_machines(across)
         with members.keeping_problem():
             members.check()
             seated = isinstance(ranks, Seat) and not isinstance(site, Seat)

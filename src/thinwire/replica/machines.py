@@ -6,7 +6,6 @@ machines (`numbered`), so all ranks come to the same answer, whatever each launc
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 from collections import Counter
@@ -14,11 +13,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
-import torch.distributed as dist
+from thinwire.transport.board import Board
 
-from thinwire.internals.torch import default_store
-
+KEY = "thinwire/machines"
+PATIENCE = 60.0
+"""Seconds to wait for the entry of a rank that has connected; it has posted that before."""
 NODE = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID")
 """The variables in which torchrun, Lightning and Slurm number their machines."""
 LOCAL = (
@@ -85,21 +86,22 @@ def ranks_by_machine(machines: Sequence[int]) -> list[list[int]]:
     return list(found.values())
 
 
-def post_machine() -> None:
-    """Writes this rank's machine to torch's store; call it before the ranks connect."""
-    default_store().set(_key(dist.get_rank()), json.dumps(here()))
+def post_machine(store: Any, rank: int) -> None:
+    """Writes a global rank's machine to torch's store; call it before the ranks connect."""
+    Board(store, KEY).post(str(rank), here())
 
 
-def posted_machines(ranks: Sequence[int]) -> tuple[int, ...]:
+def posted_machines(store: Any, ranks: Sequence[int]) -> tuple[int, ...]:
     """Returns the machines of these global ranks, `numbered`; call it once they have connected.
 
-    Cost: one request to the store.
+    Cost: one round trip to the store.
     """
+
+    def found(entries: dict[str, Any]) -> tuple[int, ...] | None:
+        described: list[Any] = [entries.get(str(rank)) for rank in ranks]
+        return None if None in described else numbered(described)
+
     # The rank that runs the store may belong to another group, and have ended.
     with suppress(RuntimeError):
-        return numbered([*map(json.loads, default_store().multi_get([*map(_key, ranks)]))])
+        return Board(store, KEY).until(found, PATIENCE) or ()
     return ()
-
-
-def _key(rank: int) -> str:
-    return f"thinwire/machine/{rank}"

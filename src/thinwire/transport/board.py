@@ -11,12 +11,13 @@ import json
 import threading
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
 from datetime import timedelta
 from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from thinwire.errors import RoundTimeout
+from thinwire.errors import ALL, RoundTimeout
 
 R = TypeVar("R")
 Store: Any = getattr(dist, "Store", object)  # Not every build of torch has it.
@@ -24,6 +25,8 @@ PAUSES = (0.002, 0.1)
 """Seconds between two reads of a board: at first, and at most."""
 NEVER = "-"
 """No board holds this."""
+ANSWERS_IN = 5.0
+"""Seconds that a sound store may take for a request, however short a deadline is."""
 
 
 class Board:
@@ -97,6 +100,41 @@ class BoardStore(Store):  # type: ignore[misc]
         """Waits until all these entries were posted."""
         for key in keys:
             self.get(key)
+
+
+class Impatient:
+    """A store whose requests end at a deadline; torch's wait for as long as their line is dead.
+
+    Args:
+        store: the store that all share.
+        hard: seconds after which a request raises a `RoundTimeout`.
+    """
+
+    def __init__(self, store: Any, hard: float) -> None:
+        self._store, self._seconds = store, max(hard, ANSWERS_IN)
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        def request(*arguments: Any) -> Any:
+            answer = in_thread(getattr(self._store, name), *arguments)
+            if not wait([answer], self._seconds).done:
+                raise RoundTimeout(ALL, "the rendezvous store does not answer")
+            return answer.result()
+
+        return request
+
+
+def in_thread(call: Callable[..., R], *arguments: Any) -> Future[R]:
+    """Runs a call in a daemon thread; an executor's threads would hold a program that ends."""
+    future: Future[R] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(call(*arguments))
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="thinwire-connect", daemon=True).start()
+    return future
 
 
 def meet(

@@ -17,6 +17,7 @@ import logging
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
@@ -212,10 +213,10 @@ class _Meeting(threading.Thread):
 
     def finish(self, making: Progress, hard: timedelta | None, look: Callable[[], None]) -> None:
         """Waits until all ranks have come; raises an error that says why they do not."""
-        waited, warned = 0.0, False
+        began, warned = time.monotonic(), False
         most = float("inf") if hard is None else hard.total_seconds()
         while not self.over.wait(min(GLANCE, most)):
-            waited += GLANCE
+            waited = time.monotonic() - began
             if making.ended:
                 raise TransportError(making.problem)
             if waited >= most:

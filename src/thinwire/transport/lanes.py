@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from threading import Thread
 from typing import Any, TypeVar
 
 import torch
@@ -23,7 +21,7 @@ import torch.distributed as dist
 from thinwire.base import host
 from thinwire.base.link import FAR
 from thinwire.errors import ALL, PeerLost, RoundTimeout, TransportError
-from thinwire.transport.board import Board, BoardStore
+from thinwire.transport.board import Board, BoardStore, in_thread
 from thinwire.transport.lines import LINES, Peers
 
 R = TypeVar("R")
@@ -117,7 +115,7 @@ def connect(
     lanes.measure(ranks)
     if lanes.far:
         # Side by side, since each takes some round trips.
-        others = [_in_thread(lane, store) for store in stores[1:]]
+        others = [in_thread(lane, store) for store in stores[1:]]
         lanes.groups += [other.result() for other in others]
     return lanes
 
@@ -157,17 +155,3 @@ class _AllToAll:
         for rank, work in self._works:
             or_peer_lost(rank, work.wait)
         return {rank: json.loads(bytes(room.tolist())) for rank, room in self._rooms.items()}
-
-
-def _in_thread(call: Callable[..., R], *arguments: Any) -> Future[R]:
-    """Runs a call in a daemon thread; an executor's threads would hold a program that ends."""
-    future: Future[R] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(call(*arguments))
-        except Exception as error:
-            future.set_exception(error)
-
-    Thread(target=run, name="thinwire-lane", daemon=True).start()
-    return future

@@ -18,7 +18,6 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import default_store
 from thinwire.transport.board import Board
 
 LOG = logging.getLogger("thinwire")
@@ -48,10 +47,11 @@ def nothing_wrong() -> None:
     """Does nothing; used where ranks cannot have been given different meshes."""
 
 
-def check_places(across: Sequence[int], within: Sequence[int]) -> Callable[[], None]:
+def check_places(store: Any, across: Sequence[int], within: Sequence[int]) -> Callable[[], None]:
     """Writes down this rank's place in the mesh, and raises an error if others' places do not fit.
 
     Args:
+        store: that of the default process group.
         across: the ranks with which this rank runs its rounds.
         within: the ranks with which it holds a replica; itself alone if it holds a whole one.
 
@@ -61,7 +61,7 @@ def check_places(across: Sequence[int], within: Sequence[int]) -> Callable[[], N
     Raises:
         ConfigError: the ranks were given different meshes.
     """
-    world, store = dist.group.WORLD, default_store()
+    world = dist.group.WORLD
     number = _MADE[world] = _MADE.get(world, 0) + 1
     # Workers that torchrun has restarted may find the store that they used before.
     life = f"{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}.{dist.get_world_size()}"
