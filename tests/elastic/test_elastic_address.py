@@ -34,7 +34,7 @@ def attic(monkeypatch: pytest.MonkeyPatch) -> None:
         ("192.168.1.11", "203.0.113.5", Address("203.0.113.5", "192.168.1.10")),
         ("localhost", "192.168.1.10", Address("192.168.1.10", "192.168.1.10")),
         ("localhost", "127.0.0.1", Address("127.0.0.1", "127.0.0.1")),
-        ("localhost", None, Address("attic", None)),
+        ("localhost", None, Address("192.168.1.10", "192.168.1.10")),
     ],
 )
 def test_the_way_to_the_lighthouse_decides_unless_a_host_is_given(lighthouse, host, chosen) -> None:
@@ -47,9 +47,20 @@ def test_a_named_interface_comes_before_the_way_to_the_lighthouse(monkeypatch) -
     assert own_address("192.168.1.11", "attic") == Address("attic", None)
 
 
-def test_a_hostname_that_does_not_resolve_is_not_announced(monkeypatch) -> None:
-    monkeypatch.setattr(address.socket, "gethostname", lambda: "nameless")
-    assert own_address("localhost", None).host == "127.0.0.1"
+@pytest.mark.parametrize(
+    ("name", "interfaces", "chosen"),
+    [
+        ("attic.vpn", OWN, "fd77::1"),
+        ("nameless", OWN, "192.168.1.10"),
+        ("nameless", {"lo": OWN["lo"]}, "127.0.0.1"),
+    ],
+)
+def test_beside_the_lighthouse_an_address_is_announced_and_no_name(
+    monkeypatch, name, interfaces, chosen
+) -> None:
+    monkeypatch.setattr(address.socket, "gethostname", lambda: name)
+    monkeypatch.setattr(address, "interfaces", lambda: interfaces)
+    assert own_address("localhost", None) == Address(chosen, chosen)
 
 
 @pytest.mark.parametrize("url", ["http://fd77::1:29510", "http://:29510", "ftp://a:1", "a:29510"])

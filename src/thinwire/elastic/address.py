@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import dataclass
+from itertools import chain
 from urllib.parse import urlsplit
 
 from thinwire.base.network import address_towards, interfaces, is_loopback, is_own, resolved
@@ -74,8 +75,8 @@ def own_address(lighthouse: str, host: str | None) -> Address:
         # On this machine a name may mean loopback, and a router's address cannot be listened at.
         usable = (a for a in resolved(host) if is_own(a) and (a == host or not is_loopback(a)))
         return Address(host, next(usable, None if is_loopback(towards) else towards))
-    if not is_loopback(towards):
-        return Address(towards, towards)
-    # The lighthouse is on this machine, so the way there says nothing about the way to others.
-    name = socket.gethostname()
-    return Address(name if resolved(name) else towards, None)
+    if is_loopback(towards):
+        # The lighthouse is on this machine, so the way there says nothing about the way to others.
+        own = (*resolved(socket.gethostname()), *chain(*interfaces().values()))
+        towards = next((a for a in own if is_own(a) and not is_loopback(a)), towards)
+    return Address(towards, towards)
