@@ -17,6 +17,8 @@ from thinwire_cli.probes import CONNECT, reason
 
 PATIENCE = 300.0
 """Seconds for the others to start theirs: somebody may have to walk to another room."""
+HINT = 30.0
+"""Seconds after which machine 0 says what may keep the others away; it cannot see their tries."""
 LONGEST = 1 << 20
 """Bytes of a line that is read here."""
 TESTING = 90.0
@@ -116,13 +118,22 @@ class Meeting:
                 "resolve there, write an address that `ip address` shows here in its place.",
                 err=True,
             )
-        until = time.monotonic() + PATIENCE
+        began, hinted = time.monotonic(), False
         with server:
             _send_small_packets(server)
             server.settimeout(0.5)
             while len(self._connections) < self.size - 1:
-                if time.monotonic() > until:
-                    missing = sorted({*range(1, self.size)} - self._connections.keys())
+                missing = sorted({*range(1, self.size)} - self._connections.keys())
+                waited = time.monotonic() - began
+                if waited > HINT and not hinted:
+                    hinted = True
+                    echo(
+                        f"Machine {missing[0]} has not connected yet. If the doctor was started "
+                        "there, its packets do not arrive: read its last line, and check the "
+                        f"address and this machine's firewall. Waiting up to {PATIENCE:.0f} s.",
+                        err=True,
+                    )
+                if waited > PATIENCE:
                     raise TransportError(
                         f"machine {missing[0]} did not connect to {self.address}, port "
                         f"{self.port}, within {PATIENCE:.0f} s. If the doctor runs there, its last "

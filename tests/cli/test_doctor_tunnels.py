@@ -112,6 +112,14 @@ def test_a_silent_stranger_on_the_port_is_one_of_two_named_causes(monkeypatch) -
         meeting.Meeting(1, 2, *stranger.getsockname()).__enter__()
 
 
+def test_machine_0_names_the_causes_long_before_it_gives_up(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(meeting, "HINT", 0.0)
+    monkeypatch.setattr(meeting, "PATIENCE", 0.1)
+    with pytest.raises(TransportError, match="machine 1 did not connect"):
+        meeting.Meeting(0, 2, "127.0.0.1", 0).__enter__()
+    assert capsys.readouterr().err.count("its packets do not arrive") == 1
+
+
 def test_without_udp_the_loss_is_what_tcp_sent_again(monkeypatch) -> None:
     monkeypatch.setattr(probes, "SECONDS", 0.05)
     monkeypatch.setattr(probes.Listener, "_arrived", lambda _: 0)
