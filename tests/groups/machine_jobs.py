@@ -6,6 +6,7 @@ import copy
 import os
 from contextlib import nullcontext
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 import thinwire as tw
 from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import H, Me, net
+from thinwire.ddp import script
 
 
 def rows(step: int, ranks: slice) -> Tensor:
@@ -173,6 +175,35 @@ def resumes(me: Me, before: Any, after: Any, one_file: bool, **settings: Any) ->
     saved, round = values(model.state_dict().values()), model.rounds[0].round
     own = values(model.parameters()) if after is None else None
     return {"began": (began, moments, round), "saved": saved, "own": own, "exact": saved == whole}
+
+
+def some_load(me: Me, loads: tuple[int, ...]) -> dict[str, Any]:
+    """These ranks alone load their checkpoint, after the DDP line."""
+    model, optimizer = wrapped(me)
+    train(model, optimizer, range(2 * H))
+    held = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+    model, optimizer = wrapped(me)
+    if me.process in loads:
+        model.load_state_dict(held[0])
+        optimizer.load_state_dict(held[1])
+    dist.barrier()
+    with mock.patch.object(script, "LOADING", 3.0):
+        train(model, optimizer, range(H))
+    return {"saved": values(model.state_dict().values()), "round": model.rounds[0].round}
+
+
+def resumes_gossip(me: Me) -> bool:
+    given = {"ranks_per_worker": 1, **tw.choco_sgd(), "H": H}
+    model, optimizer = wrapped(me, **given)
+    train(model, optimizer, range(2 * H))
+    held = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+    train(model, optimizer, range(H))
+    whole = values(model.parameters())
+    model, optimizer = wrapped(me, **given)
+    model.load_state_dict(held[0])
+    optimizer.load_state_dict(held[1])
+    train(model, optimizer, range(H))
+    return values(model.parameters()) == whole
 
 
 def finishes_with_loaded_weights(me: Me, loads: int) -> dict[str, Any]:

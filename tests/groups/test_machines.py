@@ -184,3 +184,22 @@ def test_a_run_resumes_whatever_its_workers_were(run, before, after, one_file, p
     assert ("part of the outer step's state" in run.logs[0]) == in_parts
     assert "differ" not in run.logs[0]
     assert "was not used" not in run.logs[0]
+
+
+@network
+def test_a_machine_on_which_only_one_rank_has_loaded_gets_the_state_of_another(run) -> None:
+    first, second = run.values(jobs.some_load, loads=(0, 2, 3))
+    assert first == second
+    assert first["round"] == 3
+
+
+@network
+def test_a_checkpoint_that_only_rank_0_has_loaded_is_an_error_on_all(run) -> None:
+    for ended in run.start(jobs.some_load, loads=(0,)):
+        assert "no site has loaded the newest on all its ranks" in ended.error
+
+
+@network
+def test_gossip_resumes_from_its_own_files_without_a_warning(run) -> None:
+    assert run.values(jobs.resumes_gossip) == [True, True]
+    assert "different weights" not in run.logs[0]

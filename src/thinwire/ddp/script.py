@@ -24,7 +24,7 @@ from thinwire.ddp import loads, prefix
 from thinwire.ddp.ending import all_can_finish, has_failed
 from thinwire.ddp.rounds import Rounds
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.internals.torch import before_destroy, never_compiled
+from thinwire.internals.torch import before_destroy, default_store, never_compiled
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
 from thinwire.replica.machines import numbered
 from thinwire.replica.parameters import Part
@@ -37,10 +37,44 @@ from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.sites import ARGUMENT, description, process_group_of, with_sites
 from thinwire.trainers.start import share_start
 from thinwire.trainers.wrapper import site_join_of, tell_joined_ranks
+from thinwire.transport.board import Board
 
 AT_DESTROY, AT_EXIT = 30.0, 5.0
 """Seconds that a rank which has ended waits for the others to run a last round. DDP would not wait
 at all, and a rank that exits may have failed."""
+LOADING = 20.0
+"""Seconds that a rank which has loaded a checkpoint waits for its site's other ranks to load it."""
+
+
+class SiteLoads:
+    """Tells whether the ranks of a site can resume before their first forward pass.
+
+    To resume, a rank waits for the others of its site. But one that has loaded nothing does not
+    know that, and waits in DDP's all-reduce instead. Then all resume at their first step. Such a
+    rank only posts to the store, since a script may run a pass on one rank alone.
+
+    Args:
+        site: one that thinwire has formed.
+        name: of the wrapping, the same on all ranks.
+    """
+
+    def __init__(self, site: Site, name: str) -> None:
+        self._board = Board(default_store(), f"thinwire/loads/{name}/{site.ranks[0]}")
+        self._own, self._size, self._gave_up = str(site.rank), site.size, False
+
+    def all_have(self, loaded: bool) -> bool:
+        """Returns whether to resume now; `loaded` is whether this rank has a checkpoint."""
+        self._post(loaded and not self._gave_up)
+        if loaded and not self._gave_up:
+            self._board.until(lambda each: sum(each.values()) == self._size or None, LOADING)
+            # A rank without an entry has not begun a pass, and may still be loading.
+            self._gave_up = not all(self._board.entries.values())
+            self._post(not self._gave_up)
+        return loaded and not self._gave_up
+
+    def _post(self, resumes: bool) -> None:
+        if self._board.entries.get(self._own) != resumes:
+            self._board.post(self._own, resumes)
 
 
 class Wrapped:
@@ -56,6 +90,7 @@ class Wrapped:
         hooks: the communication hooks that the script has registered.
         start: the bytes that the ranks have exchanged to start from the same weights.
         name: tells this wrapping from all others in the store; "" if there are no other ranks.
+        site_loads: set in a site if no rank had loaded a checkpoint at the DDP line.
     """
 
     def __init__(self, wrapper: Any, options: dict[str, Any]) -> None:
@@ -64,6 +99,7 @@ class Wrapped:
         self.rounds: list[Rounds] = []
         self.hooks: list[Any] = []
         self.start, self.name = Stats(), ""
+        self.site_loads: SiteLoads | None = None
         named = [*self.module.named_parameters(), *self.module.named_buffers()]
         self.ignored = {id(t) for name, t in named if name in wrapper.parameters_to_ignore}
         if not wrapper.broadcast_buffers:
@@ -93,7 +129,8 @@ class Wrapped:
         if self not in whole.wrapped:
             return
         trains = whole.evaluation.trains(self.module)
-        if trains:
+        asks = None if self.rounds else self.site_loads
+        if trains and (asks is None or asks.all_have(bool(loads.LOADED))):
             whole.take_loaded()
         if self.rounds:
             whole.evaluation.called(self.module)
@@ -191,6 +228,8 @@ class Script:
                 lambda: self._behind.append(wrapped),
             )
             wrapped.options = with_sites(options, size, described)
+            if wrapped.site.formed and not (loaded or self._behind):
+                wrapped.site_loads = SiteLoads(wrapped.site, wrapped.name)
             if (everyone := process_group_of(group)) is not None:
                 machines = numbered([machine for machine, _ in described])
                 wrapped.start.leave_out(near_of(machines, everyone.rank()))

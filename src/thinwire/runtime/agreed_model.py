@@ -46,8 +46,8 @@ from thinwire.replica.site import Named, held_as, local
 from thinwire.replica.writes import Samples, Writes
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.runtime.modes import Modes
+from thinwire.runtime.resume import MARK
 from thinwire.runtime.runner import RoundRunner
-from thinwire.runtime.state_dict import MARK
 from thinwire.runtime.state_hooks import AfterLoadHook, BeforeLoadHook, StateHook
 
 LEARNED = "learned"

@@ -17,6 +17,7 @@ from thinwire.replica.membership import Membership
 from thinwire.replica.site import all_in_site, difference_in_site, fail_together, is_sharded, local
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
+from thinwire.runtime.resume import MARK
 from thinwire.transport import CommCoroutine
 from thinwire.transport.base import at_site
 from thinwire.version import __version__
@@ -44,7 +45,9 @@ def join(worker: Worker) -> CommCoroutine[None]:
             "%d frozen tensors differ between ranks, first %r: all have received rank 0's",
             len(frozen), frozen[0],
         )  # fmt: skip
-    if not equal and members.is_first and not members.is_simulated:
+    # Workers with models of their own differ when they resume, and each gets its own back.
+    resumes = not worker.settings.in_step and any(MARK in g for g in worker.inner.param_groups)
+    if not (equal or resumes) and members.is_first and not members.is_simulated:
         LOG.warning(
             "the ranks began with different weights, and all now receive rank 0's (%s). A copy "
             "made before, such as a teacher or an average, still differs between ranks. To send "

@@ -26,6 +26,9 @@ from thinwire.runtime.offers import Offer, newest, of_different_runs, saved_sets
 from thinwire.transport import CommCoroutine
 
 LOG = logging.getLogger("thinwire")
+MARK = "thinwire_round"
+"""A key of the first parameter group in a saved state: the rounds begun, and the local steps since.
+A plain optimizer that loads the state keeps this, and drops all else that the rounds have saved."""
 SAME_FILE = "Load the same checkpoint on all ranks; if machines share no disk, copy it to each"
 
 

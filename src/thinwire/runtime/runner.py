@@ -30,10 +30,9 @@ from thinwire.runtime.consistency import decide_together
 from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.group import Group
 from thinwire.runtime.position import Position, steps_of
-from thinwire.runtime.resume import Loaded, compare_loaded, keep_what_fits
+from thinwire.runtime.resume import MARK, Loaded, compare_loaded, keep_what_fits
 from thinwire.runtime.round import Round
 from thinwire.runtime.state_dict import (
-    MARK,
     ORIGIN,
     cut_for_site,
     is_of_another_shard,

@@ -21,7 +21,7 @@ from thinwire.replica.site import is_sharded, local
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.group import GROUP, Group
-from thinwire.runtime.resume import Loaded, versions_of
+from thinwire.runtime.resume import MARK, Loaded, versions_of
 
 LOG = logging.getLogger("thinwire")
 FORMAT = 1
@@ -31,9 +31,6 @@ OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "statistics
 learned since the last round, which the model's own state holds."""
 ORIGIN = "origin"
 """The key of a checksum of the model with which the run began; it tells runs from each other."""
-MARK = "thinwire_round"
-"""A key of the first parameter group in a saved state: the rounds begun, and the local steps since.
-A plain optimizer that loads the state keeps this, and drops all else that the rounds have saved."""
 
 
 def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[str, Any]:
