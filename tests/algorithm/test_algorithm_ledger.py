@@ -20,6 +20,8 @@ SETTINGS = {
     "gather": (tw.Gather(), TOP),
     "gather, decay": (tw.Gather(tw.Feedback(decay=0.8)), TOP),
     "gather, no feedback": (tw.Gather(BARE), FAIR),
+    "sharded": (tw.Sharded(), tw.TopK(density=0.1)),
+    "sharded, no feedback": (tw.Sharded(BARE), FAIR),
     "ring": (tw.Ring("ring", OWING), FAIR),
     "ring, no feedback": (tw.Ring("ring"), FAIR),
     "two-phase": (tw.Ring("two-phase", OWING), FAIR),

@@ -12,12 +12,12 @@ from tests.runtime.runtime_cases import Run, momentum, replicas_agree, same_bits
 
 SIGNTOPK = tw.TopK(density=0.1) >> tw.Sign()
 EXCHANGES = [
-    (tw.Server(), SIGNTOPK),
+    (tw.Gather(), SIGNTOPK),
+    (tw.Sharded(), SIGNTOPK),
     (tw.Server(root=2), SIGNTOPK),
     (tw.Server(downlink=tw.Sign()), SIGNTOPK),
-    (tw.Gather(), SIGNTOPK),
     (tw.AllReduce(), tw.Identity()),
-    (tw.Server(tw.NoFeedback()), tw.Identity()),
+    (tw.Gather(tw.NoFeedback()), tw.Identity()),
 ]
 
 
@@ -71,7 +71,7 @@ def test_all_culprits_are_named_in_rank_order(exchange, compressor) -> None:
     assert "Nothing was applied" in str(error.value)
 
 
-PLAIN = [tw.Server(tw.NoFeedback()), tw.Gather(tw.NoFeedback()), tw.AllReduce()]
+PLAIN = [*(kind(tw.NoFeedback()) for kind in (tw.Gather, tw.Sharded, tw.Server)), tw.AllReduce()]
 
 
 @pytest.mark.parametrize("exchange", PLAIN, ids=repr)
@@ -88,7 +88,7 @@ def test_a_sum_that_overflows_is_named_as_the_sum(exchange) -> None:
 
 
 def test_a_nan_alone_in_one_process_is_named() -> None:
-    run = Run(1, momentum, compressor=SIGNTOPK, exchange=tw.Server())
+    run = Run(1, momentum, compressor=SIGNTOPK, exchange=tw.Auto())
     run.gradients()
     run.nets[0][0].weight.grad[0, 0] = float("nan")
     with pytest.raises(tw.NonFiniteError, match=r"rank 0, tensor '0\.weight'"):
@@ -106,7 +106,7 @@ def test_a_nan_inside_a_round_is_named_when_the_round_runs() -> None:
 
 
 def test_parameters_put_back_to_the_anchor_let_training_go_on() -> None:
-    run = Run(2, sgd, H=1, compressor=SIGNTOPK, exchange=tw.Server()).steps(2)
+    run = Run(2, sgd, H=1, compressor=SIGNTOPK, exchange=tw.Auto()).steps(2)
     run.gradients()
     run.nets[1][0].weight.grad.fill_(float("nan"))
     with pytest.raises(tw.NonFiniteError):

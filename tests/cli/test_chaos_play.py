@@ -34,7 +34,7 @@ def play() -> Iterator[Play]:
 
 @pytest.mark.network
 @pytest.mark.xdist_group("player")
-@pytest.mark.in_ci("gather-stop", "server-kill", "ring-exit")
+@pytest.mark.in_ci("gather-kill", "gather-stop", "ring-exit")
 @pytest.mark.parametrize("what", ["exit", "kill", "stop"])
 @pytest.mark.parametrize("form", ["gather", "server", "ring"])
 def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(

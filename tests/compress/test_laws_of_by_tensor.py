@@ -146,7 +146,7 @@ def test_what_is_not_finite_is_named() -> None:
 )
 def test_a_mistake_is_answered(rules: dict, says: str) -> None:
     with pytest.raises(tw.ConfigError, match=says):
-        make(compressor=rules, exchange=tw.Server())
+        make(compressor=rules, exchange=tw.Auto())
 
 
 def test_a_hub_says_that_it_takes_one() -> None:
@@ -155,10 +155,10 @@ def test_a_hub_says_that_it_takes_one() -> None:
 
 
 def test_fragments_and_a_checkpoint_keep_them() -> None:
-    first = make(compressor=RULES, exchange=tw.Server(), H=4, fragments=2)
+    first = make(compressor=RULES, exchange=tw.Auto(), H=4, fragments=2)
     for _ in range(6):
         first.step()
-    other = make(compressor=RULES, exchange=tw.Server(), H=4, fragments=2)
+    other = make(compressor=RULES, exchange=tw.Auto(), H=4, fragments=2)
     other.load_state_dict(first.state_dict())
     assert other.round == first.round == 3
 

@@ -110,7 +110,7 @@ def test_sizes_follow_the_round(exchange: tw.Exchange, C: tw.Compressor) -> None
 
 def workers(n: int = 2, **settings):
     made = []
-    settings = {"exchange": tw.Server(), **settings}
+    settings = {"exchange": tw.Auto(), **settings}
     for rank in range(n):
         torch.manual_seed(0)
         net = torch.nn.Sequential(torch.nn.Linear(20, 30), torch.nn.Linear(30, 5))

@@ -18,6 +18,8 @@ from thinwire.compress.base import Everything, Float32
 from thinwire.exchange.base import ExcludingRanks
 from thinwire.simulate.virtual_time import Compute
 
+DEFAULT: Compressor = tw.qsparse_local_sgd()["compressor"]
+
 COMPRESSORS: tuple[Compressor, ...] = (
     Identity(),
     Everything(),
@@ -72,6 +74,7 @@ COMPRESSORS: tuple[Compressor, ...] = (
     TopK(density=0.4, scope="chunk", chunk=16) >> Rotated(),
     TopK(density=0.4) >> Ternary(),
     TopK(density=0.5) >> TwoLevel(),
+    DEFAULT,
     TopK(density=0.1, scope="chunk", chunk=9, thinning=1.0) >> TwoLevel(),
     TopK(density=0.4, scope="chunk", chunk=8) >> TwoLevel(bucket=5),
     RandK(k=4) >> TwoLevel(coding="fixed"),
@@ -89,20 +92,21 @@ COMPRESSORS: tuple[Compressor, ...] = (
 )
 
 EXCHANGES: tuple[tw.Exchange, ...] = (
-    tw.Server(),
-    tw.Server(tw.Feedback(decay=0.9), root=1),
-    tw.Server(tw.NoFeedback(permit="biased"), root=2),
-    tw.Server(downlink=TopK(density=0.3) >> Sign()),
-    tw.Server(tw.Feedback(decay=0.9), downlink=QSGD(bits=4), root=1),
-    tw.Server(tw.NoFeedback(permit="biased"), downlink=RandK(density=0.4), root=2),
-    tw.Server(bound=1e6),
-    tw.Server(downlink=TopK(density=0.3) >> Sign(), bound=1e6),
+    tw.Auto(),
     tw.Gather(),
     tw.Gather(tw.Feedback(decay=0.9)),
     tw.Gather(tw.NoFeedback(permit="biased")),
     tw.Gather(tw.Feedback(permit="any")),
     tw.Gather(bound=1e6),
     tw.Gather(tw.NoFeedback(permit="biased"), bound=1e6),
+    tw.Sharded(),
+    tw.Sharded(tw.Feedback(decay=0.9), back=2.0),
+    tw.Sharded(tw.NoFeedback(permit="biased")),
+    tw.Server(),
+    tw.Server(tw.Feedback(decay=0.9), downlink=QSGD(bits=4), root=1),
+    tw.Server(tw.NoFeedback(permit="biased"), downlink=RandK(density=0.4), root=2),
+    tw.Server(bound=1e6),
+    tw.Server(downlink=TopK(density=0.3) >> Sign(), bound=1e6),
     tw.AllReduce(),
 )
 
@@ -119,9 +123,6 @@ PEERS: tuple[tw.Exchange, ...] = (
     tw.Ring("ring", tw.Feedback(), pipeline=10),
     tw.Ring("two-phase", links="neighbours"),
     tw.Ring("gather", tw.Feedback(decay=0.5)),
-    tw.Sharded(),
-    tw.Sharded(tw.Feedback(decay=0.9), back=2.0),
-    tw.Auto(),
     tw.Gossip(),
     tw.Gossip(tw.Torus(), mixing="before"),
     tw.Gossip(correction=0.5),

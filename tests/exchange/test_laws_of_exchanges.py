@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.exchange.law_cases import EXCHANGES, generator, same_bits, same_values
+from tests.exchange.law_cases import DEFAULT, EXCHANGES, generator, same_bits, same_values
 from tests.exchange.peer_talks import total
 from tests.exchange.talks import End, body_of, contexts, one_round, update_frames
 from tests.exchange.test_laws_of_every_yield import SETTINGS
@@ -17,12 +17,14 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor
 from thinwire.exchange import RoundContext
+from thinwire.exchange.sharded import why_not_sharded
 from thinwire.transport.network import Network
 from thinwire.wire.body import Reader, pack_sparse, unpack
 from thinwire.wire.frame import HEADER, Kind
 
 SPANS = Spans(("w", "none", "scalar", "b"), ((6, 8), (0,), (), (9,)))
 OPERATORS: tuple[Compressor, ...] = (
+    DEFAULT.in_round(100),
     Identity(),
     TopK(density=0.2),
     TopK(k=4) >> Sign(),
@@ -44,6 +46,8 @@ def sits(exchange: tw.Exchange, N: int) -> bool:
 
 
 def carries(exchange: tw.Exchange, C: Compressor) -> bool:
+    if isinstance(exchange, tw.Sharded):
+        return why_not_sharded(C) is None
     return not isinstance(exchange, tw.AllReduce) or Identity() == C
 
 
@@ -51,6 +55,10 @@ TABLES = [
     pytest.param(E, C, id=f"{E!r}-{C!r}") for E in EXCHANGES for C in OPERATORS if carries(E, C)
 ]
 tables = pytest.mark.parametrize(("exchange", "C"), TABLES)
+whole_updates = pytest.mark.parametrize(
+    ("exchange", "C"), [t for t in TABLES if not isinstance(t.values[0], (tw.Auto, tw.Sharded))]
+)
+"""For laws that read each rank's update from one frame; `Sharded` sends parts of it."""
 
 
 def deltas_of(N: int, round: int, d: int = SPANS.d) -> list[torch.Tensor]:
@@ -92,7 +100,7 @@ def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) ->
 
 
 @pytest.mark.sample(6)
-@tables
+@whole_updates
 def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
     exchange: tw.Exchange, C: Compressor
 ) -> None:
@@ -132,6 +140,8 @@ def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
         for at, deltas, mems, outcomes in rounds(exchange, C, N):
             zero = torch.zeros(SPANS.d)
             if isinstance(exchange.feedback, tw.NoFeedback):
+                if isinstance(exchange, tw.Sharded):
+                    return  # An owner forgets a part of the mean, which no frame shows.
                 u = sent_by(outcomes, at)  # The rest is forgotten, so it is not in the books.
                 owed = zero
             else:
@@ -146,7 +156,7 @@ def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
 
 
 @pytest.mark.sample(10)
-@tables
+@whole_updates
 def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
         if not sits(exchange, N) or getattr(exchange, "downlink", None) is not None:
@@ -208,7 +218,7 @@ def came(outcome: End, rank: int) -> list[int]:
 
 
 @pytest.mark.sample(15)
-@tables
+@whole_updates
 def test_the_price_is_what_the_docstring_says(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
         if not sits(exchange, N):

@@ -139,7 +139,7 @@ def other_version(group: Any, rank: int) -> Result:
 def other_start(group: Any, rank: int) -> Result:
     model = net(seed=rank)
     before = vector(model)
-    optimizer = shell(model, group, compressor=SIGNTOPK, exchange=tw.Server())
+    optimizer = shell(model, group, compressor=SIGNTOPK, exchange=tw.Auto())
     start = vector(model)
     train(model, optimizer, rank, STEPS)
     return {"before": before, "start": start, "anchor": optimizer.anchor, "params": vector(model)}
@@ -207,7 +207,7 @@ def nan_under(
 def scaler_skips(group: Any, rank: int) -> Result:
     """Rank 1's GradScaler finds an infinity in step 2; the others' do not."""
     model = net()
-    optimizer = shell(model, group, compressor=SIGNTOPK, exchange=tw.Server(), H=2)
+    optimizer = shell(model, group, compressor=SIGNTOPK, exchange=tw.Auto(), H=2)
     scaler = torch.amp.GradScaler("cpu", init_scale=64.0)
     for step in range(STEPS):
         backward(model, rank, step, scale=scaler.get_scale())

@@ -23,7 +23,7 @@ import thinwire as tw
 EIGHT = tw.QSGD(bits=8, norm="max", scale="none", bucket=64, coding="fixed")
 SPARSE = tw.TopK(density=0.3)
 EXCHANGES = {
-    "server": (tw.Server(), SPARSE),
+    "sharded": (tw.Sharded(), tw.TopK(density=0.1)),
     "server, downlink": (tw.Server(downlink=tw.Sign()), SPARSE),
     "gather": (tw.Gather(), SPARSE),
     "ring": (tw.Ring(), EIGHT),

@@ -16,19 +16,22 @@ from tests import distributed_worker as worker
 
 N, STEPS = 4, 12
 SIGNTOPK = tw.TopK(density=0.05) >> tw.Sign()
+DEFAULT = tw.qsparse_local_sgd()["compressor"]
 UNBIASED = tw.QSGD(bits=8, norm="max", bucket=64, scale="none")
 CHUNKED = tw.TopK(density=0.1, scope="chunk", chunk=32) >> tw.Rotated(bucket=16)
 CASES = [
+    (4, DEFAULT, tw.Auto(), tw.Average()),
+    (2, DEFAULT, tw.Sharded(), tw.Nesterov()),
     (4, SIGNTOPK, tw.Server(), tw.Average()),
     (4, SIGNTOPK, tw.Gather(), tw.Average()),
-    (2, tw.TopK(k=9, scope="global") >> tw.QSGD(bits=4), tw.Server(), tw.Nesterov()),
+    (2, tw.TopK(k=9, scope="global") >> tw.QSGD(bits=4), tw.Auto(), tw.Nesterov()),
     (
         1,
         tw.QSGD(bits=8, norm="max", bucket=64, scale="none"),
         tw.Gather(tw.NoFeedback()),
         tw.Average(),
     ),
-    (3, tw.RandK(density=0.2) >> tw.Ternary(), tw.Server(), tw.Average()),
+    (3, tw.RandK(density=0.2) >> tw.Ternary(), tw.Sharded(), tw.Average()),
     (
         2,
         tw.TopK(density=0.1, scope="chunk", chunk=32) >> tw.Rotated(bucket=16),

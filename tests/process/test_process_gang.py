@@ -205,7 +205,7 @@ def test_ranks_that_start_apart_end_with_rank_0s_parameters(gang) -> None:
     assert not torch.equal(ranks[0]["before"], ranks[1]["before"])
     assert torch.equal(same_on_all(ranks, "start"), ranks[0]["before"])
     same_on_all(ranks, "params")
-    expected = in_one_process(program.net, N, compressor=program.SIGNTOPK, exchange=tw.Server())
+    expected = in_one_process(program.net, N, compressor=program.SIGNTOPK, exchange=tw.Auto())
     assert torch.equal(same_on_all(ranks, "anchor"), expected)
 
 

@@ -64,7 +64,7 @@ def test_rounds_in_a_thread_give_the_bits_of_rounds_in_lock_step(ranks, name, ov
 def test_each_round_says_how_long_it_took_and_how_long_steps_waited(ranks) -> None:
     for rank in ranks:
         for overlap in program.OVERLAPS:
-            seconds = rank[("seconds", "server", *overlap)]
+            seconds = rank[("seconds", "gather", *overlap)]
             assert len(seconds) == overlap[1] * (program.STEPS // program.H + 1) + extra(overlap)
             assert all(took > 0 for took, _ in seconds)
             assert all(waited >= 0 for _, waited in seconds)

@@ -20,6 +20,7 @@ UNBIASED = tw.QSGD(bits=8, norm="max", scale="none", coding="fixed")
 SPARSE = tw.TopK(k=3)
 EXCHANGES = {
     "gather": (tw.Gather(), SPARSE),
+    "sharded": (tw.Sharded(), tw.TopK(density=0.2)),
     "server": (tw.Server(), SPARSE),
     "ring": (tw.Ring("two-phase"), UNBIASED),
     "marsit": (tw.Marsit(K=2), tw.Sign()),
@@ -65,7 +66,9 @@ def equal(a: nn.Module, b: nn.Module) -> bool:
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("exchange", [tw.Gather(), tw.Server(), tw.Ring("gather", tw.Feedback())])
+@pytest.mark.parametrize(
+    "exchange", [tw.Gather(), tw.Server(), tw.Ring("gather", tw.Feedback())], ids=repr
+)
 @pytest.mark.parametrize("S", [2, 3])
 def test_what_loses_nothing_ends_in_the_bits_of_ranks_that_hold_all(exchange, S) -> None:
     (whole, *_), (one, _) = trained(2, 1, compressor=tw.Identity(), exchange=exchange)

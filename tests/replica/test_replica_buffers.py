@@ -49,9 +49,9 @@ def test_local_buffers_are_left_to_each_rank() -> None:
     replicas_agree(run.nets)
 
 
-@pytest.mark.parametrize("exchange", [tw.Server(), tw.Server(root=2), tw.Gather()], ids=repr)
+@pytest.mark.parametrize("exchange", [tw.Gather(), tw.Sharded(), tw.Server(root=2)], ids=repr)
 def test_averaged_buffers_are_the_mean_on_every_rank(exchange) -> None:
-    run = run_with("average", compressor=tw.TopK(k=2) >> tw.Sign(), exchange=exchange)
+    run = run_with("average", compressor=tw.TopK(density=0.1) >> tw.Sign(), exchange=exchange)
     for _ in range(3):
         between = half_step(run)
         for number in range(len(NAMES)):

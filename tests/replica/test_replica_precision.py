@@ -25,9 +25,9 @@ from tests.runtime.runtime_cases import (
 HALVES = [torch.bfloat16, torch.float16]
 SIGNTOPK = tw.TopK(density=0.1) >> tw.Sign()
 METHODS = [
-    (tw.Identity(), tw.Server(tw.NoFeedback()), tw.Average()),
+    (tw.Identity(), tw.Gather(tw.NoFeedback()), tw.Average()),
     (tw.Identity(), tw.AllReduce(), tw.Average()),
-    (SIGNTOPK, tw.Server(), tw.Average()),
+    (SIGNTOPK, tw.Sharded(), tw.Average()),
     (SIGNTOPK, tw.Gather(), tw.Nesterov()),
     (tw.QSGD(bits=4), tw.Server(downlink=tw.Sign()), tw.Average()),
 ]
@@ -71,7 +71,7 @@ def test_without_a_gradient_nothing_is_said_and_nothing_is_owed(dtype, method) -
     assert run.shells[0].round == 4
 
 
-@pytest.mark.parametrize("exchange", [tw.Server(), tw.Gather()], ids=repr)
+@pytest.mark.parametrize("exchange", [tw.Gather(), tw.Sharded(), tw.Server()], ids=repr)
 @pytest.mark.parametrize("dtype", HALVES)
 def test_the_rounding_of_an_anchor_between_two_halves_is_not_said(dtype, exchange) -> None:
     # The mean of three ranks is no bfloat16; what the parameters round away must stay unsaid.
@@ -93,7 +93,7 @@ def test_the_rounding_of_an_anchor_between_two_halves_is_not_said(dtype, exchang
 @pytest.mark.parametrize("dtype", HALVES)
 def test_without_a_gradient_anchor_less_mean_residual_is_kept(dtype) -> None:
     # What is owed may still be said, but nothing is made up and nothing is lost.
-    run = Run(3, momentum, in_(dtype), H=2, compressor=SIGNTOPK, exchange=tw.Server()).steps(4)
+    run = Run(3, momentum, in_(dtype), H=2, compressor=SIGNTOPK, exchange=tw.Auto()).steps(4)
 
     def total() -> torch.Tensor:
         residuals = torch.stack([s.residual.double() for s in run.shells])
@@ -133,7 +133,7 @@ def test_a_model_of_several_dtypes_trains_and_replicas_agree() -> None:
         model[0].bias = nn.Parameter(model[0].bias.detach().bfloat16())
         return model
 
-    run = Run(3, momentum, several, H=2, compressor=SIGNTOPK, exchange=tw.Server())
+    run = Run(3, momentum, several, H=2, compressor=SIGNTOPK, exchange=tw.Auto())
     for n in range(6):
         for rank, m in enumerate(run.nets):
             for number, p in enumerate(m.parameters()):
@@ -170,8 +170,8 @@ def test_one_worker_of_half_precision_with_identity_is_the_plain_optimizer(dtype
 
 
 DEFAULTS = [
-    (tw.Identity(), tw.Server(tw.NoFeedback()), tw.Nesterov()),
-    (SIGNTOPK, tw.Server(), tw.Average()),
+    (tw.Identity(), tw.Gather(tw.NoFeedback()), tw.Nesterov()),
+    (SIGNTOPK, tw.Sharded(), tw.Average()),
     (tw.QSGD(bits=8, norm="max", bucket=16), tw.Gather(), tw.Average()),
     (tw.Rotated(levels=15), tw.Server(downlink=tw.Sign()), tw.Average()),
 ]

@@ -22,6 +22,7 @@ UNBIASED = tw.QSGD(bits=8, norm="max", scale="none", coding="fixed")
 SPARSE = tw.TopK(density=0.3)
 EXCHANGES = {
     "gather": (tw.Gather(), SPARSE),
+    "sharded": (tw.Sharded(), tw.TopK(density=0.1)),
     "server": (tw.Server(), SPARSE),
     "server, downlink": (tw.Server(downlink=tw.Sign()), SPARSE),
     "ring": (tw.Ring("two-phase"), UNBIASED),
@@ -159,7 +160,7 @@ def test_ranks_that_hold_one_replica_stay_alike(S: int, late: int, F: int) -> No
 @every
 @pytest.mark.parametrize("steps", [5, 7, 8])
 def test_a_saved_state_goes_on_in_the_same_bits(late: int, F: int, steps: int) -> None:
-    settings = {"late": late, "fragments": F, "compressor": SPARSE, "exchange": tw.Server()}
+    settings = {"late": late, "fragments": F, "compressor": SPARSE, "exchange": tw.Auto()}
     run = Run(**settings, residual="bfloat16", buffers="average").train(steps, sync=False)
     models = [copy.deepcopy(m.state_dict()) for m in run.models]
     states = [copy.deepcopy(w.state_dict()) for w in run.workers]
@@ -194,7 +195,7 @@ def test_a_nan_that_comes_late_is_heard_by_all(policy: str, late: int, F: int) -
 
 
 def test_what_a_program_changes_after_a_sync_is_followed() -> None:
-    run = Run(late=2, fragments=2, compressor=SPARSE, exchange=tw.Server()).train(5)
+    run = Run(late=2, fragments=2, compressor=SPARSE, exchange=tw.Auto()).train(5)
     for model in run.models:
         model.load_state_dict(net().state_dict())
         model[0].requires_grad_(False)
@@ -204,7 +205,7 @@ def test_what_a_program_changes_after_a_sync_is_followed() -> None:
 
 
 def test_what_changes_amid_rounds_that_take_turns_is_refused_with_the_way_out() -> None:
-    run = Run(late=2, fragments=2, compressor=SPARSE, exchange=tw.Server()).train(3, sync=False)
+    run = Run(late=2, fragments=2, compressor=SPARSE, exchange=tw.Auto()).train(3, sync=False)
     for model in run.models:
         model[0].requires_grad_(False)
     with pytest.raises(tw.ConfigError, match=r"'0\.weight'.* was frozen .*call optimizer\.sync"):
@@ -274,7 +275,7 @@ OVERLAPPED = {
         SETTINGS[name].exchange, SETTINGS[name].compressor, H=2, steps=4, late=2, fragments=2,
         relays=SETTINGS[name].relays,
     )
-    for name in ("gather", "server", "ring", "all-reduce")
+    for name in ("gather", "sharded", "server", "ring", "all-reduce")
 }  # fmt: skip
 
 

@@ -85,7 +85,7 @@ def test_a_disabled_scaler_is_no_scaler() -> None:
 
 def test_a_step_skipped_on_one_rank_alone_keeps_the_rounds_in_step() -> None:
     # GradScaler hands over what it found as attributes; a gang with real scalers is in engines.
-    run = Run(3, momentum, H=2, compressor=tw.TopK(k=2), exchange=tw.Server())
+    run = Run(3, momentum, H=2, compressor=tw.TopK(k=2), exchange=tw.Auto())
     run.step()
     before = vector(run.nets[1])
     run.shells[1].found_inf = torch.tensor(1.0)

@@ -20,7 +20,9 @@ def flip(vector: torch.Tensor, at: int) -> None:
     vector.view(torch.int32)[at] ^= 1 << 10
 
 
-@pytest.mark.parametrize("exchange", [tw.Server(), tw.Gather(), tw.Ring("ring", tw.Feedback())])
+@pytest.mark.parametrize(
+    "exchange", [tw.Gather(), tw.Sharded(), tw.Server(), tw.Ring("ring", tw.Feedback())], ids=repr
+)
 @pytest.mark.parametrize(
     ("rank", "at", "tensor"), [(1, 0, "0.weight"), (2, 34, "0.bias"), (0, 52, "2.bias")]
 )

@@ -48,7 +48,7 @@ DENSE = [
     tw.Server(tw.NoFeedback()),
     tw.Gather(tw.NoFeedback()),
     tw.AllReduce(),
-    tw.Server(tw.Feedback()),
+    tw.Sharded(tw.Feedback()),
     tw.Gather(tw.Feedback(), ),
 ]  # fmt: skip
 
@@ -276,14 +276,14 @@ def test_a_model_a_list_a_generator_and_pairs_train_alike(given: str) -> None:
         "pairs": model.named_parameters(),
     }
     optimizer = tw.LocalSGD(
-        forms[given], sgd(model.parameters()), compressor=tw.TopK(k=2), exchange=tw.Server()
+        forms[given], sgd(model.parameters()), compressor=tw.TopK(k=2), exchange=tw.Auto()
     )
     witness_model = net()
     witness = tw.LocalSGD(
         witness_model,
         sgd(witness_model.parameters()),
         compressor=tw.TopK(k=2),
-        exchange=tw.Server(),
+        exchange=tw.Auto(),
     )
     for step in range(3):
         for m, o in ((model, optimizer), (witness_model, witness)):
@@ -347,7 +347,7 @@ def test_parameters_of_no_entries_and_of_no_dimensions_train() -> None:
             sgd(m.parameters()),
             group=tw.Seat(r, 2),
             compressor=tw.TopK(k=1) >> tw.Sign(),
-            exchange=tw.Server(),
+            exchange=tw.Auto(),
         )
         for r, m in enumerate(nets)
     ]

@@ -24,7 +24,8 @@ from thinwire_cli.local_group import LocalGroup
 
 SIGNTOPK = tw.TopK(k=4) >> tw.Sign()
 SITTING_OUT = {
-    "server": (tw.Server(), SIGNTOPK),
+    "default": (tw.Auto(), tw.TopK(density=0.2) >> tw.TwoLevel()),
+    "sharded": (tw.Sharded(), tw.TopK(density=0.1) >> tw.TwoLevel()),
     "server, root 2": (tw.Server(root=2), tw.TopK(k=3)),
     "server, downlink": (tw.Server(downlink=tw.Sign()), SIGNTOPK),
     "gather": (tw.Gather(), SIGNTOPK),
@@ -124,7 +125,7 @@ def test_a_round_without_its_culprits_conserves_what_the_others_learned(name, cu
     finite_and_equal(run)
 
 
-@pytest.mark.parametrize("name", ["server", "gather", "gather, in place", "ring of messages"])
+@pytest.mark.parametrize("name", ["default", "gather", "gather, in place", "ring of messages"])
 def test_who_is_left_out_owes_what_it_owed_and_the_others_speak_as_ever(name) -> None:
     run = make(name, "drop").steps(5)
     owed = run.shells[2].residual.clone()
@@ -164,7 +165,7 @@ def test_a_sum_that_overflows_is_skipped() -> None:
 
 
 def test_after_ten_refused_rounds_in_a_row_the_error_is_raised() -> None:
-    run = make("server", "skip", H=1)
+    run = make("default", "skip", H=1)
     for _ in range(10):
         poison(run, 1)
     with pytest.raises(tw.NonFiniteError, match=r"round 10: rank 1, tensor '2\.weight'"):
@@ -172,7 +173,7 @@ def test_after_ten_refused_rounds_in_a_row_the_error_is_raised() -> None:
 
 
 def test_the_log_names_the_culprit_and_what_was_done(caplog) -> None:
-    run = make("server", "drop").steps(1)
+    run = make("default", "drop").steps(1)
     with caplog.at_level(logging.WARNING, "thinwire"):
         poison(run, 1)
     told = "NaN or infinity in round 0: rank 1, tensor '2.weight'. The round is repeated without"

@@ -90,7 +90,7 @@ def test_functions_that_differ_are_refused_before_the_first_round() -> None:
 
 
 def test_sync_runs_a_round_now_and_the_count_starts_again() -> None:
-    run = Run(2, momentum, H=4, compressor=SIGNTOPK, exchange=tw.Server()).steps(2)
+    run = Run(2, momentum, H=4, compressor=SIGNTOPK, exchange=tw.Auto()).steps(2)
     run.cluster.sync()
     replicas_agree(run.nets)
     assert [r.local_steps for r in run.reports[0]] == [2]
@@ -103,7 +103,7 @@ def test_sync_runs_a_round_now_and_the_count_starts_again() -> None:
 
 
 def test_sync_alone_says_the_residual_until_nothing_is_owed() -> None:
-    run = Run(2, momentum, H=1, compressor=tw.TopK(k=2), exchange=tw.Server()).steps(3)
+    run = Run(2, momentum, H=1, compressor=tw.TopK(k=2), exchange=tw.Auto()).steps(3)
     owed = [s.residual.abs().sum().item() for s in run.shells]
     assert min(owed) > 0
     for _ in range(20):
@@ -195,7 +195,7 @@ class Drop:
             sgd(self.model.parameters()),
             H=1000,
             compressor=tw.TopK(k=2),
-            exchange=exchange or tw.Server(),
+            exchange=exchange or tw.Auto(),
             clear_residual_at_drop=fraction,
             on_round=self.reports.append,
         )
@@ -246,7 +246,7 @@ def test_without_a_fraction_the_residual_is_never_cleared() -> None:
 
 
 def test_without_feedback_there_is_nothing_to_clear_or_book() -> None:
-    worker = Drop(0.5, tw.Server(tw.NoFeedback(permit="biased")))
+    worker = Drop(0.5, tw.Auto(tw.NoFeedback(permit="biased")))
     assert worker.optimizer.residual is None
     for lr in (0.1, 0.001):
         worker.rate(lr)
@@ -269,7 +269,7 @@ def test_a_drop_between_rounds_is_seen_by_all_ranks_at_the_next() -> None:
 
 def test_a_refused_round_clears_nothing_and_the_drop_is_booked_when_it_is_done() -> None:
     run = Run(
-        2, sgd, H=1, compressor=tw.TopK(k=2), exchange=tw.Server(), clear_residual_at_drop=0.5
+        2, sgd, H=1, compressor=tw.TopK(k=2), exchange=tw.Auto(), clear_residual_at_drop=0.5
     ).steps(2)
     owed = [s.residual.clone() for s in run.shells]
     for shell in run.shells:
@@ -363,7 +363,7 @@ def test_lockstep_takes_right_seats_and_as_many_closures_as_workers() -> None:
 
 DIFFERENCES = {
     "H": {"H": 2},
-    "compressor": {"compressor": tw.TopK(k=1), "exchange": tw.Server()},
+    "compressor": {"compressor": tw.TopK(k=1), "exchange": tw.Auto()},
     "exchange": {"exchange": tw.Gather(tw.NoFeedback())},
     "outer": {"outer": tw.Nesterov()},
     "seed": {"seed": 1},

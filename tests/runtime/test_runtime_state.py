@@ -107,10 +107,11 @@ def test_every_preset_resumes_in_the_same_bits_from_any_step(inner, name, outer)
     "arguments",
     [
         {"compressor": tw.Sign(), "exchange": tw.Server(downlink=tw.Sign(), root=1)},
+        {"compressor": tw.RandK(density=0.1), "exchange": tw.Sharded()},
         {"compressor": tw.RandK(k=3), "exchange": tw.Gather()},
         {"compressor": tw.QSGD(bits=2, scale="none"), "exchange": tw.Gather(tw.NoFeedback())},
-        {"compressor": TOP2, "exchange": tw.Server(tw.Feedback(decay=0.5)), "H": saw},
-        {"compressor": TOP2, "exchange": tw.Server(), "H": ((0, 1), (2, 3))},
+        {"compressor": TOP2, "exchange": tw.Auto(tw.Feedback(decay=0.5)), "H": saw},
+        {"compressor": TOP2, "exchange": tw.Auto(), "H": ((0, 1), (2, 3))},
     ],
     ids=lambda a: repr(a["exchange"]),
 )  # fmt: skip
@@ -127,7 +128,7 @@ def test_a_model_that_rounds_the_anchor_resumes_in_the_same_bits(dtype) -> None:
             lambda: net(seed, dtype),
             H=3,
             compressor=tw.TopK(k=4) >> tw.Sign(),
-            exchange=tw.Server(),
+            exchange=tw.Auto(),
         )
     )
 
@@ -145,7 +146,7 @@ def test_a_drop_seen_after_the_stop_is_measured_from_before_it() -> None:
             lambda: net(seed),
             H=2,
             compressor=tw.TopK(k=2),
-            exchange=tw.Server(),
+            exchange=tw.Auto(),
             clear_residual_at_drop=0.5,
         )
 
@@ -165,7 +166,7 @@ def test_a_drop_seen_after_the_stop_is_measured_from_before_it() -> None:
 
 def test_resumes_fails_where_the_stop_forgets_the_residual() -> None:
     def forgetful(seed: int) -> Run:
-        run = maker(adam, compressor=tw.TopK(k=2), exchange=tw.Server())(seed)
+        run = maker(adam, compressor=tw.TopK(k=2), exchange=tw.Auto())(seed)
         if seed:
             for shell in run.shells:
                 load = shell.load_state_dict

@@ -18,7 +18,7 @@ from tests.runtime.runtime_cases import same_bits, whole_state
 from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots.folder import File
 
-METHOD = {"H": 4, "compressor": tw.TopK(k=2), "exchange": tw.Server()}
+METHOD = {"H": 4, "compressor": tw.TopK(k=2), "exchange": tw.Auto()}
 
 
 def steps_in(folder: Path) -> list[int]:

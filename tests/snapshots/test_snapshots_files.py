@@ -21,7 +21,7 @@ from thinwire.snapshots import folder as folders
 from thinwire.snapshots.content import filler, to_plain
 from thinwire.snapshots.folder import File, folder_of
 
-SETTINGS = {"H": 1, "compressor": tw.TopK(k=2), "exchange": tw.Server()}
+SETTINGS = {"H": 1, "compressor": tw.TopK(k=2), "exchange": tw.Auto()}
 
 
 def kept(folder, **changes) -> Kept:

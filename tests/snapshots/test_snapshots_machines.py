@@ -15,7 +15,7 @@ from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots import start
 from thinwire.snapshots.folder import File, Folder
 
-METHOD = {"H": 2, "compressor": tw.TopK(k=2), "exchange": tw.Server()}
+METHOD = {"H": 2, "compressor": tw.TopK(k=2), "exchange": tw.Auto()}
 
 
 def disks(top: Path, names: str) -> list[Path]:

@@ -20,7 +20,7 @@ from thinwire.snapshots.export import export
 from thinwire.snapshots.folder import File
 from thinwire.transport import Alone
 
-METHOD = {"H": 4, "compressor": tw.TopK(k=2), "exchange": tw.Server()}
+METHOD = {"H": 4, "compressor": tw.TopK(k=2), "exchange": tw.Auto()}
 
 
 @pytest.fixture(autouse=True)

@@ -25,7 +25,7 @@ from tests.snapshots.snapshot_worker import Worker
 N, STEPS = 3, 26
 """Thirteen rounds; every second leaves a snapshot, and the end of the run the last one."""
 METHODS = {
-    "server": (tw.TopK(density=0.05) >> tw.Sign(), tw.Server()),
+    "default": (tw.qsparse_local_sgd()["compressor"], tw.Auto()),
     "gossip": (tw.QSGD(bits=8, norm="max", scale="none"), tw.Gossip()),
 }
 
@@ -106,7 +106,7 @@ def rough(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
 @pytest.mark.network
 @pytest.mark.slow
 @methods
-@pytest.mark.in_ci("server")
+@pytest.mark.in_ci("default")
 def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, method) -> None:
     same_bits(bits(rough(method)), calm(method))
     third = said(rough(method), 2)
@@ -118,7 +118,7 @@ def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, me
 @pytest.mark.slow
 def test_sigterm_to_one_rank_lets_all_snapshot_and_exit_cleanly(tmp_path) -> None:
     out = tmp_path / "told"
-    gang = torchrun(spec("server", every=1000, told=[1, 9]), out)
+    gang = torchrun(spec("default", every=1000, told=[1, 9]), out)
     deadline = time.monotonic() + 120
     while not (out / "pid").exists() and time.monotonic() < deadline:
         time.sleep(0.05)
@@ -129,23 +129,23 @@ def test_sigterm_to_one_rank_lets_all_snapshot_and_exit_cleanly(tmp_path) -> Non
     assert [(each["stopped"], each["step"]) for each in said(out, 0)] == [(True, 10)] * N
     assert grace < 20
     print(f"from SIGTERM to the end of all processes: {grace:.1f} s")
-    ended(torchrun(spec("server"), out))
+    ended(torchrun(spec("default"), out))
     assert said(out, 0)[0]["began"] == 10
-    same_bits(bits(out), calm("server"))
+    same_bits(bits(out), calm("default"))
 
 
 @pytest.mark.network
 @pytest.mark.slow
 def test_sigterm_to_torchrun_itself_leaves_a_complete_snapshot(tmp_path) -> None:
     out = tmp_path / "told"
-    gang = torchrun(spec("server", every=1000, told=[1, 9]), out)
+    gang = torchrun(spec("default", every=1000, told=[1, 9]), out)
     deadline = time.monotonic() + 120
     while not (out / "pid").exists() and time.monotonic() < deadline:
         time.sleep(0.05)
     gang.terminate()
     gang.communicate(timeout=60)
     assert [each["stopped"] for each in said(out, 0)] == [True] * N
-    workers = [Worker(spec("server"), rank, tw.Seat(rank, N)) for rank in range(N)]
+    workers = [Worker(spec("default"), rank, tw.Seat(rank, N)) for rank in range(N)]
     keepers = [tw.Snapshots(out / "snapshots", signals=()) for _ in workers]
     parts = [{"schedule": w.schedule, "data": w.data, "draws": tw.Draws()} for w in workers]
     each = zip(keepers, workers, parts, strict=True)
@@ -158,7 +158,7 @@ def test_sigterm_to_torchrun_itself_leaves_a_complete_snapshot(tmp_path) -> None
 @pytest.mark.network
 @pytest.mark.slow
 @methods
-@pytest.mark.in_ci("server")
+@pytest.mark.in_ci("default")
 def test_three_stop_and_two_go_on(tmp_path, rough, method) -> None:
     shutil.copytree(rough(method) / "snapshots", tmp_path / "snapshots")
     gang = torchrun(spec(method, steps=STEPS + 14), tmp_path, n=2)
