@@ -1,21 +1,19 @@
-"""One thread: these tests say many short vectors, where a team of threads only waits.
-
-And where there is no CUDA device, Triton's interpreter, which must be asked for before Triton is.
-A program started in the background is deaf to Ctrl-C, and so is all that it starts: tests press it.
-"""
+"""What all tests share: their process's settings, and the environment of programs they start."""
 
 from __future__ import annotations
 
 import gc
 import os
 import signal
-import zlib
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 from hypothesis import settings
+
+from tests.listed_cases import mark_unlisted
 
 gc.set_threshold(50_000)  # Collecting the tests makes a million objects that all stay.
 
@@ -23,6 +21,7 @@ gc.set_threshold(50_000)  # Collecting the tests makes a million objects that al
 settings.register_profile("seeded", derandomize=True, deadline=None, database=None)
 settings.load_profile("seeded")
 
+# Triton reads this when it is imported.
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"
 
@@ -31,12 +30,14 @@ TESTS = Path(__file__).parent
 FOLDERS = [str(TESTS / "programs"), str(TESTS.parent), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, FOLDERS))
 
+# A background job ignores Ctrl-C, and so would the programs to which tests send it.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _one_thread() -> Iterator[None]:
+    """Uses one thread: on short vectors several threads only wait for each other."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -50,7 +51,7 @@ def _young_heap() -> None:
 
 @pytest.fixture(autouse=True)
 def _own_log(request: pytest.FixtureRequest) -> None:
-    """Has optimizers that an earlier test's error kept alive say their last words before a test."""
+    """Frees optimizers that an earlier error kept alive, so that they log nothing in this test."""
     if "caplog" in request.fixturenames:
         collect_and_freeze()
 
@@ -70,23 +71,10 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
     return True if helper else None
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest chooses by marker
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks as slow what `sample(n)` leaves out, and as exhaustive what `in_ci` does.
-
-    A sample is drawn by the cases' names: the same everywhere, and scattered over their order.
-    """
-    cases: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        kept = item.get_closest_marker("in_ci")
-        if kept and not any(part in "[" + item.name.partition("[")[2] for part in kept.args):
-            item.add_marker(pytest.mark.exhaustive)
-        if item.get_closest_marker("sample") and not item.get_closest_marker("slow"):
-            cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for each in cases.values():
-        sample = next(each[0].iter_markers("sample"))
-        drawn = sorted(each, key=lambda item: zlib.crc32(item.nodeid.encode()))
-        for item in drawn[sample.args[0] :]:
-            item.add_marker(pytest.mark.slow)
-        for item in drawn[sample.kwargs.get("in_ci", len(drawn)) :]:
-            item.add_marker(pytest.mark.exhaustive)
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
+    """Applies the lists of cases. Here a test has all its cases, even if only one will run."""
+    made = yield
+    if isinstance(made, list) and made and isinstance(made[0], pytest.Function):
+        mark_unlisted(made)
+    return made

@@ -127,7 +127,8 @@ def trained(N: int, **settings) -> list[list[float]]:
     return [worker.anchor.tolist() for worker in workers]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("2-{}")
+@pytest.mark.in_ci("5-{}", "2-{'late': 1}", "5-{'fragments': 2}")
 @pytest.mark.parametrize("more", [{}, {"late": 1}, {"fragments": 2}], ids=str)
 @pytest.mark.parametrize("N", [2, 5])
 def test_rounds_in_place_give_the_bits_of_whole_vectors_on_all_ranks(N, more, monkeypatch) -> None:

@@ -81,7 +81,9 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return seen
 
 
-@pytest.mark.sample(6)
+@pytest.mark.in_ci(
+    "*-Feedback()-torch.float32", "*Sign()-*-torch.bfloat16", "*Sign()-Feedback()-torch.float16"
+)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("feedback", [Feedback(), Feedback(decay=0.9), PERMIT], ids=repr)
 @pytest.mark.parametrize("C", COMPRESSORS, ids=repr)

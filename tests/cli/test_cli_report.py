@@ -270,7 +270,8 @@ NAMES = (
 )
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("*<script>*")
+@pytest.mark.in_ci("*onload*", "*frac*", "*31mred*")
 @pytest.mark.parametrize("name", NAMES)
 def test_names_stay_text_in_a_page_a_picture_and_a_terminal(
     name: str, tmp_path: Path, capsys

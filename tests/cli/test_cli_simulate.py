@@ -89,7 +89,7 @@ def test_sizes_only_says_so_and_is_the_same_again(tmp_path, capsys, monkeypatch)
         assert results[0][field] == results[1][field]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("sizes")
 @pytest.mark.parametrize("more", [[], ["--params", "7850"]], ids=["real", "sizes"])
 def test_late_rounds_leave_machines_less_time_to_wait(more, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -139,7 +139,6 @@ def test_workers_of_several_ranks_learn_the_same_and_share_a_line(tmp_path, caps
     assert two["frames"] == sizes["frames"]
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

@@ -56,7 +56,7 @@ def test_it_reports_the_cost_to_the_target(folder: Path, tmp_path: Path, capsys)
     assert events[-1] == "end"
 
 
-@pytest.mark.sample(2)
+@pytest.mark.in_ci("qsparse_local_sgd", "qsparse_async", "qprsgd_gossip")
 @pytest.mark.parametrize("preset", tw.PRESETS)
 def test_every_preset_trains_and_the_same_seed_gives_the_same_figures(folder, preset) -> None:
     setting = Setting(preset=preset, H=1, workers=4, max_steps=16, target_error=0.0)

@@ -27,7 +27,7 @@ def model(seed: int = 0) -> torch.nn.Module:
     )
 
 
-@pytest.mark.sample(8)
+@pytest.mark.in_ci("Identity()", "Sign()", "RandK(k=3)", "QSGD(bits=4)", "* >> TwoLevel()")
 @pytest.mark.parametrize("C", [C for C in COMPRESSORS if not isinstance(C, ByTensor)], ids=repr)
 def test_one_rule_for_all_is_the_plain_compressor(C: Compressor) -> None:
     all_alike = ByTensor({"*": C})
@@ -78,7 +78,13 @@ def test_bytes_are_counted_by_class_and_add_up() -> None:
 able = [e for e in (*EXCHANGES, *PEERS) if not isinstance(e, (tw.AllReduce, tw.Marsit, tw.Hub))]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.in_ci(
+    "Auto(feedback=Feedback())",
+    "Sharded(feedback=Feedback())",
+    "Server(feedback=Feedback())",
+    "Ring(feedback=NoFeedback())",
+    "Gossip(topology=RingGraph())",
+)
 @pytest.mark.parametrize("exchange", able, ids=repr)
 def test_every_exchange_carries_them(exchange: tw.Exchange) -> None:
     unbiased = QSGD(bits=8, norm="max", scale="none", bucket=64)

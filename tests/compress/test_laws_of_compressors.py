@@ -41,7 +41,6 @@ def same_payload(a: Payload, b: Payload, what: object) -> None:
         same_bits(a.values, b.values, what)
 
 
-@pytest.mark.sample(19)
 @compressors
 def test_the_message_is_a_function_of_vector_and_key(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -51,7 +50,6 @@ def test_the_message_is_a_function_of_vector_and_key(C: Compressor) -> None:
         same_bits(u, before, what)
 
 
-@pytest.mark.sample(12)
 @compressors
 def test_sender_and_every_receiver_decode_the_same_bits(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -61,7 +59,6 @@ def test_sender_and_every_receiver_decode_the_same_bits(C: Compressor) -> None:
         same_bits(C.decompress(arrived), C.decompress(payload), what)
 
 
-@pytest.mark.sample(21)
 @compressors
 def test_the_body_is_as_long_as_the_price_says(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -71,7 +68,6 @@ def test_the_body_is_as_long_as_the_price_says(C: Compressor) -> None:
             assert len(body) == C.nbytes(spans), what
 
 
-@pytest.mark.sample(19)
 @compressors
 def test_accumulating_is_adding_what_is_decompressed(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -82,7 +78,6 @@ def test_accumulating_is_adding_what_is_decompressed(C: Compressor) -> None:
         same_bits(total, expected, what)
 
 
-@pytest.mark.sample(23)
 @compressors
 def test_finite_in_finite_out(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -99,7 +94,6 @@ def test_a_zero_is_said_as_zero(C: Compressor) -> None:
             same_bits(said, torch.zeros(spans.d), (name, spans))
 
 
-@pytest.mark.sample(7)
 @compressors
 def test_the_definition_and_the_fast_kernels_agree_on_whole_messages(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -114,7 +108,6 @@ def test_the_definition_and_the_fast_kernels_agree_on_whole_messages(C: Compress
             same_bits(C.decompress(arrived), said, what)
 
 
-@pytest.mark.sample(25)
 @of_halves
 def test_what_is_kept_is_what_the_layout_announces(C: Compressor) -> None:
     for what, spans, u in each_case(C):

@@ -91,7 +91,6 @@ def check_contraction(drawn: Tensor, u: Tensor, gamma: float) -> None:
     assert float(lost.mean()) <= bound + margin, (float(lost.mean()), bound, margin)
 
 
-@pytest.mark.sample(7)
 @pytest.mark.parametrize("C", [C for C in COMPRESSORS if by_tensor(C) != C], ids=repr)
 def test_one_tensor_is_said_in_the_same_bits_by_tensor_and_as_a_whole(C: Compressor) -> None:
     for u in INPUTS.values():
@@ -135,7 +134,6 @@ def test_biased_operators_are_called_biased_and_are(C: Compressor) -> None:
         check_unbiased(samples(C, INPUTS["normal"], 1600), INPUTS["normal"])
 
 
-@pytest.mark.sample(26)
 @compressors
 def test_the_contraction_holds(C: Compressor) -> None:
     gamma = C.contraction(N_ENTRIES)
@@ -151,7 +149,7 @@ def test_the_contraction_holds_over_many_keys(C: Compressor) -> None:
         check_contraction(samples(C, u, 2000), u, gamma)
 
 
-@pytest.mark.sample(10)
+@pytest.mark.quick("* >> TwoLevel()")
 @compressors
 def test_the_contraction_holds_over_tensors_of_many_sizes(C: Compressor) -> None:
     spans = Spans(("a", "b", "none", "c", "d"), ((3, 4), (1,), (0,), (9,), (2, 7)))
@@ -214,7 +212,7 @@ QUANTIZERS = [
 ]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.in_ci("QSGD(levels=2)", "Levels(levels=3)", "Rotated(levels=3)", "Ternary()")
 @pytest.mark.parametrize("C", QUANTIZERS, ids=repr)
 def test_the_fitted_scale_is_never_worse_on_the_same_codes(C) -> None:
     for name, u in INPUTS.items():

@@ -89,7 +89,6 @@ def test_bounds_hold_in_every_round() -> None:
         assert not C.exact
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(("exchange", "C"), CASES, ids=repr)
 def test_sizes_follow_the_round(exchange: tw.Exchange, C: tw.Compressor) -> None:
     N, rounds = 4, 9

@@ -28,7 +28,7 @@ def methods(graph: Topology) -> list[tuple[tw.Exchange, tw.Compressor]]:
     ]
 
 
-@pytest.mark.sample(20)
+@pytest.mark.in_ci("1-5-*", "0-1-Gossip*", "4-2-Choco*", "4-8-DPSGD*")
 @pytest.mark.parametrize(("exchange", "C"), methods(tw.RingGraph()), ids=repr)
 @pytest.mark.parametrize("N", [1, 2, 3, 5, 8])
 @pytest.mark.parametrize("bad_round", [0, 1, 4])

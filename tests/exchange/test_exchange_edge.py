@@ -52,7 +52,7 @@ def textbook(seen: list[Seen], graph: tw.Topology, gamma: float) -> list[np.ndar
     return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.in_ci("TopK*-RandomMatching()", "QSGD*-Star()")
 @graphs
 @operators
 def test_it_is_choco_on_each_edge_fed_with_its_own_messages(graph, C) -> None:
@@ -66,7 +66,7 @@ def test_a_wrong_witness_is_noticed() -> None:
         alike(path(seen), textbook(seen, tw.RandomMatching(), 0.41), 1e-5)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.in_ci("TopK*-RandomMatching()", "QSGD*-Star()")
 @graphs
 @operators
 def test_both_ends_of_an_edge_hold_the_same_two_replicas_to_the_last_bit(graph, C) -> None:
@@ -81,7 +81,7 @@ def test_both_ends_of_an_edge_hold_the_same_two_replicas_to_the_last_bit(graph, 
     assert met >= N * (ROUNDS - 1)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.in_ci("TopK*-RandomMatching()", "QSGD*-Star()")
 @graphs
 @operators
 def test_the_mean_anchor_moves_by_exactly_the_mean_delta(graph, C) -> None:
@@ -109,7 +109,7 @@ def test_exact_messages_and_a_whole_step_make_it_d_psgd(graph) -> None:
     alike(path(seen), path(plain), 1e-5)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.in_ci("0-2", "1-1", "7-3")
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 8])
 @pytest.mark.parametrize("d", [0, 1, 7])
 def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:

@@ -37,7 +37,7 @@ def with_one_fault(exchange, C: Compressor, N: int, rank: int, number: int, faul
     return ends
 
 
-@pytest.mark.sample(10)
+@pytest.mark.quick("*-two-phase")
 @forms
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_ring_that_hears_a_broken_frame_ends_on_all_ranks(form: str, fault: str) -> None:
@@ -96,7 +96,7 @@ def same_refusal(ends: Sequence[End], found: list[tuple[int, str]], round: int) 
         assert str(end.error) == str(ends[0].error)
 
 
-@pytest.mark.sample(1, in_ci=6)
+@pytest.mark.in_ci("QSGD*-nan-*", "Identity()-inf-two-phase")
 @forms
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("C", [UNBIASED, Identity()], ids=repr)
@@ -119,7 +119,7 @@ def test_all_ranks_name_every_rank_whose_values_are_not_finite(form: str) -> Non
         same_refusal(ends, [(0, "w"), (1, "b"), (N - 1, "w")], 3)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("True-two-phase")
 @pytest.mark.parametrize("form", ["ring", "two-phase"])
 @pytest.mark.parametrize("held_back", [False, True])
 def test_each_rank_is_named_with_its_first_tensor_however_late_a_piece_shows_it(
@@ -248,7 +248,6 @@ def test_a_neighbour_of_two_bad_workers_names_one_of_them_at_least() -> None:
         assert ends[rank].error.found[0] in [(0, "w"), (2, "b")]
 
 
-@pytest.mark.sample(36)
 @pytest.mark.parametrize(("exchange", "C"), GOSSIPS, ids=repr)
 @pytest.mark.parametrize(
     "fault", [f for f in FAULTS if f not in ("empty", "an unreadable refusal")]

@@ -192,7 +192,7 @@ def path(seen: list[Seen]) -> list[np.ndarray]:
     return [np.array([x.double().numpy() for x in one.moved]) for one in seen]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.in_ci("*bucket=32*-after-RingGraph()", "*bits=5*-before-Star()")
 @graphs
 @pytest.mark.parametrize("mixing", ["after", "before"])
 @pytest.mark.parametrize("C", [UNBIASED, QSGD(bits=5, norm="max", scale="none")], ids=repr)
@@ -201,7 +201,7 @@ def test_gossip_is_dcd_fed_with_its_own_messages(graph, mixing, C) -> None:
     alike(path(seen), dcd(graph.mixing(N), fed(seen), mixing == "after"), 1e-5)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.in_ci("TopK(density=0.1)-RingGraph()", "Sign()-Star()")
 @graphs
 @pytest.mark.parametrize("C", [TopK(density=0.1), Sign(), TopK(k=9) >> Sign()], ids=repr)
 def test_choco_is_the_textbooks_fed_with_its_own_messages(graph, C) -> None:
@@ -209,7 +209,7 @@ def test_choco_is_the_textbooks_fed_with_its_own_messages(graph, C) -> None:
     alike(path(seen), choco(graph.mixing(N), fed(seen), 0.3), 1e-5)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.in_ci("QSGD*-RingGraph()", "TopK*-Star()")
 @graphs
 @pytest.mark.parametrize("C", [QSGD(bits=8, norm="max"), TopK(density=0.3)], ids=repr)
 def test_deep_squeeze_is_the_textbooks_fed_with_its_own_messages(graph, C) -> None:
@@ -217,7 +217,6 @@ def test_deep_squeeze_is_the_textbooks_fed_with_its_own_messages(graph, C) -> No
     alike(path(seen), deep_squeeze(graph.mixing(N), fed(seen), 0.3), 1e-5)
 
 
-@pytest.mark.sample(10)
 @pytest.mark.parametrize("mixing", ["after", "before"])
 @pytest.mark.parametrize("graph", [*GRAPHS, tw.RandomMatching(), tw.OnePeerExponential()], ids=repr)
 def test_d_psgd_mixes_whole_models_by_w(graph: tw.Topology, mixing: str) -> None:
@@ -277,7 +276,6 @@ def test_p_is_ones_own_replica_less_the_mix_of_the_replicas(exchange, C) -> None
         alike([p], [hat - W @ hat], 1e-5)
 
 
-@pytest.mark.sample(4)
 @differences
 @pytest.mark.parametrize("lost", [[(2, 5, 0)], [(2, 5, 0), (3, 5, 1), (3, 0, 0)]], ids=repr)
 def test_p_is_right_again_after_messages_were_lost(exchange, C, lost) -> None:
@@ -367,7 +365,6 @@ def test_one_worker_alone_moves_by_what_it_says() -> None:
         assert seen.ends[0].posted == []
 
 
-@pytest.mark.sample(10)
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 8, 13])
 @pytest.mark.parametrize("d", [0, 1, 7])
 def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:

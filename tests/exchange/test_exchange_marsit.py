@@ -34,7 +34,7 @@ def rounds(K: int, N: int, d: int, n: int) -> list[Seen]:
     return run(tw.Marsit(K=K), Sign(), zero, N, n, lambda r, t, x: normal(N, d, seed=t)[r])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.in_ci("1", "2", "5")
 @pytest.mark.parametrize("N", WORKERS)
 def test_replicas_hold_the_same_bits_after_every_round(N: int) -> None:
     for d in (0, 1, 7, 1000):

@@ -55,7 +55,7 @@ class Cluster:
         return self
 
 
-@pytest.mark.sample(2)
+@pytest.mark.quick("qsparse_local_sgd")
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
     preset = tw.topk_sgd(k=4) if name == "topk_sgd" else tw.PRESETS[name]()
@@ -67,7 +67,7 @@ def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
     assert all(shell.round >= least for shell in cluster.shells)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.quick("qsparse_local_sgd", "qprsgd_gossip")
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_replicas_agree_in_bits_or_are_each_workers_own(name: str) -> None:
     cluster = Cluster(tw.PRESETS[name]()).run(6)

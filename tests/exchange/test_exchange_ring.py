@@ -67,7 +67,7 @@ FED = [
 ]
 
 
-@pytest.mark.sample(3, in_ci=40)
+@pytest.mark.in_ci("1-Sign()-*", "2-Identity()-*", "3-QSGD*", "5-TopK(density=0.2) >> Sign()-*")
 @forms
 @pytest.mark.parametrize(("C", "N"), FED)
 def test_replicas_hold_the_same_bits_and_the_books_balance_after_every_round(
@@ -82,7 +82,7 @@ def test_replicas_hold_the_same_bits_and_the_books_balance_after_every_round(
             balanced(u, ends, (N, d))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.in_ci("1-*", "3-*")
 @forms
 @pytest.mark.parametrize("N", WORKERS)
 def test_replicas_hold_the_same_bits_without_feedback_too(form: str, N: int) -> None:
@@ -104,7 +104,7 @@ def test_the_books_of_many_tensors_balance(form: str, C: Compressor) -> None:
             balanced(u, ends, (N, pipeline))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("two-phase")
 @forms
 def test_the_exact_ring_is_the_dense_mean(form: str) -> None:
     for N in WORKERS:
@@ -115,7 +115,6 @@ def test_the_exact_ring_is_the_dense_mean(form: str) -> None:
                 near(end.value[0], total(u) / N, 2e-6, (N, d))
 
 
-@pytest.mark.sample(3)
 @operators
 def test_whole_messages_that_go_round_give_the_bits_of_gather(C: Compressor) -> None:
     for N in WORKERS:
@@ -176,7 +175,7 @@ def test_a_finished_segments_codes_travel_unchanged(pipeline: int) -> None:
         assert len(parts(list(copies))) == len(copies)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.in_ci("QSGD*-33-3", "Identity()-1048576-2", "Levels*-33-5", "QSGD*-33-1")
 @pytest.mark.parametrize("N", WORKERS)
 @pytest.mark.parametrize("pipeline", [1 << 20, 33])
 @pytest.mark.parametrize("C", [UNBIASED, Identity(), Levels(levels=255, scale="none")], ids=repr)
@@ -196,7 +195,7 @@ def test_a_ring_sends_what_its_formula_says_to_its_right_neighbour_alone(N, pipe
             assert steps == 2 * (N - 1) * len(pieces(d, N, 0, pipeline))
 
 
-@pytest.mark.sample(4)
+@pytest.mark.in_ci("33-1", "33-3", "1048576-2", "1048576-5")
 @pytest.mark.parametrize("N", WORKERS)
 @pytest.mark.parametrize("pipeline", [1 << 20, 33])
 def test_two_phase_sends_what_its_formula_says(N: int, pipeline: int) -> None:

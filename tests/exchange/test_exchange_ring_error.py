@@ -99,7 +99,8 @@ def test_the_mean_test_notices_a_bias(form: str) -> None:
 D = 1 << 18
 
 
-@pytest.mark.sample(1, in_ci=14)
+@pytest.mark.quick("two-phase-8-4-independent")
+@pytest.mark.in_ci("ring-4-4-*", "two-phase-4-8-heavy_tailed")
 @pytest.mark.parametrize("inputs", INPUTS)
 @pytest.mark.parametrize("N", [2, 4, 8, 16])
 @pytest.mark.parametrize("bits", [4, 8])

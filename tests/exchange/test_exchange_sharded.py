@@ -30,7 +30,6 @@ OPERATORS = (
 )
 
 
-@pytest.mark.sample(10)
 @pytest.mark.parametrize("N", [1, 2, 3, 5, 8])
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 def test_replicas_are_bit_identical_and_the_books_balance(C: tw.Compressor, N: int) -> None:
@@ -117,7 +116,6 @@ def test_the_log_names_the_choice_once(N: int, name: str, caplog) -> None:
     assert workers[0].compressor == DEFAULT
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "more",
     [{"late": 1}, {"fragments": 2, "late": 1}, {"residual": "bfloat16"}, {"buffers": "average"}],

@@ -60,6 +60,10 @@ whole_updates = pytest.mark.parametrize(
 )
 """For laws that read each rank's update from one frame; `Sharded` sends parts of it."""
 
+WHOLE_IN_CI = ("*TwoLevel()", "Gather(feedback=Feedback())-*", "AllReduce()-*")
+IN_CI = (*WHOLE_IN_CI, "Sharded(feedback=Feedback())-*")
+"""Every exchange with the default's compressor, and the default's exchanges with every one."""
+
 
 def deltas_of(N: int, round: int, d: int = SPANS.d) -> list[torch.Tensor]:
     return [torch.randn(d, generator=generator(1000 * round + r)) ** 3 for r in range(N)]
@@ -88,7 +92,7 @@ def sent_by(outcomes: list[End], at: list[RoundContext]) -> list[torch.Tensor]:
     return said
 
 
-@pytest.mark.sample(7)
+@pytest.mark.in_ci(*IN_CI)
 @tables
 def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -99,7 +103,7 @@ def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) ->
                     assert bool(outcome.direction.isfinite().all())
 
 
-@pytest.mark.sample(6)
+@pytest.mark.in_ci(*WHOLE_IN_CI)
 @whole_updates
 def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
     exchange: tw.Exchange, C: Compressor
@@ -126,7 +130,7 @@ def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
             same_values(books, learned[rank], scale, (N, rank))
 
 
-@pytest.mark.sample(7)
+@pytest.mark.in_ci(*IN_CI)
 @tables
 def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
     exchange: tw.Exchange, C: Compressor
@@ -155,7 +159,7 @@ def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
             same_values(left, total(u) + N * down, float(total(v.abs() for v in u).max() + 1), N)
 
 
-@pytest.mark.sample(10)
+@pytest.mark.in_ci(*WHOLE_IN_CI)
 @whole_updates
 def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -169,7 +173,7 @@ def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Co
             same_bits(outcomes[0].direction, folded / N + 0.0, N)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.in_ci("*TwoLevel()", "Feedback()-Identity()")
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 @pytest.mark.parametrize(
     "feedback", [tw.Feedback(), tw.Feedback(decay=0.9), tw.NoFeedback(permit="biased")], ids=repr
@@ -189,7 +193,7 @@ def test_gather_and_an_exact_server_on_any_rank_end_in_the_same_bits(feedback, C
                         )
 
 
-@pytest.mark.sample(28)
+@pytest.mark.in_ci(*IN_CI)
 @tables
 def test_the_library_driver_ends_in_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
     N = 3
@@ -217,7 +221,7 @@ def came(outcome: End, rank: int) -> list[int]:
     return [len(frame) for source, frame in outcome.received if source != rank]
 
 
-@pytest.mark.sample(15)
+@pytest.mark.in_ci(*WHOLE_IN_CI)
 @whole_updates
 def test_the_price_is_what_the_docstring_says(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -286,7 +290,7 @@ IN_COMMON = [
 """Every kind of exchange whose ranks run a round together, rings and gossips included."""
 
 
-@pytest.mark.sample(16)
+@pytest.mark.in_ci(*IN_CI, *(each.id for each in IN_COMMON))
 @pytest.mark.parametrize(("exchange", "C"), TABLES + IN_COMMON)
 def test_a_round_leaves_its_input_as_it_was(exchange: tw.Exchange, C: Compressor) -> None:
     N = 3
@@ -315,7 +319,6 @@ def test_nothing_learned_is_nothing_moved(exchange: tw.Exchange) -> None:
                 same_bits(outcome.direction, torch.zeros(SPANS.d))
 
 
-@pytest.mark.sample(15)
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=repr)
 @pytest.mark.parametrize("spans", [Spans.of(0), Spans(("a", "b"), ((0,), (2, 0)))], ids=repr)
 def test_an_empty_model_makes_its_rounds_too(exchange: tw.Exchange, spans: Spans) -> None:

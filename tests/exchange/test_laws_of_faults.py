@@ -68,7 +68,12 @@ def check_refused(exchange, place: tuple[int, int], outcomes: list[End], what: s
             same_bits(outcome.direction, whole[rank].direction, what)
 
 
-@pytest.mark.sample(1, in_ci=5)
+@pytest.mark.quick("Auto(feedback=Feedback())")
+@pytest.mark.in_ci(
+    "Sharded(feedback=Feedback())",
+    "Server(feedback=Feedback())",
+    "Gather(feedback=Feedback(), bound=*",
+)
 @framed
 def test_a_wrong_frame_at_any_yield_is_a_frame_error(exchange: tw.Exchange) -> None:
     for place in places(exchange):
@@ -194,7 +199,6 @@ LOUD = [
 ]
 
 
-@pytest.mark.sample(17)
 @pytest.mark.parametrize("operator", LOUD, ids=repr)
 @pytest.mark.parametrize(
     "exchange",

@@ -32,7 +32,20 @@ def digests(name: str, N: int, dtype: torch.dtype = torch.float32) -> list[str]:
     return [digest(worker) for worker in trained(METHODS[name], N, dtype)]
 
 
-@pytest.mark.sample(1, in_ci=18)
+@pytest.mark.quick("default-2-torch.float32")
+@pytest.mark.in_ci(
+    "default-5-torch.float32",
+    "default-3-torch.bfloat16",
+    "outer momentum-2-*",
+    "halved-2-*",
+    "by tensor-2-*",
+    "sharded-3-torch.float32",
+    "qprsgd_ring-3-torch.float32",
+    "two laps-2-*",
+    "server-2-*",
+    "marsit-2-*",
+    "gossip-2-*",
+)
 @pytest.mark.parametrize(
     ("N", "dtype"), [*((N, torch.float32) for N in WORKERS), (3, torch.bfloat16)], ids=str
 )
@@ -45,7 +58,8 @@ def test_small_thresholds_change_no_bit(name: str, N: int, dtype: torch.dtype, m
         assert above == digests(name, N, dtype)
 
 
-@pytest.mark.sample(1, in_ci=6)
+@pytest.mark.quick("*.LEAST_TILE")
+@pytest.mark.in_ci("*.slices.*", "*.RING_ABOVE", "*.MOST_AHEAD")
 @pytest.mark.parametrize("threshold", MEMORY | WIRE)
 def test_each_threshold_alone_changes_no_bit(threshold: str) -> None:
     for name, N in (("default", 2), ("default", 5), ("qprsgd_ring", 3)):
@@ -54,7 +68,8 @@ def test_each_threshold_alone_changes_no_bit(threshold: str) -> None:
         assert above == digests(name, N), name
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("2")
+@pytest.mark.in_ci("4")
 @pytest.mark.parametrize("N", [2, 3, 4])
 def test_the_default_of_few_workers_has_the_bits_of_the_papers_master(N: int) -> None:
     with shrunk(MEMORY):
@@ -76,7 +91,7 @@ def test_many_pieces_balance_the_books(N: int, small: dict) -> None:
 
 
 @pytest.mark.network
-@pytest.mark.in_ci("[3]")
+@pytest.mark.in_ci("3")
 @pytest.mark.parametrize("N", [2, 3, 5])
 def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path) -> None:
     make_key_file(tmp_path / "run.key")
@@ -119,7 +134,6 @@ def decoded(body: bytes, codec: Codec, cuts: list[int]) -> torch.Tensor:
     return out
 
 
-@pytest.mark.sample(30)
 @pytest.mark.parametrize(
     ("C", "spans"), [*((C, SHORT) for C in COMPRESSORS), *((C, LONG) for C in DENSE)], ids=repr
 )
@@ -173,7 +187,7 @@ def test_broken_bytes_are_refused_in_slices_as_in_the_whole(C: tw.Compressor) ->
             assert found == outcome(lambda broken=broken: whole(broken))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.in_ci("*-default", "100-sharded")
 @pytest.mark.parametrize("name", ["default", "by tensor", "sharded", "diloco"])
 @pytest.mark.parametrize("round", [0, 1, 100])
 def test_a_nan_in_a_late_slice_is_named_and_nothing_is_written(name: str, round: int) -> None:

@@ -49,7 +49,6 @@ def upward(room: str, imported: set[str]) -> list[str]:
     return sorted(m for m in imported if LEVEL[room_of(m)] > LEVEL[room])
 
 
-@pytest.mark.sample(122)
 @pytest.mark.parametrize("path", files(), ids=IDS)
 def test_arrows_point_down_only(path: Path) -> None:
     room = room_of(module_of(path))
@@ -76,7 +75,6 @@ def made_twice(source: str) -> list[str]:
     return sorted(name for name, times in made.items() if name and times > 1)
 
 
-@pytest.mark.sample(108)
 @pytest.mark.parametrize("path", files(), ids=IDS)
 def test_a_module_makes_each_name_once(path: Path) -> None:
     assert made_twice(path.read_text(encoding="utf-8")) == []
@@ -134,7 +132,6 @@ def test_rooms_form_no_circle() -> None:
         list(TopologicalSorter({**arrows, "errors": {"algorithm"}}).static_order())
 
 
-@pytest.mark.sample(94)
 @pytest.mark.parametrize("path", CORE, ids=[str(p.relative_to(SRC)) for p in CORE])
 def test_a_core_room_touches_no_socket_clock_screen_or_global_draw(path: Path) -> None:
     assert offences(tree_of(path), "thinwire") == []

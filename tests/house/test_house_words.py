@@ -63,7 +63,6 @@ def test_the_door_lists_exactly_what_it_holds() -> None:
     assert shown <= set(tw.__all__)
 
 
-@pytest.mark.sample(88)
 @pytest.mark.parametrize("name", sorted(set(tw.__all__) - {"__version__"}))
 def test_a_public_name_begins_with_a_sentence(name: str) -> None:
     value = getattr(tw, name)
@@ -134,7 +133,7 @@ LONGER = [
 ]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("README.md")
 @pytest.mark.parametrize("page", ["README.md", "docs/tuning.md", *LONGER])
 def test_a_pages_python_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     blocks = python_blocks((ROOT / page).read_text(encoding="utf-8"))

@@ -130,7 +130,7 @@ def traced(exchange: tw.Exchange, H) -> Run:
     return run
 
 
-@pytest.mark.sample(1)
+@pytest.mark.in_ci("RandomGaps()-3")
 @pytest.mark.parametrize("root", [0, 3])
 @pytest.mark.parametrize("H", [tw.RandomGaps(8), tw.RandomGaps(3), ((0, 1), (5, 4))], ids=repr)
 def test_three_hundred_ticks_follow_algorithm_2(H, root) -> None:

@@ -61,7 +61,6 @@ def order(n: int, seed: int = 0) -> list[int]:
     return torch.randint(3, (n,), generator=torch.Generator().manual_seed(seed)).tolist()
 
 
-@pytest.mark.sample(3)
 @hubs
 def test_a_worker_ends_with_the_bits_that_the_hub_tells_of(exchange: tw.Hub) -> None:
     hub = core(exchange)
@@ -72,7 +71,6 @@ def test_a_worker_ends_with_the_bits_that_the_hub_tells_of(exchange: tw.Hub) -> 
         assert int(workers[who].state.exchange_state["version"]) == hub.state.version
 
 
-@pytest.mark.sample(6)
 @hubs
 def test_the_same_records_end_in_the_same_bits(exchange: tw.Hub) -> None:
     hub = core(exchange, SIGNTOPK)
@@ -143,7 +141,7 @@ def test_a_refused_update_stays_in_the_residual_whole() -> None:
     assert hub.state.applied == 4
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("0-3")
 @pytest.mark.parametrize(("most", "n"), [(0, 3), (4, 8)])
 def test_a_hub_that_refuses_late_updates_goes_on_for_every_worker(most: int, n: int) -> None:
     # With a frame after every n updates more than may be missed would be unsaid, for good.

@@ -12,7 +12,7 @@ from tests.kernels.kernel_cases import CASES, KEY, SIZES, same
 from thinwire.kernels import cpu, reference
 
 
-@pytest.mark.sample(73)
+@pytest.mark.quick("*-normal-*", "*-1000-ragged_with_empty")
 @pytest.mark.parametrize(("v", "starts"), CASES)
 @pytest.mark.parametrize("comparison", [*COMPARISONS, rotations])
 def test_operations_agree(comparison, v: torch.Tensor, starts: torch.Tensor) -> None:

@@ -75,7 +75,7 @@ def both_step(given: tuple, divisors: torch.Tensor, room: float, how: str) -> li
     return answers[0][0].tolist()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("TopK(k=5) >> Sign()")
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 @settings(max_examples=60)
 @given(data=st.data())

@@ -71,7 +71,14 @@ def agree(mine: torch.Tensor, defined: torch.Tensor) -> None:
     same(mine.cpu(), defined)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.quick("*-normal-5")
+@pytest.mark.in_ci(
+    "*-normal-1000-one",
+    "*-one_huge-5000-*",
+    "*-subnormal-1000-*",
+    "*-all_zero-5000-*",
+    "*-negative_zero-2",
+)
 @cases
 @pytest.mark.parametrize("comparison", COMPARISONS)
 def test_operations_agree(comparison, v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
@@ -162,7 +169,6 @@ def test_decoding_agrees_for_any_scales_a_frame_may_hold(gpu: Kernels) -> None:
     agree(gpu.decode(there(packed), *coded), reference.decode(packed, *coded))
 
 
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("width", range(1, 17))
 def test_packing_agrees(width: int, gpu: Kernels) -> None:
     for n in (0, 5, 4099):
@@ -226,7 +232,8 @@ def test_long_groups_are_sifted_and_where_that_fails_all_is_compared(
     assert fine == [[True, False, True, False, True]] * 2
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("True-torch.float32")
+@pytest.mark.in_ci("False-torch.bfloat16")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("few", [True, False])
 def test_pending_updates_agree(
@@ -262,7 +269,6 @@ SECTIONS = {
 }
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=[pytest.mark.slow] if n == "pieces" else []) for n in SECTIONS]
 )
@@ -390,7 +396,8 @@ def pending_update(name: str, n: int, to: Callable, residual: bool = True) -> Pe
 fewer_cases = pytest.mark.parametrize(("v", "starts"), QUICK + SLOW[::4])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.quick("normal-1000-one", "subnormal-1")
+@pytest.mark.in_ci("all_zero-5000-*", "one_huge-5000-*")
 @fewer_cases
 def test_two_levels_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
     agreed = Compared(gpu, DEVICE)

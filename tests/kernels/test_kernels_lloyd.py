@@ -10,7 +10,6 @@ from tests.kernels.kernel_cases import CASES, same
 from thinwire.kernels import Kernels, cpu, reference
 
 
-@pytest.mark.sample(85)
 @pytest.mark.parametrize(("v", "starts"), CASES)
 def test_two_levels_agree(v: torch.Tensor, starts: torch.Tensor) -> None:
     mine, defined = cpu.two_levels(v, starts), reference.two_levels(v, starts)
@@ -46,7 +45,6 @@ def least(v: torch.Tensor) -> float:
     )
 
 
-@pytest.mark.sample(16)
 @pytest.mark.parametrize("seed", range(8))
 def test_no_other_pair_is_much_better_on_smooth_values(table: Kernels, seed: int) -> None:
     g = torch.Generator().manual_seed(seed)
@@ -64,7 +62,6 @@ def test_a_pair_is_never_worse_than_one_magnitude(table: Kernels) -> None:
             assert lost(v, table) <= one * (1 + 1e-5) + 1e-90
 
 
-@pytest.mark.sample(15)
 @pytest.mark.parametrize(
     ("v", "levels", "codes"),
     [

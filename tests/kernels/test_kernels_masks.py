@@ -39,7 +39,6 @@ def test_masks_agree(v: torch.Tensor, starts: torch.Tensor) -> None:
         agree(v, starts, share)
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize("share", [0.05, 0.6])
 @pytest.mark.parametrize("name", LONG)
 def test_masks_and_indices_of_long_groups_agree(name: str, share: float) -> None:

@@ -66,7 +66,6 @@ def test_first_nonfinite_names_the_first_bad_group(table: Kernels, bad: float) -
         assert table.first_nonfinite(v, starts) == group
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 def test_a_sum_is_divided_once_and_its_first_bad_group_named(table: Kernels, bad: float) -> None:
     n = 100_000
@@ -132,7 +131,6 @@ def test_norms_agree_with_exact_sums(table: Kernels) -> None:
     assert table.norms(v, starts, "max").item() == max(map(abs, exact))
 
 
-@pytest.mark.sample(2)
 def test_norms_add_sixty_four_lanes_in_each_chunk_in_order(table: Kernels) -> None:
     n, first = 140_000, 100
     v = noise(n) * torch.exp2(30 * noise(n, 8))

@@ -72,7 +72,6 @@ with cpu._in_turn(Path(sys.argv[1])):
     assert same.communicate(timeout=60)[0] == b"compiles\n"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the children of a process from /proc")
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
 @pytest.mark.slow

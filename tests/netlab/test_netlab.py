@@ -188,7 +188,6 @@ def test_what_broke_first_is_raised_and_what_is_left_said_beside_it(module, caps
         raise KeyboardInterrupt
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

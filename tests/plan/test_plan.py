@@ -302,7 +302,7 @@ WIDEST = [
 ]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.in_ci("7000000000", "7850")
 @pytest.mark.parametrize("job", WIDEST, ids=lambda j: f"{j.params}")
 def test_the_table_has_seconds_of_a_round_and_is_whole_in_80_columns(
     job, capsys, monkeypatch

@@ -38,7 +38,7 @@ def cell(name: str) -> Cell:
     return replace(CELL, method=replace(method, density=min(method.density, 0.25)))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.quick("ddp", "qsparse-h4")
 @pytest.mark.parametrize("name", ["ddp", "diloco-h4", "sparseloco-h4", "qsparse-h4", "qprsgd-h5"])
 def test_every_method_sees_the_same_tokens_and_leaves_one_log(
     name: str, text: gpt_data.Text, tmp_path: Path

@@ -82,7 +82,7 @@ def test_a_worker_rejoins_a_bucket_and_the_model_can_be_exported(sample: Path) -
     assert after[0] == rounds + 2
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("cbb46e2/hub-killed")
 @samples("hub-*")
 def test_a_hub_restarts_from_its_state_and_its_worker_resumes(sample: Path) -> None:
     pytest.importorskip("grpc")

@@ -65,7 +65,7 @@ def equal(a: nn.Module, b: nn.Module) -> bool:
     return all(torch.equal(p, q) for p, q in zip(a.parameters(), b.parameters(), strict=True))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.in_ci("2-Gather*", "3-Gather*", "2-Ring*")
 @pytest.mark.parametrize(
     "exchange", [tw.Gather(), tw.Server(), tw.Ring("gather", tw.Feedback())], ids=repr
 )

@@ -96,7 +96,16 @@ def test_neither_late_nor_in_turns_gives_the_bits_of_plain_rounds(name, monkeypa
     assert [w.stats.as_dict() for w in plain.workers] == [w.stats.as_dict() for w in same.workers]
 
 
-@pytest.mark.sample(8)
+@pytest.mark.in_ci(
+    "gather-*",
+    "sharded-3-2",
+    "server, downlink-3-2",
+    "ring-1-1",
+    "marsit-0-2",
+    "all-reduce-4-4",
+    "gossip-3-2",
+    "choco-1-1",
+)
 @every
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_replicas_agree_and_every_update_is_sent_or_owed(name: str, late: int, F: int) -> None:
@@ -145,7 +154,7 @@ def test_a_late_mean_is_taken_up_as_the_formula_says() -> None:
     assert {worker.round for worker in run.workers} == {1}
 
 
-@pytest.mark.sample(3)
+@pytest.mark.in_ci("1-1-2", "0-2-3", "3-2-2")
 @pytest.mark.parametrize("S", [2, 3])
 @every
 def test_ranks_that_hold_one_replica_stay_alike(S: int, late: int, F: int) -> None:
@@ -156,7 +165,7 @@ def test_ranks_that_hold_one_replica_stay_alike(S: int, late: int, F: int) -> No
     assert torch.equal(parted.vectors()[0], whole.vectors()[0])
 
 
-@pytest.mark.sample(4)
+@pytest.mark.in_ci("5-*", "7-3-2", "8-4-4")
 @every
 @pytest.mark.parametrize("steps", [5, 7, 8])
 def test_a_saved_state_goes_on_in_the_same_bits(late: int, F: int, steps: int) -> None:
@@ -294,7 +303,8 @@ def run_all(name: str, N: int, each: int = 1) -> int:
     return count
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("gather")
+@pytest.mark.in_ci("sharded")
 @pytest.mark.parametrize("name", OVERLAPPED)
 def test_no_fault_with_two_fragments_on_their_way_does_harm(name: str) -> None:
     assert run_all(name, 2, each=3) > 20

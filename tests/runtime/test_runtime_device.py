@@ -97,7 +97,8 @@ SETTINGS = {
 QUICK = ("topk_qsgd_gather", "sign_server", "thinning", "downlink")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("thinning")
+@pytest.mark.in_ci("topk_qsgd_gather", "sign_server", "downlink")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -117,7 +118,7 @@ def test_a_model_on_a_device_ends_in_the_bits_of_one_on_the_host(settings: dict)
         assert torch.equal(a, b)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("{'late': 1}")
 @pytest.mark.parametrize(
     "overlap",
     [{"late": 1}, {"late": 2, "fragments": 2, "residual": "bfloat16"}, {"outer_on": "cpu"}],
@@ -147,7 +148,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("thinning")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -179,7 +180,7 @@ def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", tw.PRESETS)
-@pytest.mark.in_ci("qsparse", "qprsgd_ring", "diloco")
+@pytest.mark.in_ci("qsparse_*", "qprsgd_ring", "diloco")
 def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
     settings = tw.PRESETS[name]()
     settings["H"] = 1
@@ -224,7 +225,7 @@ def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     assert sum(sizes) < 2 * 2 * 4 * D / 4
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("*QSGD*")
 @pytest.mark.parametrize(
     ("C", "most"),
     [
@@ -366,7 +367,7 @@ def test_a_refused_round_has_written_nothing_on_a_device() -> None:
         assert all(torch.equal(a, b) for a, b in zip(kept, ends(cluster), strict=True))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.in_ci("torch.bfloat16")
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 def test_half_precision_rounds_in_place_are_those_of_the_host(dtype: torch.dtype) -> None:
     ended = []
@@ -410,7 +411,8 @@ QUANTIZERS = [
 ]
 
 
-@pytest.mark.sample(1, in_ci=3)
+@pytest.mark.quick("TwoLevel()")
+@pytest.mark.in_ci("QSGD(bits=4)", "Sign()")
 @pytest.mark.parametrize("Q", QUANTIZERS, ids=repr)
 def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> None:
     spans = Spans(("a", "b"), ((40,), (30,)))

@@ -67,7 +67,6 @@ def step_with_closures(run: Run) -> None:
     run.done += 1
 
 
-@pytest.mark.sample(13)
 @pytest.mark.parametrize("name", ALL)
 @pytest.mark.parametrize(("N", "H"), [(1, 1), (2, 3), (3, 2)])
 def test_every_inner_optimizer_equals_plain_averaged_training(name: str, N: int, H: int) -> None:
@@ -78,7 +77,9 @@ def test_every_inner_optimizer_equals_plain_averaged_training(name: str, N: int,
     replicas_agree(run.nets)
 
 
-@pytest.mark.sample(17)
+@pytest.mark.in_ci(
+    "3-SGD momentum-*", "2-*-Gather(feedback=Feedback())", "1-SGD-Gather*", "5-SGD-Sharded*"
+)
 @pytest.mark.parametrize("exchange", DENSE, ids=repr)
 @pytest.mark.parametrize("name", LINEAR)
 @pytest.mark.parametrize("N", [1, 2, 3, 5])

@@ -69,7 +69,7 @@ def finite_and_equal(run: Run) -> None:
             assert all(bool(v.isfinite().all()) for v in p.values() if isinstance(v, torch.Tensor))
 
 
-@pytest.mark.sample(9)
+@pytest.mark.in_ci("(2,)-*", "*-default", "*-sharded")
 @pytest.mark.parametrize("name", SKIPPING)
 @pytest.mark.parametrize("culprits", [(0,), (2,), (0, 1), (0, 1, 2)], ids=str)
 def test_a_skipped_round_says_nothing_and_changes_nothing_but_its_number(name, culprits) -> None:
@@ -100,7 +100,7 @@ def sums(run: Run) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     return owed, run.shells[0].anchor.double(), down
 
 
-@pytest.mark.sample(3)
+@pytest.mark.in_ci("(2,)-*", "*-default", "*-sharded")
 @pytest.mark.parametrize("name", SITTING_OUT)
 @pytest.mark.parametrize("culprits", [(0,), (2,), (1, 3)], ids=str)
 def test_a_round_without_its_culprits_conserves_what_the_others_learned(name, culprits) -> None:

@@ -88,7 +88,10 @@ def maker(inner, **arguments):
     return lambda seed: Run(N, inner, lambda: net(seed), **arguments)
 
 
-@pytest.mark.sample(2, in_ci=36)
+@pytest.mark.quick("adam-qsparse_local_sgd-*")
+@pytest.mark.in_ci(
+    "momentum-*-Average()", "adam-qsparse_async-Nesterov()", "adam-choco_sgd-Nesterov()"
+)
 @pytest.mark.parametrize("outer", OUTERS, ids=repr)
 @pytest.mark.parametrize("name", PRESETS)
 @pytest.mark.parametrize("inner", [adam, momentum])
@@ -102,7 +105,7 @@ def test_every_preset_resumes_in_the_same_bits_from_any_step(inner, name, outer)
     resumes(maker(inner, **{**PRESETS[name], "outer": outer}))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.quick("Auto(feedback=Feedback())", "Sharded(feedback=Feedback())")
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -105,7 +105,8 @@ ROUNDS = [
 ]
 
 
-@pytest.mark.sample(3)
+@pytest.mark.quick("Auto*")
+@pytest.mark.in_ci("*-4-*")
 @pytest.mark.parametrize(("exchange", "C", "N", "together"), ROUNDS, ids=repr)
 def test_a_round_of_sizes_says_what_the_round_says(exchange, C, N, together, monkeypatch) -> None:
     monkeypatch.setattr(all_gather, "RING_ABOVE", together)

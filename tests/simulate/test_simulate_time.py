@@ -138,7 +138,8 @@ METHODS = [
 ]  # fmt: skip
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("2-1-Auto*")
+@pytest.mark.in_ci("13-3-*", "40-2-Auto*", "13-None-Auto*")
 @pytest.mark.parametrize("preset", METHODS, ids=lambda p: repr(p["exchange"]))
 @pytest.mark.parametrize(("N", "cores"), [(2, 1), (13, None), (13, 3), (40, 2)])
 def test_the_compiled_clock_is_the_engines_to_the_last_bit(preset, N, cores) -> None:
@@ -201,7 +202,7 @@ TRAINED = [
 ]  # fmt: skip
 
 
-@pytest.mark.sample(2)
+@pytest.mark.quick("Auto(feedback=Feedback())")
 @pytest.mark.parametrize("preset", TRAINED, ids=lambda p: repr(p["exchange"]))
 def test_training_in_virtual_time_ends_in_the_bits_of_lock_step(preset) -> None:
     N, rounds = 5, 4

@@ -55,7 +55,10 @@ def test_both_intervals_are_one_clear_error() -> None:
         tw.Snapshots("runs", every_steps=0)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("{'every': 3}-{'H': 3}")
+@pytest.mark.in_ci(
+    "*every_steps*-{'H': ((0*", "*every_steps*'fragments'*", "{'every': 3}-*RandomGaps*"
+)
 @pytest.mark.parametrize(
     "method",
     [

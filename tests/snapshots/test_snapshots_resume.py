@@ -44,7 +44,8 @@ def test_every_preset_is_resumed_here() -> None:
     assert set(tw.PRESETS) == set(PRESETS)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.quick("qsparse_local_sgd-*")
+@pytest.mark.in_ci("*-Average()")
 @pytest.mark.parametrize("outer", OUTERS, ids=repr)
 @pytest.mark.parametrize("name", PRESETS)
 def test_every_preset_and_outer_resumes_in_the_same_bits_from_any_snapshot(name, outer) -> None:
@@ -70,7 +71,7 @@ def test_every_preset_and_outer_resumes_in_the_same_bits_from_any_snapshot(name,
     assert applied == set(range(1, STEPS))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.quick("{'late': 2, 'fragments': 2}")
 @pytest.mark.parametrize(
     "overlap",
     [{"late": 2}, {"fragments": 2, "residual": "bfloat16"}, {"late": 2, "fragments": 2}],

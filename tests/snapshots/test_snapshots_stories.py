@@ -212,7 +212,8 @@ def story(seed: int, top: Path) -> None:
             N, S = dice.randint(1, 4), dice.choice([1, 1, 2])
 
 
-@pytest.mark.sample(12)
+@pytest.mark.quick(*map(str, range(12)))
+@pytest.mark.in_ci(*map(str, range(60)))
 @pytest.mark.parametrize("seed", range(STORIES))
 def test_a_story_resumes_from_the_newest_round_that_survived(seed: int, tmp_path: Path) -> None:
     story(seed, tmp_path)
