@@ -332,6 +332,8 @@ def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
     lengths, N = [40_000] * 8, 8
     settings = {"compressor": tw.TopK(density=0.01) >> tw.QSGD(bits=4), **FEEDBACK}
     vector = 4 * sum(lengths)
+    gc.collect()
+    cached = Far.held  # Constants of earlier tests' models.
     with impostor(interpreted=False):
         workers, every = [], []
         for rank in range(N):  # The first on the device, whose memory is its alone.
@@ -352,7 +354,7 @@ def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
         assert workers[0].residual.device == CUDA
         assert torch.equal(workers[0].anchor.near, workers[1].anchor)
         assert peak - before < 0.3 * vector
-        assert peak < 3.3 * vector  # Parameters, anchor, residual.
+        assert peak - cached < 3.3 * vector  # Parameters, anchor, residual.
 
 
 def test_a_refused_round_has_written_nothing_on_a_device() -> None:
