@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from glob import escape
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +22,22 @@ OuterState = dict[str, Tensor]
 
 
 class Outer(Value, ABC):
-    """The rule by which the anchor moves along the mean update, as a pure pair (init, step)."""
+    """The rule by which the anchor moves along the mean update, as a pure pair (init, step).
+
+    Attributes:
+        by_pieces: whether the class defines `step_in_place`.
+        shapes: whether it has a `shape_direction`, which needs whole tensors.
+    """
+
+    by_pieces: ClassVar[bool] = False
+    shapes: ClassVar[bool] = False
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        # Not inherited, as Python does not inherit `__hash__` past an `__eq__`: a subclass with a
+        # `step` of its own would else train with its parent's rule, without a word.
+        cls.by_pieces = "step_in_place" in vars(cls)
+        cls.shapes = cls.shape_direction is not Outer.shape_direction
 
     @abstractmethod
     def init(self, anchor: Tensor) -> OuterState:
@@ -94,13 +110,6 @@ class Average(Outer):
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
         anchor.sub_(direction if self.lr == 1 else direction.mul_(host.float_(self.lr)))
-
-
-def shapes_directions(outer: Outer) -> bool:
-    """Returns whether an outer step needs whole tensors and their shapes."""
-    return (
-        getattr(type(outer), "shape_direction", Outer.shape_direction) is not Outer.shape_direction
-    )
 
 
 NARROWEST, LONGEST = 32, 16
@@ -201,7 +210,7 @@ def _is_narrow(spans: Spans, t: int) -> bool:
 def check_on_master(owner: object, outer: Outer) -> None:
     """Raises a ConfigError unless a master or a hub can take this step at every update."""
     of_kind(owner, "outer", outer, Outer)
-    if shapes_directions(outer):
+    if outer.shapes:
         raise ConfigError(
             f"{type(owner).__name__} steps at each update of a single worker, and {outer!r} needs "
             "the mean of all: use it in a process group, an elastic group or a bucket"
@@ -224,6 +233,9 @@ class Adopt(Outer):
         self, anchor: Tensor, direction: Tensor, state: OuterState
     ) -> tuple[Tensor, OuterState]:
         return direction, state
+
+    def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
+        anchor.copy_(direction)
 
 
 @dataclass(frozen=True, repr=False)

@@ -115,22 +115,17 @@ class Fragment:
         exchange_state, outer = self._of(state.exchange_state), self._of(state.outer)
         return RoundState(state.anchor[self.entries], exchange_state, outer, state.round)
 
-    def into(self, state: RoundState, after: RoundState, in_place: bool) -> RoundState:
+    def into(self, state: RoundState, after: RoundState) -> RoundState:
         """Returns the whole state after a round of this fragment.
 
         Args:
-            state: the whole state before it.
+            state: the whole state before the round; its vectors are overwritten.
             after: the state that the round returned.
-            in_place: overwrites the vectors of `state` instead of copying them.
         """
-        anchor = state.anchor if in_place else state.anchor.clone()
-        anchor[self.entries] = after.anchor
-        return RoundState(
-            anchor,
-            self._into(state.exchange_state, after.exchange_state, in_place),
-            self._into(state.outer, after.outer, in_place),
-            after.round,
-        )
+        state.anchor[self.entries] = after.anchor
+        exchange_state = self._into(state.exchange_state, after.exchange_state)
+        outer = self._into(state.outer, after.outer)
+        return RoundState(state.anchor, exchange_state, outer, after.round)
 
     def _of(self, held: Mapping[str, Tensor]) -> dict[str, Tensor]:
         own, end = {}, f"{OF}{self.number}"
@@ -141,15 +136,12 @@ class Fragment:
                 own[name.removesuffix(end)] = value
         return own
 
-    def _into(
-        self, held: Mapping[str, Tensor], after: Mapping[str, Tensor], in_place: bool
-    ) -> dict[str, Tensor]:
+    def _into(self, held: Mapping[str, Tensor], after: Mapping[str, Tensor]) -> dict[str, Tensor]:
         end = f"{OF}{self.number}"
         whole = {name: value for name, value in held.items() if not name.endswith(end)}
         for name, value in after.items():
             if name in whole:
-                whole[name] = vector = whole[name] if in_place else whole[name].clone()
-                vector[self.entries] = value
+                whole[name][self.entries] = value
             else:
                 whole[name + end] = value
         return whole
@@ -162,7 +154,7 @@ class Whole(Fragment):
         """Returns the state as it is."""
         return state
 
-    def into(self, state: RoundState, after: RoundState, in_place: bool) -> RoundState:
+    def into(self, state: RoundState, after: RoundState) -> RoundState:
         """Returns the state that the round returned."""
         return after
 

@@ -1,95 +1,66 @@
-"""A round in place: what `one_round` does, bit for bit, without a vector of the model's size.
-
-The exchange receives and checks all frames, and writes nothing. Then the result is applied to
-residual, anchor, outer state and parameters, one tile after another.
-"""
+"""Applies a round's outcome to residual, anchor, outer state and parameters, tile by tile."""
 
 from __future__ import annotations
 
 import signal
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
-from typing import TypeGuard
 
 import torch
 from torch import Tensor
 
 from thinwire import kernels
-from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.flat import Difference, Spans
-from thinwire.exchange import Exchange, RoundContext
-from thinwire.exchange.outcome import Outcome, Streaming, Tile
-from thinwire.outer import Average, Outer, OuterState, shapes_directions
-from thinwire.transport.base import CommCoroutine
+from thinwire.exchange import RoundContext
+from thinwire.exchange.outcome import Outcome, Tile
+from thinwire.outer import Average, Outer, OuterState
 
 
-def fits(exchange: Exchange, outer: Outer) -> TypeGuard[Streaming]:
-    """Returns whether rounds of these settings can run in place.
-
-    A subclass that has its own `round`, or only its own `step`, must get the whole vectors.
-    """
-    streams = isinstance(exchange, Streaming) and type(exchange).round is Streaming.round
-    return streams and "step_in_place" in vars(type(outer))
-
-
-def receive(
-    state: RoundState,
-    params: Sequence[Tensor],
-    exchange: Streaming,
+def apply(
+    outcome: Outcome,
+    anchor: Tensor,
     outer: Outer,
-    ctx: RoundContext,
-    late: bool = False,
-) -> CommCoroutine[Callable[[], None]]:
-    """Runs the communication of a round, and returns the function that applies it.
+    held: OuterState,
+    params: Difference | None = None,
+    share: float = 1.0,
+) -> None:
+    """Overwrites the outcome's residual, the anchor, the outer state and the parameters.
 
     Args:
-        state: what the last round has left; that function overwrites its vectors.
-        params: the worker's parameters after its local steps; it sets them to the new anchor.
-        exchange: how workers send updates to each other.
-        outer: how the anchor moves.
-        ctx: rank, N, round, key and compressor.
-        late: whether `params` are copies that are needed later, and so are only read.
-
-    Raises:
-        NonFiniteError, FrameError: the round failed, and nothing was written.
+        outcome: what the round has received.
+        anchor: (d,) float32.
+        outer: the outer step; it must work `by_pieces`.
+        held: the outer step's state.
+        params: its tensors are set to the new anchor; None leaves the parameters alone.
+        share: a factor on the direction that the outer step gets.
     """
-    delta = Difference(state.anchor, params)
-    outcome = yield from exchange.receive(
-        exchange.feedback.unsent(delta, state.exchange_state), ctx
-    )
-    return partial(_apply, outcome, delta, outer, state.outer, late)
-
-
-def _apply(outcome: Outcome, delta: Difference, outer: Outer, held: OuterState, late: bool) -> None:
-    u, device = outcome.u, outcome.ctx.device
-    plain = (
-        p.dtype == torch.float32 and p.device == device and p.is_contiguous() for p in delta.tensors
-    )
+    u, ctx = outcome.u, outcome.ctx
     # The usual case has a kernel of its own, which reads and writes each vector once.
-    at_once = not late and not u.is_halved and all(plain)
-    averages = at_once and isinstance(outer, Average)
-    means = _WholeTensors(outcome.ctx) if shapes_directions(outer) else None
-    for tile in outcome.tiles(summed=not averages):
-        if at_once and isinstance(outer, Average) and tile.result.is_plain:
+    fused = type(outer) is Average and share == 1 and params is not None and u.is_plain
+    means = _WholeTensors(ctx) if outer.shapes else None
+    for tile in outcome.tiles(summed=not fused):
+        if fused and isinstance(outer, Average) and tile.result.is_plain:
             own = u.piece(tile.low, tile.high).for_kernels()
             assert own is not None
             count = tile.result.count
-            kernels.active(device).apply_updates(own, tile.sent, tile.updates, count, outer.lr)
+            kernels.active(ctx.device).apply_updates(own, tile.sent, tile.updates, count, outer.lr)
             continue
+        # The residual first, since u is computed from the old anchor.
         tile.update_residual(u)
         ready = [(tile.low, tile.mean())] if means is None else means.shaped(tile, outer)
         for low, mean in ready:
             at = slice(low, low + len(mean))
-            outer.step_in_place(delta.anchor[at], mean, {name: v[at] for name, v in held.items()})
-            if not late:
-                delta.write_anchor(at.start, at.stop)
-        # Before the next tile's mean takes memory.
+            if share != 1:
+                mean.mul_(host.float_(share))
+            outer.step_in_place(anchor[at], mean, {name: v[at] for name, v in held.items()})
+            if params is not None:
+                params.write_anchor(at.start, at.stop)
+        # Frees this tile's mean before the next one takes memory.
         ready, mean = [], host.empty(0)
-    for p in delta.tensors if at_once else ():
+    for p in params.tensors if fused and params is not None else ():
         # Kernels write behind torch's back, and a graph that holds the old values must notice.
         torch.autograd.graph.increment_version(p)
 

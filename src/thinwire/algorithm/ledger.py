@@ -16,11 +16,12 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from thinwire.base import flat, host
-from thinwire.base.flat import Vector
+from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
+from thinwire.base import host
+from thinwire.base.flat import Difference
 from thinwire.exchange import Exchange, ExchangeState, Feedback, Gossip, NoFeedback, RoundContext
-from thinwire.exchange.base import RoundCoroutine
-from thinwire.outer import Outer
+from thinwire.exchange.base import ExcludingRanks, with_residual
+from thinwire.outer import Adopt, Outer
 from thinwire.transport.base import CommCoroutine, CommStep
 
 NOTHING = -0.0
@@ -156,7 +157,8 @@ def conservation_error(books: list[dict[str, Tensor]]) -> float:
     """Returns ||start + updates - applied - residual - forgotten|| / ||updates||, each summed.
 
     Args:
-        books: of every worker that ever took part; one that has left has its residual forgotten.
+        books: `optimizer.books()` of every worker that ever took part. The residual of one that
+            has left must be booked as forgotten.
     """
     total = {name: sum((b[name] for b in books), _nothing()) for name in books[0]}
     left = total["start"] + total["updates"] - total["said"] - total["residual"]
@@ -168,71 +170,44 @@ def _nothing() -> Tensor:
     return torch.zeros((), dtype=torch.float64, device=host.CPU)
 
 
-class Watched:
-    """An exchange that also records its last round as an `Entry`; the round's bits are the same.
-
-    Args:
-        exchange: the exchange that runs.
-    """
-
-    def __init__(self, exchange: Exchange) -> None:
-        self._exchange = exchange
-        self.state_field = exchange.state_field
-        self.entry: Entry
-
-    def round(
-        self, anchor: Tensor, delta: Vector, exchange_state: ExchangeState, ctx: RoundContext
-    ) -> RoundCoroutine:
-        """Runs the round and records it."""
-        delta = delta[:]
-        feedback, moved = getattr(self._exchange, "feedback", None), delta.double()
-        if isinstance(feedback, NoFeedback):
-            # The same round with a residual that is always empty: it shows what was left out.
-            telling = replace(self._exchange, feedback=Feedback(permit="any"))  # type: ignore[call-arg]
-            silent = {**exchange_state, "residual": torch.full_like(delta, NOTHING)}
-            round = telling.round(anchor, delta, silent, ctx)
-            (direction, after), shares = yield from _with_shares(round)
-            after = dict(after)
-            left = after.pop("residual").double()
-            forgotten = left + _cut(moved, left, shares, ctx.rank) if shares else left
-        else:
-            round = self._exchange.round(anchor, delta, exchange_state, ctx)
-            (direction, after), shares = yield from _with_shares(round)
-            forgotten = torch.zeros_like(moved)
-            if isinstance(feedback, Feedback):
-                m = exchange_state["residual"].double()
-                forgotten = (1 - feedback.decay) * m
-                if shares:
-                    forgotten += _cut(moved + m - forgotten, after["residual"], shares, ctx.rank)
-            elif isinstance(self._exchange, Gossip):
-                # p and s sum to zero over workers, so what p does not hold is the coding error.
-                unsent_before = (
-                    exchange_state[name].double()
-                    for name in ("owed", "s")
-                    if name in exchange_state
-                )
-                u = sum(unsent_before, moved)
-                forgotten = u + after["p"].double() - direction.double()
-        self._book(moved, direction.double(), forgotten)
-        return direction, after
-
-    def mean_of_params(
-        self, anchor: Tensor, params: Sequence[Tensor], outer: Outer, ctx: RoundContext
-    ) -> CommCoroutine[Tensor] | None:
-        """Returns the exchange's round of this kind, if it has one, and records it."""
-        inner = self._exchange.mean_of_params(anchor, params, outer, ctx)
-        return None if inner is None else self._recorded(inner, anchor, params)
-
-    def _recorded(
-        self, inner: CommCoroutine[Tensor], anchor: Tensor, params: Sequence[Tensor]
-    ) -> CommCoroutine[Tensor]:
-        mean = yield from inner
-        delta = flat.difference(anchor, params).double()
-        self._book(delta, (anchor - mean).double(), torch.zeros_like(delta))
-        return mean
-
-    def _book(self, *terms: Tensor) -> None:
-        self.entry = Entry(*(host.to_cpu(term) for term in terms))
+def recorded(
+    state: RoundState, delta: Difference, exchange: Exchange, outer: Outer, ctx: RoundContext
+) -> CommCoroutine[tuple[Exchanged, Entry]]:
+    """Runs `exchange_updates` with the same bits, and also returns the round's entry."""
+    left_out = exchange.left_out if isinstance(exchange, ExcludingRanks) else ()
+    inner = exchange.exchange if isinstance(exchange, ExcludingRanks) else exchange
+    feedback, before, moved = getattr(inner, "feedback", None), state.exchange_state, delta[:]
+    began = state
+    if isinstance(feedback, NoFeedback):
+        # The same round with a residual that is always empty: it shows what was left out.
+        telling = replace(inner, feedback=Feedback(permit="any"))  # type: ignore[call-arg]
+        exchange = ExcludingRanks(telling, left_out) if left_out else telling
+        empty = torch.full_like(moved, NOTHING)
+        began = replace(state, exchange_state=with_residual(before, empty))
+    done, shares = yield from _with_shares(exchange_updates(began, delta, exchange, outer, ctx))
+    direction, after = done.result
+    if isinstance(done.outer, Adopt):
+        direction = state.anchor - direction
+    # Only the sum over workers must agree, so a mean over fewer of them counts as one over all.
+    moved, applied = moved.double(), direction.double() * (1 - len(left_out) / ctx.N)
+    forgotten = torch.zeros_like(moved)
+    if isinstance(feedback, NoFeedback):
+        left = after["residual"].double()
+        forgotten = left + _cut(moved, left, shares, ctx.rank) if shares else left
+        after = {name: value for name, value in after.items() if name != "residual"}
+        done = replace(done, state=state, result=(direction, after))
+    elif isinstance(feedback, Feedback) and ctx.rank not in left_out:
+        m = before["residual"].double()
+        forgotten = (1 - feedback.decay) * m
+        if shares:
+            forgotten += _cut(moved + m - forgotten, after["residual"], shares, ctx.rank)
+    elif isinstance(inner, Gossip):
+        # p and s sum to zero over workers, so what p does not hold is the coding error.
+        u = sum((before[name].double() for name in ("owed", "s") if name in before), moved)
+        forgotten = u + after["p"].double() - applied
+    if (kept := done.as_kept(after)) is not after:
+        forgotten += after["residual"] - kept["residual"]
+    return done, Entry(*(host.to_cpu(term) for term in (moved, applied, forgotten)))
 
 
 def _cut(u: Tensor, residual: Tensor, shares: Sequence[float], rank: int) -> Tensor:
@@ -245,8 +220,8 @@ def _cut(u: Tensor, residual: Tensor, shares: Sequence[float], rank: int) -> Ten
 
 
 def _with_shares(
-    round: RoundCoroutine,
-) -> CommCoroutine[tuple[tuple[Tensor, ExchangeState], tuple[float, ...]]]:
+    round: CommCoroutine[Exchanged],
+) -> CommCoroutine[tuple[Exchanged, tuple[float, ...]]]:
     """Runs a round; returns its result, and the shares of all updates if there is a bound."""
     shares: tuple[float, ...] = ()
     answer = None

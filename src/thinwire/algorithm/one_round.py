@@ -1,9 +1,9 @@
-"""ONE ROUND. Read this first.
+"""ONE ROUND. Read this first: every group runs it.
 
     params --H local steps--> params'
                  |  delta = anchor - params'                 the pseudo-gradient
                  v
-             u = delta + residual                        what it has not sent yet, in the exchange
+             u = delta + residual                            what it has not sent yet
                  |  compress: sparsify >> quantize
                  v
              payload --pack--> frame === exchange === frames --unpack--> payloads
@@ -13,24 +13,32 @@
                                                                      |  outer step
                                                          params = anchor <-
 
-A round is a generator. It yields "send these frames, give me those", and its caller does so over a
-process group, or in a loop that runs every rank in one process. So a simulation and a real run
-execute the same code object, and any difference in their bits is a bug.
+A round has two halves. `exchange_updates` sends, receives and checks all frames, and writes
+nothing, so a round that fails can be dropped or repeated. `Exchanged.apply` then overwrites
+residual, anchor and parameters, tile by tile, so that it needs no vector of the model's size.
 
-`one_round` is the definition. Most rounds run as `thinwire.algorithm.in_place`, with the same bits.
+The first half is a generator. It yields "send these frames, give me those", and its caller does so
+over a process group, or in a loop that runs every rank in one process. So a simulation and a real
+run execute the same code, and any difference in their bits is a bug.
+
+Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from torch import Tensor
 
+from thinwire.algorithm import in_place
 from thinwire.base import flat, host
-from thinwire.base.flat import Spans
+from thinwire.base.flat import Difference
+from thinwire.compress.pending import RESIDUAL_PART, rounded
 from thinwire.exchange import Exchange, ExchangeState, RoundContext
-from thinwire.outer import Outer, OuterState, shapes_directions
+from thinwire.exchange.base import with_residual
+from thinwire.exchange.outcome import Outcome
+from thinwire.outer import Adopt, Outer, OuterState
 from thinwire.transport.base import CommCoroutine
 
 
@@ -51,6 +59,86 @@ class RoundState:
     round: int
 
 
+def exchange_updates(
+    state: RoundState, delta: Difference, exchange: Exchange, outer: Outer, ctx: RoundContext
+) -> CommCoroutine[Exchanged]:
+    """Runs the communication of one worker's round, and writes nothing.
+
+    Args:
+        state: the worker's state after the last round.
+        delta: the state's anchor minus the worker's parameters after its local steps.
+        exchange: how workers send updates to each other.
+        outer: how the anchor moves.
+        ctx: rank, N, round, key and compressor.
+
+    Raises:
+        NonFiniteError, FrameError: the round failed; `state` can be used again.
+    """
+    anchor, held = state.anchor, state.exchange_state
+    if delta.weight == 1 and (mean := exchange.mean_of_params(anchor, delta.tensors, outer, ctx)):
+        return Exchanged(state, delta, ((yield from mean), held), Adopt(), ctx)
+    if not exchange.in_place and "residual" in held:
+        # Only an `Outcome` knows how to read a residual that is kept in bfloat16.
+        held = with_residual(held, held["residual"].float())
+    result = yield from exchange.round(anchor, delta, held, ctx)
+    return Exchanged(state, delta, result, outer, ctx)
+
+
+@dataclass(frozen=True, eq=False)
+class Exchanged:
+    """A round whose frames have all arrived and are valid, and which has written nothing yet.
+
+    Args:
+        state: the worker's state before the round.
+        delta: its pseudo-gradient, which refers to its parameters.
+        result: an `Outcome`; from gossip or an exchange of one's own, the direction and the
+            exchange's new state.
+        outer: how the anchor moves.
+        ctx: the round's context.
+    """
+
+    state: RoundState
+    delta: Difference
+    result: Outcome | tuple[Tensor, ExchangeState]
+    outer: Outer
+    ctx: RoundContext
+
+    def apply(self, share: float = 1.0, to_params: bool = True) -> RoundState:
+        """Applies the round, and returns the new state; the old one may be overwritten.
+
+        Args:
+            share: a factor on the direction that the outer step gets.
+            to_params: whether to set the parameters to the new anchor.
+        """
+        state, params = self.state, self.delta if to_params else None
+        if isinstance(self.result, Outcome) and self.outer.by_pieces:
+            in_place.apply(self.result, state.anchor, self.outer, state.outer, params, share)
+            return RoundState(state.anchor, self.result.state, state.outer, state.round + 1)
+        after = self.as_new_vectors(share)
+        if to_params:
+            flat.write(after.anchor, self.delta.tensors)
+        return after
+
+    def as_new_vectors(self, share: float = 1.0) -> RoundState:
+        """Returns the same state as `apply` in new vectors, and overwrites nothing."""
+        state, (direction, held) = self.state, self.result
+        if self.outer.shapes:
+            # A copy: the direction may be a received payload that others still read.
+            direction = host.like(direction).copy_(direction)
+            self.outer.shape_direction(direction, self.ctx.spans)
+        if share != 1:
+            direction = direction * host.float_(share)
+        anchor, outer_state = self.outer.step(state.anchor, direction, state.outer)
+        return RoundState(anchor, self.as_kept(held), outer_state, state.round + 1)
+
+    def as_kept(self, held: ExchangeState) -> ExchangeState:
+        """Returns the exchange's new state, with its residual rounded if it is kept in bfloat16."""
+        old = self.state.exchange_state.get("residual")
+        if old is None or old.dtype == held["residual"].dtype:
+            return held
+        return with_residual(held, rounded(held["residual"], self.ctx.key.of_part(RESIDUAL_PART)))
+
+
 def one_round(
     state: RoundState,
     params: Sequence[Tensor],
@@ -58,36 +146,6 @@ def one_round(
     outer: Outer,
     ctx: RoundContext,
 ) -> CommCoroutine[RoundState]:
-    """Runs one round of one worker and returns its new state.
-
-    Args:
-        state: what the last round returned.
-        params: the worker's parameters after its local steps, d entries in all; only read.
-        exchange: how workers send updates to each other.
-        outer: how the anchor moves.
-        ctx: rank, N, round, key and compressor.
-
-    Raises:
-        NonFiniteError, FrameError: the round failed; `state` is unchanged and can be used again.
-
-    Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1.
-    """
-    if (mean := exchange.mean_of_params(state.anchor, params, outer, ctx)) is not None:
-        return replace(state, anchor=(yield from mean), round=state.round + 1)
-    delta = flat.Difference(state.anchor, params)
-    direction, exchange_state = yield from exchange.round(
-        state.anchor, delta, state.exchange_state, ctx
-    )
-    anchor, outer_state = outer_step(outer, state.anchor, direction, state.outer, ctx.spans)
-    return RoundState(anchor, exchange_state, outer_state, state.round + 1)
-
-
-def outer_step(
-    outer: Outer, anchor: Tensor, direction: Tensor, state: OuterState, spans: Spans
-) -> tuple[Tensor, OuterState]:
-    """Returns the new anchor and the outer step's state."""
-    if shapes_directions(outer):
-        # The direction may be a received payload that others still read.
-        direction = host.like(direction).copy_(direction)
-        outer.shape_direction(direction, spans)
-    return outer.step(anchor, direction, state)
+    """Runs both halves of a round as a pure function: state and parameters stay as they are."""
+    delta = Difference(state.anchor, params)
+    return (yield from exchange_updates(state, delta, exchange, outer, ctx)).as_new_vectors()

@@ -15,6 +15,9 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.internals.torch import WRAPPERS, copy_each, subtract_each
 
+PIECE = 1 << 22
+"""Entries that are computed at a time where a whole vector would take too much memory."""
+
 
 @dataclass(frozen=True)
 class Spans:
@@ -202,11 +205,28 @@ def carry(tensor: Tensor, came: Tensor, begun: Tensor, mend: bool = False) -> No
         tensor([1.5000, 1.0000])
     """
     with torch.no_grad():
-        since = tensor.float() - begun.to(tensor.device).float()
-        if mend:
-            since.nan_to_num_(0.0, 0.0, 0.0)
-        moved = came.to(tensor.device) + since
-        once_each(tensor).copy_(once_each(moved, like=tensor))
+        if _is_like(tensor, came) and _is_like(begun, came):
+            # In the tensor itself: two temporaries of an embedding can exceed all else in a round.
+            since = tensor.sub_(begun)
+            (since.nan_to_num_(0.0, 0.0, 0.0) if mend else since).add_(came)
+            return
+        tensor, came, begun = (once_each(t, like=tensor) for t in (tensor, came, begun))
+        rows = max(1, PIECE * len(tensor) // max(1, tensor.numel())) if tensor.dim() else 1
+        split = (torch.split(t if t.dim() else t[None], rows) for t in (tensor, came, begun))
+        for own, result, before in zip(*split, strict=True):
+            since = own.float() - before.to(own.device).float()
+            if mend:
+                since.nan_to_num_(0.0, 0.0, 0.0)
+            own.copy_(since.add_(result.to(own.device)))
+
+
+def _is_like(tensor: Tensor, other: Tensor) -> bool:
+    return (tensor.dtype, tensor.device) == (other.dtype, other.device) and tensor.is_contiguous()
+
+
+def cuts(d: int) -> Iterator[slice]:
+    """Yields the pieces in which d entries are computed or copied, to keep temporaries small."""
+    return (slice(low, min(d, low + PIECE)) for low in range(0, d, PIECE))
 
 
 def once_each(tensor: Tensor, like: Tensor | None = None) -> Tensor:
@@ -237,6 +257,7 @@ class Difference:
     Args:
         anchor: (d,) float32.
         tensors: d entries in all, one after another.
+        weight: a factor on the difference; see `Timed`.
 
     Example:
         >>> Difference(torch.tensor([3.0, 1.0]), [torch.tensor([2.5]), torch.tensor([1.0])])[:1]
@@ -245,13 +266,15 @@ class Difference:
 
     anchor: Tensor
     tensors: Sequence[Tensor]
+    weight: float = 1.0
 
     def __len__(self) -> int:
         return len(self.anchor)
 
     def __getitem__(self, at: slice) -> Tensor:
         own = self.piece(*at.indices(len(self))[:2])
-        return difference(own.anchor, own.tensors)
+        vector = difference(own.anchor, own.tensors)
+        return vector if self.weight == 1 else vector.mul_(host.float_(self.weight))
 
     @cached_property
     def detached(self) -> tuple[Tensor, ...]:
@@ -263,7 +286,7 @@ class Difference:
         if high - low == len(self):
             return self
         parts = [_entries(tensor, a, b) for tensor, _, a, b in self._within(low, high)]
-        return Difference(self.anchor[low:high], parts)
+        return Difference(self.anchor[low:high], parts, self.weight)
 
     def write_anchor(self, low: int, high: int) -> None:
         """Copies the anchor's entries low:high into the tensors; call it for all pieces in order.

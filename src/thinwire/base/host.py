@@ -39,6 +39,14 @@ def zeros(n: int, device: torch.device = CPU) -> Tensor:
     return empty(n, device=device).zero_()
 
 
+def untouched_zeros(n: int, device: torch.device = CPU) -> Tensor:
+    """Returns (n,) float32 zeros that on the host take memory only when they are written to."""
+    # A new worker's residual: until the first round, a received model can use its room.
+    if n >= _LARGE and device.type == "cpu":
+        return torch.from_numpy(np.zeros(n, np.float32))
+    return zeros(n, device)
+
+
 def empty(n: int, dtype: torch.dtype = torch.float32, device: torch.device = CPU) -> Tensor:
     """Returns (n,) of undefined content; dtype is float32, int64, int32 or uint8."""
     if n >= _LARGE and device.type == "cpu":
@@ -275,6 +283,12 @@ def _taken(size: int) -> Memory:
         trim()
     # NumPy asks for huge pages and torch does not: that is 512 times fewer faults on first touch.
     return np.empty(rounded, np.uint8)
+
+
+def make_room() -> None:
+    """Returns all free pieces to the system, before memory of a model's size is taken elsewhere."""
+    _shrink_to(0)
+    trim()
 
 
 def trim() -> None:

@@ -21,8 +21,8 @@ from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoro
 from thinwire.bucket.layout import RoundList
 from thinwire.bucket.presence import roll_of
 from thinwire.errors import FrameError
-from thinwire.exchange.base import divisor
 from thinwire.exchange.consensus import digest
+from thinwire.exchange.outcome import divisor
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import StateTransfer
@@ -134,7 +134,7 @@ class Ending:
             while weights is None:
                 with suppress(FrameError):
                     frame = yield from get(f"{folder}/{rank}.weights")
-                    weights = like.unseal(frame or b"", self._run, rank).anchor
+                    weights = like.unseal(frame or b"", self._run, rank).anchor[:]
                     break
                 waited = (yield Pause(next(pauses))) - began
                 if waited > min(self._patience, 10 * self._wait):

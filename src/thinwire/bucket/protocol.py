@@ -18,7 +18,7 @@ from abc import abstractmethod
 from collections import deque
 from dataclasses import replace
 from statistics import median_low
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from thinwire.algorithm.ledger import Entry
 from thinwire.algorithm.one_round import RoundState
@@ -52,20 +52,21 @@ from thinwire.bucket.presence import Life, arrive, roll_of
 from thinwire.bucket.states import States, Stored, clean_up
 from thinwire.bucket.statistics import PostedStatistics
 from thinwire.errors import ConfigError, DivergedError, TransportError
-from thinwire.exchange import Auto, Exchange, Feedback, Gather
+from thinwire.exchange import Auto, Feedback, Gather
 from thinwire.exchange.consensus import digest
-from thinwire.exchange.partial_gather import ListedGather, over_a_bucket
+from thinwire.exchange.partial_gather import GatherListed, over_a_bucket
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership, Place
 from thinwire.replica.parameters import Given, check_finite
 from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
-from thinwire.runtime.catch_up import catch_up, resumed, with_local_steps
+from thinwire.runtime.catch_up import catch_up, resumed
 from thinwire.runtime.group import GROUP, Group, Share, warn_of_twins
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport import Alone, CommCoroutine
 from thinwire.transport.base import CommStep
+from thinwire.wire.statistics import split_statistics
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
@@ -285,8 +286,7 @@ class ListedRounds(Group):
         """Gives a worker a stored state; the local steps of its round go into the residual."""
         if stored is None:
             return
-        held = with_local_steps(worker, round)
-        worker.run_coroutine(catch_up(worker, round, stored.state, stored.round, held))
+        worker.run_coroutine(catch_up(worker, round, stored.state, stored.round))
         self._lists.last = (yield from self._lists.read(stored.round - 1)) if stored.round else None
 
     # Rounds.
@@ -311,20 +311,21 @@ class ListedRounds(Group):
             late: whether the worker has missed the round before.
         """
         began, worker = (yield Pause(0)), run.worker
-        agreed = cast(Gather, over_a_bucket(worker.settings.exchange))
-        exchange = ListedGather(agreed, self.N, posts=decided is None)
-        before, round = worker.capture()[0], worker.round
+        agreed = over_a_bucket(worker.settings.exchange)
+        assert isinstance(agreed, Gather)
+        exchange = GatherListed(agreed.feedback, agreed.bound, self.N, posts=decided is None)
+        round, counted = worker.round, False
 
         def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
             assert decided is not None
             if decided.later is None:
-                self._compare(before, decided.listed)
+                self._compare(worker.state, decided.listed)
             yield from ()
-            entry = tried.entry if exchange.counted else tried.entry and unsent(tried.entry)
+            entry = tried.entry if counted else tried.entry and unsent(tried.entry)
             return self._statistics.with_mean(replace(tried, entry=entry), round)
 
         place = Place(self.rank, 1, self.fingerprint)
-        coroutine = run.attempt(place, exchange=cast(Exchange, exchange), confirm=confirm)
+        coroutine = run.attempt(place, exchange, confirm)
         answer: list[Bytes] | None = None
         own, posted = b"", False
         try:
@@ -334,7 +335,7 @@ class ListedRounds(Group):
                 if ask.shares or ask.sends:
                     worker.stats.asked(ask, self.rank)
                     if ask.sends:
-                        own = bytes(ask.sends[0].frame) + self._statistics.behind_update(worker)
+                        own = b"".join((ask.sends[0].frame, self._statistics.behind_update(worker)))
                         posted = yield from self._post(round, own)
                     answer = []
                     continue
@@ -351,6 +352,8 @@ class ListedRounds(Group):
                         break
                     frames = {self.rank: own}
                 answer = self._answer(ask, frames, worker)
+                # After a restart the listed frame may be one that this worker sent before it.
+                counted = bool(own) and answer[self.rank] == split_statistics(own)[0]
         except StopIteration as stop:
             done: RoundReport = stop.value
         finally:
@@ -361,7 +364,7 @@ class ListedRounds(Group):
             run.report = replace(done, took=took, waited=took)
             yield from self._applied(worker, decided.listed, posted=bool(own))
         yield from self._take(worker, run, decided.later)
-        return exchange.counted
+        return counted
 
     def _answer(self, ask: CommStep, objects: dict[int, bytes], worker: Worker) -> list[Bytes]:
         """Counts and returns the updates that a round asks for; no bytes for one that is absent."""
@@ -434,7 +437,7 @@ class ListedRounds(Group):
                 f"this is worker {self.rank} of run {self.fingerprint}: give the snapshot's rank "
                 "and bucket, or start without it from its model (thinwire export)"
             )
-        now, _ = worker.capture()
+        now = worker.state
         if "residual" not in state.exchange_state:
             return now
         sent = (yield from get(frame_name(now.round, self.rank))) is not None

@@ -12,9 +12,9 @@ from zipfile import BadZipFile, ZipFile
 import torch
 from torch import Tensor
 
-from thinwire.algorithm.one_round import outer_step
+from thinwire.algorithm.one_round import Exchanged, RoundState
 from thinwire.base import host
-from thinwire.base.flat import Spans, unwrapped_name
+from thinwire.base.flat import Difference, Spans, unwrapped_name
 from thinwire.base.rng import Key
 from thinwire.base.store import Store
 from thinwire.base.value import Value
@@ -26,7 +26,7 @@ from thinwire.bucket.presence import roll_of
 from thinwire.bucket.states import read_state
 from thinwire.errors import ConfigError, FrameError
 from thinwire.exchange import RoundContext
-from thinwire.exchange.partial_gather import mean_of_listed
+from thinwire.exchange.partial_gather import outcome_of_listed
 from thinwire.runtime.catch_up import StateTransfer
 from thinwire.snapshots.export import Exported
 from thinwire.wire.statistics import split_statistics
@@ -195,33 +195,36 @@ def _replayed(
     compressor, outer = Value.from_json(own["compressor"]), Value.from_json(own["outer"])
     bound = getattr(Value.from_json(own["exchange"]), "bound", None)
     zeros = host.zeros(spans.d)
-    like = StateTransfer({}, zeros, outer.init(zeros), host.zeros(0))
+    state = RoundState(zeros, {}, outer.init(zeros), 0)
+    like = StateTransfer({}, state.anchor, state.outer, host.zeros(0))
     for round in states[::-1]:
         if (stored := (yield from read_state(round, like, number))) is not None:
             break
     else:
         return 0, None, f"{', '.join(f'state/{n}' for n in states)} is damaged"
-    anchor, outer_state, last = stored.state.anchor, stored.state.outer, None
+    state, last, stored = stored.state.into(state), None, None
     ctx = RoundContext(0, 1, round, Key(own["seed"], round, 0), compressor, spans, number)
     while True:
         # Asked first: a running worker may make this list, and begin the next round, at any time.
         over = any(n > round for n in numbers((yield Names("rounds"))))
         if (text := (yield from get(f"lists/{round}"))) is None and not over:
-            return round, anchor, ""
+            return round, state.anchor, ""
         listed = RoundList.read(text, number, round, place)
         if listed is None or not listed.follows(last):
-            return round, anchor, f"lists/{round} is missing or damaged"
+            return round, state.anchor, f"lists/{round} is missing or damaged"
         got = yield Get(tuple(frame_name(round, rank) for rank in listed.ranks))
         frames = dict(zip(listed.ranks, got, strict=True))
         if lost := [
             frame_name(round, r) for r, frame in frames.items() if not listed.holds(r, frame)
         ]:
-            return round, anchor, f"{', '.join(lost)} is missing or damaged"
+            return round, state.anchor, f"{', '.join(lost)} is missing or damaged"
         try:
             now = replace(ctx, round=round, key=Key(own["seed"], round, 0))
             updates = {rank: split_statistics(frame)[0] for rank, frame in frames.items()}
-            direction = mean_of_listed(updates, now, bound)
+            outcome = outcome_of_listed(updates, now, bound)
         except FrameError as error:
-            return round, anchor, f"rounds/{round} cannot be read: {error}"
-        anchor, outer_state = outer_step(outer, anchor, direction, outer_state, spans)
+            return round, state.anchor, f"rounds/{round} cannot be read: {error}"
+        # The reader has no parameters of its own, and so no pseudo-gradient.
+        nothing = Difference(state.anchor, [state.anchor])
+        state = Exchanged(state, nothing, outcome, outer, now).apply(to_params=False)
         round, last = round + 1, listed

@@ -19,7 +19,7 @@ from thinwire.errors import FrameError
 from thinwire.internals.torch import saved_buffers
 from thinwire.replica.frozen import is_quantized
 from thinwire.replica.worker import Worker
-from thinwire.runtime.catch_up import StateTransfer
+from thinwire.runtime.catch_up import ReceivedState, StateTransfer
 from thinwire.snapshots.beside import files_beside
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 from thinwire.wire.statistics import split_statistics
@@ -38,17 +38,19 @@ class Stored:
     """A state from the store, the rounds that it has done, and its frame of statistics, if any."""
 
     round: int
-    state: StateTransfer
+    state: ReceivedState
     statistics: bytes = b""
 
 
 def read_state(number: int, like: StateTransfer, run: int) -> StoreCoroutine[Stored | None]:
     """Returns the state of that round in the shapes of `like`; None if it is lost or damaged."""
+    host.make_room()
     if (frame := (yield from get(f"state/{number}"))) is None:
         return None
-    frame, statistics = split_statistics(frame)
+    # Views, since a slice of bytes would be another copy of the model.
+    first, statistics = split_statistics(memoryview(frame))
     try:
-        state = like.unseal(frame, run, 0)
+        state = like.unseal(first, run, 0)
         if statistics:
             unseal(statistics, Address(run, number, 0, BUFFER_PART), Kind.VECTOR)
         if state.history.get("round") != number:
@@ -56,7 +58,7 @@ def read_state(number: int, like: StateTransfer, run: int) -> StoreCoroutine[Sto
     except FrameError as error:
         LOG.warning("state/%d is damaged, and is not used: %s", number, error)
         return None
-    return Stored(number, state, statistics)
+    return Stored(number, state, bytes(statistics))
 
 
 class States:
@@ -98,8 +100,8 @@ class States:
         yield self._rest(worker)
         # Every release reads a history here, though a bucket has its lists for that.
         history = {"round": worker.round, "reigns": [], "stamp": 0}
-        state = _without_buffers(worker, history).seal(self._number, 0)
-        state += self._statistics.behind_state(worker.round)
+        behind = self._statistics.behind_state(worker.round)
+        state = _without_buffers(worker, history).seal(self._number, 0, behind)
         if not (yield Create(f"state/{worker.round}", state)):
             return False
         del state

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from thinwire import kernels
-from thinwire.base import host
+from thinwire.base import flat, host
 from thinwire.base.flat import Difference, Spans, Vector
 from thinwire.base.rng import Key
 from thinwire.kernels import Entries, PendingUpdate
@@ -16,8 +16,6 @@ from thinwire.kernels.conventions import PARAM_DTYPES
 
 RESIDUAL_PART = 1 << 33
 """A part of the key that no other random draw uses, for the rounding of residuals."""
-CHECKED = 1 << 22
-"""Entries that are computed at a time to look for a NaN."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,6 +49,13 @@ class Pending:
         """Whether a piece of u must be computed as a vector before its entries can be selected."""
         return self.is_halved or (isinstance(self.delta, Difference) and self.for_kernels() is None)
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether kernels can overwrite all its tensors: they are contiguous float32."""
+        lazy = None if self.is_halved else self.for_kernels()
+        params = () if lazy is None else lazy.params
+        return bool(params) and all(p.dtype == torch.float32 and p.is_contiguous() for p in params)
+
     def piece(self, low: int, high: int) -> Pending:
         """Returns the entries low:high, without computing them; the residual is float32."""
         delta, residual = self.delta, self.residual
@@ -62,7 +67,7 @@ class Pending:
     def for_kernels(self) -> PendingUpdate | None:
         """Returns u in the form that kernels read in place; None if they cannot."""
         delta = self.delta
-        if not isinstance(delta, Difference):
+        if not isinstance(delta, Difference) or delta.weight != 1:
             return None
         device = delta.anchor.device
         if not all(p.dtype in PARAM_DTYPES and p.device == device for p in delta.tensors):
@@ -88,23 +93,24 @@ class Pending:
 
     def first_nonfinite(self, spans: Spans) -> int:
         """Returns the first of these tensors in which u holds a NaN or an infinity, or -1."""
-        for low in range(0, spans.d, CHECKED):
-            high = min(spans.d, low + CHECKED)
+        for low, high in ((at.start, at.stop) for at in flat.cuts(spans.d)):
             u, cuts = self.piece(low, high).vector(), spans.starts.clamp(low, high) - low
             if (broken := kernels.active(u.device).first_nonfinite(u, cuts)) >= 0:
                 return broken
         return -1
 
-    def keep_unsent(self, sent: Entries) -> None:
-        """Overwrites the residual with u - sent."""
+    def keep_unsent(self, sent: Entries | None = None) -> None:
+        """Overwrites the float32 residual with u - sent, or with u if nothing was sent."""
         assert self.residual is not None
         table, lazy = kernels.active(self.residual.device), self.for_kernels()
         if lazy is None:
-            self.residual.copy_(self.vector())
+            for at in flat.cuts(len(self)):
+                self.residual[at] = self.piece(at.start, at.stop).vector()
         else:
             nothing = host.empty(0, torch.int64, self.residual.device)
-            table.update_residual(lazy, nothing, sent.values[:0])
-        table.add_entries(self.residual, sent, -1.0)
+            table.update_residual(lazy, nothing, self.residual[:0])
+        if sent is not None:
+            table.add_entries(self.residual, sent, -1.0)
 
 
 def rounded(vector: Tensor, key: Key, first: int = 0) -> Tensor:

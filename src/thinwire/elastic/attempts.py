@@ -1,6 +1,6 @@
 r"""Rounds of a group whose workers die, return and join: a round is tried until an attempt counts.
 
-    quorum -> meet -> workers at the same round, local steps done: one_round -> all done? -> commit
+    quorum -> meet -> workers at the same round, local steps done: exchange -> all done? -> commit
                  \-> the others: wait, then receive the state of one of them
 
 Start with `rounds` and `_in_quorum`. They are coroutines like every round, so a simulation that
@@ -34,16 +34,14 @@ from __future__ import annotations
 import logging
 from abc import abstractmethod
 from dataclasses import replace
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from torch import Tensor
 
-from thinwire.algorithm.ledger import fold
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind, one_of, whole
-from thinwire.base.flat import Spans
-from thinwire.elastic.history import Attempt, AttemptLog, History, TermId
+from thinwire.elastic.history import Attempt, AttemptLog, History, Sent, TermId
 from thinwire.elastic.meet import (
     DONE_PART,
     Decision,
@@ -59,7 +57,6 @@ from thinwire.elastic.meet import (
 from thinwire.errors import ConfigError, DivergedError, FrameError, TransportError
 from thinwire.exchange import AllReduce, Server
 from thinwire.exchange.consensus import mismatch
-from thinwire.outer import Outer, OuterState
 from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership, Place
@@ -67,7 +64,7 @@ from thinwire.replica.parameters import Given, check_finite
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import all_in_site, first_error
 from thinwire.replica.worker import Worker
-from thinwire.runtime.catch_up import StateTransfer, booked, catch_up, resumed, with_local_steps
+from thinwire.runtime.catch_up import ReceivedState, StateTransfer, booked, catch_up, resumed
 from thinwire.runtime.consistency import compare_at_times, compare_copies
 from thinwire.runtime.finish import take_written
 from thinwire.runtime.group import GROUP, Group, warn_of_twins
@@ -223,7 +220,7 @@ class Elastic(Group):
         return StateTransfer.of(worker, self.standing.history.to_json())
 
     def adopt(
-        self, worker: Worker, record: StateTransfer, round: Round | None
+        self, worker: Worker, record: ReceivedState, round: Round | None
     ) -> CommCoroutine[None]:
         """Takes the group's state; an update that no committed round holds goes into the residual.
 
@@ -233,13 +230,15 @@ class Elastic(Group):
             round: the worker's round, whose local steps nobody has received; None if it has none.
         """
         history, books = History.from_json(record.history), worker.settings.ledger
-        exchange_state = with_local_steps(worker, round)
-        if self._is_stale(history) and "residual" in exchange_state:
-            LOG.warning("%s: its residual is of an older round and is dropped", self.name)
-            if books is not None:
-                books.forget(exchange_state["residual"])
-            exchange_state = {**exchange_state, "residual": exchange_state["residual"] * 0}
-        self.standing, exchange_state = self.standing.move(history, exchange_state, books)
+
+        def settle(residual: Tensor | None) -> None:
+            if self._is_stale(history) and residual is not None:
+                LOG.warning("%s: its residual is of an older round and is dropped", self.name)
+                if books is not None:
+                    books.forget(residual)
+                residual.zero_()
+            self.standing = self.standing.move(history, residual, books)
+
         LOG.info(
             "%s: continues in round %d with the state of another worker",
             self.name, history.round,
@@ -250,7 +249,7 @@ class Elastic(Group):
                 self.name, self._changed,
             )  # fmt: skip
         self._changed = ""
-        yield from catch_up(worker, round, record, history.round, exchange_state)
+        yield from catch_up(worker, round, record, history.round, settle)
 
     def _is_stale(self, history: History) -> bool:
         # Another process under this name has sent updates since this residual was saved: part of it
@@ -260,20 +259,10 @@ class Elastic(Group):
         took_part = any(t.generation == history.decided(last) for t in known)
         return last >= self.standing.history.round and not took_part
 
-    def attempt(self, round: Round, delta: Tensor, tried: PendingRound) -> Attempt:
-        """Returns the record of what this worker has sent in one attempt of a round.
-
-        Args:
-            round: has not committed the attempt yet.
-            delta: its pseudo-gradient, float32.
-            tried: the attempt's result.
-        """
-        exchange_state, sent = round.state().exchange_state, None
-        if "residual" in exchange_state:
-            if tried.cleared:
-                exchange_state = {**exchange_state, "residual": exchange_state["residual"] * 0}
-            pending, _ = fold(round.worker.settings.exchange, delta, exchange_state)
-            sent = round.whole_of(pending["residual"] - tried.state.exchange_state["residual"])
+    def attempt(self, round: Round, tried: PendingRound) -> Attempt:
+        """Returns the record of what this worker has sent in an attempt that is not committed."""
+        assert tried.exchanged is not None  # An elastic group skips no round.
+        sent = Sent.of(tried.exchanged, round.part.entries, round.worker.settings.exchange)
         return Attempt(round.worker.round, self._generation, sent, tried.entry)
 
     def save(self) -> dict[str, Any]:
@@ -509,19 +498,18 @@ class Elastic(Group):
     def _try(self, round: Round, members: tuple[int, ...], rank: int) -> ElasticCoroutine[None]:
         worker = round.worker
         place = Place(members.index(rank), len(members), self._generation[1])
-        names, outer = tuple(self._names[r] for r in members), worker.settings.outer
-        if self.mean == "configured" and place.N < self.N:
-            outer = cast(Outer, Scaled(outer, place.N / self.N))
+        names = tuple(self._names[r] for r in members)
+        share = place.N / self.N if self.mean == "configured" else 1.0
         if (notes := worker.notes_for(place.N)) != self._notes and worker.members.is_first:
             self._notes = notes
             for note in notes:
                 LOG.info(note)
         self.note_workers(worker, place.N)
         yield from on_subgroup(compare_at_times(worker, place), members)
-        delta, first = round.delta(), self.first_checksum(round)
+        first = self.first_checksum(round)
 
         def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
-            self.standing = self.standing.add(self.attempt(round, delta, tried))
+            self.standing = self.standing.add(self.attempt(round, tried))
             firsts = yield from worker.fail_together(_all_done(worker.round, place, first))
             # All that took part have confirmed that they have the result: this attempt counts.
             self.standing, self._changed = self.standing.commit(self._generation, names), ""
@@ -529,7 +517,7 @@ class Elastic(Group):
                 warn_of_twins({names[other]: checksum for other, checksum in firsts.items()})
             return tried
 
-        yield from on_subgroup(round.attempt(place, outer, confirm=confirm), members)
+        yield from on_subgroup(round.attempt(place, confirm=confirm, share=share), members)
 
     def _send_state(
         self, worker: Worker, rank: int, behind: tuple[int, ...]
@@ -548,8 +536,9 @@ class Elastic(Group):
         yield from on_subgroup(self.adopt(worker, record, round), ())
 
 
-def receive_state(like: StateTransfer, run: int, giver: int) -> CommCoroutine[StateTransfer]:
+def receive_state(like: StateTransfer, run: int, giver: int) -> CommCoroutine[ReceivedState]:
     """Returns the state that worker `giver` sends, in the shapes of `like`."""
+    host.make_room()
     (frame,) = yield from sendrecv((), (Recv(giver, like.max_bytes),))
     return like.unseal(frame, run, giver)
 
@@ -578,25 +567,3 @@ def _all_done(round: int, place: Place, first: int | None) -> CommCoroutine[dict
 
 def _listed(generation: TermId | None) -> list[int] | None:
     return None if generation is None else list(generation)
-
-
-class Scaled:
-    """The agreed outer step along a scaled direction; no setting, since nobody chooses it.
-
-    Args:
-        outer: the agreed one.
-        share: the workers that took part, as a fraction of the configured N.
-    """
-
-    def __init__(self, outer: Outer, share: float) -> None:
-        self._outer, self._share = outer, host.float_(share)
-
-    def shape_direction(self, direction: Tensor, spans: Spans) -> None:
-        """Does what the agreed step does to the direction."""
-        self._outer.shape_direction(direction, spans)
-
-    def step(
-        self, anchor: Tensor, direction: Tensor, state: OuterState
-    ) -> tuple[Tensor, OuterState]:
-        """Returns the new anchor and the new state."""
-        return self._outer.step(anchor, direction * self._share, state)

@@ -12,9 +12,14 @@ from typing import Any
 
 from torch import Tensor
 
+from thinwire import kernels
 from thinwire.algorithm.ledger import Entry, Ledger
+from thinwire.algorithm.one_round import Exchanged
+from thinwire.base import host
+from thinwire.compress.pending import Pending
 from thinwire.errors import FrameError
-from thinwire.exchange import ExchangeState
+from thinwire.exchange import Exchange, Feedback
+from thinwire.exchange.outcome import Outcome
 
 TermId = tuple[int, int]
 """A number that grows from quorum to quorum, and a fingerprint of the workers that met in it."""
@@ -118,20 +123,69 @@ class History:
 
 
 @dataclass(frozen=True, eq=False)
+class Sent:
+    """What an attempt takes out of a worker's residual, kept to undo it or to make up for it.
+
+    Args:
+        entries: the part of the model that the round moved.
+        what: the round's outcome without the other workers' updates. If the exchange computes
+            with whole vectors: u minus the new residual, float32.
+    """
+
+    entries: slice
+    what: Outcome | Tensor
+
+    @staticmethod
+    def of(done: Exchanged, entries: slice, exchange: Exchange) -> Sent | None:
+        """Returns what a round has sent before it is applied; None if there is no residual."""
+        before, result = done.state.exchange_state, done.result
+        if "residual" not in before:
+            return None
+        if not isinstance(result, Outcome):
+            u = getattr(exchange, "feedback", Feedback()).pending(done.delta, before)
+            return Sent(entries, u.sub_(result[1]["residual"]))
+        own = [replace(each, updates=(), weights=(), start=None) for each in result.results]
+        return Sent(entries, Outcome(Pending(host.empty(0)), own, result.ctx))
+
+    def subtract_from(self, residual: Tensor) -> None:
+        """Makes a residual that holds u what the round would have left of it, bit for bit."""
+        own = residual[self.entries]
+        if isinstance(self.what, Tensor):
+            own.sub_(self.what)
+            return
+        for tile in self.what.tiles():
+            tile.update_residual(Pending(own, own, decay=0.0))
+
+    def add_to(self, residual: Tensor) -> None:
+        """Puts it back into a residual from which the round has taken it."""
+        own = residual[self.entries]
+        if isinstance(self.what, Tensor):
+            own.add_(self.what)
+            return
+        add = kernels.active(own.device).add_entries
+        for tile in self.what.tiles():
+            result, piece = tile.result, own[tile.low : tile.high]
+            add(piece, tile.sent, result.share * result.times)
+            # The owner of a segment has also kept what others sent to it, and they put that back.
+            for other in filter(None, result.addends):
+                add(piece, tile.entries[other], -result.share)
+
+
+@dataclass(frozen=True, eq=False)
 class Attempt:
     """What this worker sent in one attempt of a round, kept until it is certain which one counts.
 
     Args:
         round: the round number.
         generation: the generation that made the attempt.
-        sent: (d,) float32, C(u); None where there is no residual to subtract it from.
+        sent: what it has sent; None where there is no residual to subtract it from.
         entry: what the attempt adds to the ledger, if there is one.
         counted: whether `sent` is subtracted from the residual.
     """
 
     round: int
     generation: TermId
-    sent: Tensor | None
+    sent: Sent | None
     entry: Entry | None
     counted: bool = False
 
@@ -162,33 +216,30 @@ class AttemptLog:
         )
         return AttemptLog(self.history.after(generation, names), attempts)
 
-    def move(
-        self, to: History, exchange_state: ExchangeState, books: Ledger | None
-    ) -> tuple[AttemptLog, ExchangeState]:
-        """Returns the log and the exchange state of a worker that takes over others' history.
+    def move(self, to: History, residual: Tensor | None, books: Ledger | None) -> AttemptLog:
+        """Returns the log of a worker that takes over others' history, and corrects its residual.
 
         What it sent in attempts that count there is subtracted from its residual; what it sent in
         attempts that do not is added back.
 
         Args:
             to: the others' history.
-            exchange_state: holds "residual" where feedback is on, with all that is not counted.
+            residual: (d,) float32, with all that is not counted; None without feedback.
             books: this worker's ledger, if it has one.
         """
-        residual, attempts = exchange_state.get("residual"), []
-        for t in self.attempts:
-            counts = to.decided(t.round) == t.generation
-            if counts != t.counted:
-                sign = 1 if counts else -1
-                if residual is not None and t.sent is not None:
-                    residual = residual - sign * t.sent
-                if books is not None and t.entry is not None:
-                    books.book(_settled(t.entry, residual is not None), sign)
-            attempts.append(replace(t, counted=counts))
-        exchange_state = (
-            exchange_state if residual is None else {**exchange_state, "residual": residual}
-        )
-        return AttemptLog(to, tuple(attempts)), exchange_state
+        attempts = [replace(t, counted=to.decided(t.round) == t.generation) for t in self.attempts]
+        changed = [
+            new
+            for new, old in zip(attempts, self.attempts, strict=True)
+            if new.counted != old.counted
+        ]
+        # Those that are undone come first: an attempt that counts was made from the whole of u.
+        for t in sorted(changed, key=lambda t: t.counted):
+            if residual is not None and t.sent is not None:
+                (t.sent.subtract_from if t.counted else t.sent.add_to)(residual)
+            if books is not None and t.entry is not None:
+                books.book(_settled(t.entry, residual is not None), 1 if t.counted else -1)
+        return AttemptLog(to, tuple(attempts))
 
 
 def _settled(entry: Entry, in_residual: bool) -> Entry:

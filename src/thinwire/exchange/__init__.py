@@ -3,15 +3,9 @@
 from thinwire.exchange.allreduce import AllReduce
 from thinwire.exchange.asynchronous import Asynchronous
 from thinwire.exchange.auto import Auto
-from thinwire.exchange.base import (
-    Exchange,
-    ExchangeState,
-    Feedback,
-    NoFeedback,
-    RoundContext,
-    RoundCoroutine,
-)
+from thinwire.exchange.base import Exchange, ExchangeState, Feedback, NoFeedback, RoundCoroutine
 from thinwire.exchange.bound import DropAbove
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.gather import Gather
 from thinwire.exchange.gossip import DPSGD, Choco, DeepSqueeze, EdgeGossip, Gossip
 from thinwire.exchange.hub import (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 import torch
@@ -16,14 +16,10 @@ from thinwire.base.host import Bytes
 from thinwire.compress import Compressor, Identity
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.all_gather import all_gather
-from thinwire.exchange.base import (
-    Exchange,
-    ExchangeState,
-    RoundContext,
-    RoundCoroutine,
-    tensor_name,
-)
+from thinwire.exchange.base import Exchange, ExchangeState, RoundCoroutine
+from thinwire.exchange.context import RoundContext, tensor_name
 from thinwire.exchange.failure import ALL_RANKS, NONFINITE_BODY, ModelChanged, first_nonfinite
+from thinwire.exchange.outcome import Exactly, Outcome, Result
 from thinwire.exchange.traffic import Traffic, TrafficContext
 from thinwire.outer import Average, Outer
 from thinwire.transport.base import AllReduceOp, CommCoroutine
@@ -45,6 +41,7 @@ class AllReduce(Exchange):
     Price: what the engine's all-reduce costs; a ring sends 2 (N - 1)/N 4d bytes a rank.
     """
 
+    in_place: ClassVar[bool] = True
     sits_out: ClassVar[bool] = True
 
     def check(self, compressor: Compressor, spans: Spans) -> None:
@@ -65,7 +62,8 @@ class AllReduce(Exchange):
     ) -> RoundCoroutine:
         delta = delta[:]
         own = first_nonfinite(None, delta, ctx.spans.starts)
-        return (yield from self.mean(delta, ctx, lambda: own)), state
+        mean = Exactly((yield from self.mean(delta, ctx, lambda: own)))
+        return replace(Outcome.of(Result(0, ctx.spans.d, start=mean), ctx), state=state)
 
     def mean_of_params(
         self, anchor: Tensor, params: Sequence[Tensor], outer: Outer, ctx: RoundContext

@@ -20,30 +20,28 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     RoundCoroutine,
     StateField,
     SyncMode,
     check_feedback,
-    divided,
-    encode_update,
     max_update_bytes,
     unseal_update,
-    with_residual,
     zero_residual,
 )
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.exchange.hub import (
     Form,
     Head,
     changed,
-    decode_values,
     encode_values,
     max_anchor_bytes,
+    read_values,
 )
+from thinwire.exchange.outcome import Outcome, Result
+from thinwire.exchange.updates import Codec
 from thinwire.outer import Average, Outer, OuterState, check_on_master
 from thinwire.transport.base import CommCoroutine, Recv, Send, sendrecv
-from thinwire.wire.body import unpack
 from thinwire.wire.frame import HEADER, Kind, seal, unseal
 
 
@@ -77,6 +75,7 @@ class Asynchronous(Exchange):
     on_device: ClassVar[bool] = False
     sync_mode: ClassVar[SyncMode] = "scheduled"
     hands_anchor: ClassVar[bool] = True
+    in_place: ClassVar[bool] = True
     state_fields: ClassVar[dict[str, StateField]] = {
         **Exchange.state_fields,
         "master/": StateField(late=True),
@@ -107,9 +106,9 @@ class Asynchronous(Exchange):
     def round(
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
-        message = encode_update(delta, state, ctx, self.feedback)
-        yield from sendrecv((Send(self.root, message.frame, max_update_bytes(ctx)),))
-        residual = message.subtract_sent(ctx)
+        u = self.feedback.unsent(delta, state)
+        frame, own = Codec(ctx, 1).message(u)
+        yield from sendrecv((Send(self.root, frame, max_update_bytes(ctx)),))
         if ctx.rank == self.root:
             state = yield from self.serve_step(anchor, state, ctx)
         frames = yield from sendrecv(recvs=(Recv(self.root, max_reply_bytes(ctx)),))
@@ -118,9 +117,9 @@ class Asynchronous(Exchange):
         reader = ctx.reader(body, self.root)
         if kind is Kind.REFUSAL:
             raise decode_abort(reader, ctx.round)
-        x = decode_values(reader, Head.read(reader).form, anchor)
+        model = read_values(reader, Head.read(reader).form, anchor)
         reader.end()
-        return x, with_residual(state, residual)
+        return Outcome(u, [Result(0, ctx.spans.d, sent=own, start=model)], ctx, state)
 
     def serve_step(
         self, anchor: Tensor, state: ExchangeState, ctx: RoundContext
@@ -195,9 +194,9 @@ class Desk:
             never = host.ints([0] * ctx.N)
             zeros = torch.zeros(len(anchor), dtype=torch.int64, device=host.CPU)
             none = host.ints([0])
-            return Desk(
-                anchor, none, zeros, none, host.ints(first), never, never, outer.init(anchor)
-            )
+            # A copy, since this rank's own rounds overwrite its anchor.
+            x = anchor.clone()
+            return Desk(x, none, zeros, none, host.ints(first), never, never, outer.init(x))
         outer_state = {k[len(OUTER) :]: v for k, v in state.items() if k.startswith(OUTER)}
         x, version, touched, clock, due, rounds, versions = (
             state[f"master/{name}"] for name in KEPT
@@ -244,13 +243,15 @@ class Desk:
             raise NonFiniteError(alarms, ctx.round)
         if not bodies:
             return self
-        total = host.zeros(ctx.spans.d)
+        updates = []
         for rank, body in bodies.items():
             # Ranks in other rounds may keep another share of the entries.
-            reader, C = at[rank].reader(body, rank), at[rank].compressor
-            C.accumulate(total, unpack(reader, C, ctx.spans, at[rank].key))
+            reader = at[rank].reader(body, rank)
+            updates.append(Codec(at[rank], len(bodies)).read(reader, rank))
             reader.end()
-        x, outer_state = outer.step(self.x, divided(total, ctx), self.outer)
+        mean = Outcome.of(Result(0, ctx.spans.d, updates, ctx.N), ctx)
+        mean.check()
+        x, outer_state = outer.step(self.x, mean.vectors()[0], self.outer)
         version = self.version + 1
         touched = torch.where(changed(self.x, x), version, self.touched)
         return replace(self, x=x, version=version, touched=touched, outer=outer_state)

@@ -13,10 +13,10 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     check_feedback,
     zero_residual,
 )
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.gather import Gather
 from thinwire.exchange.outcome import Outcome, Streaming
 from thinwire.exchange.server import Server

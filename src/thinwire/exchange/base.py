@@ -1,48 +1,39 @@
-"""The interface of every exchange, and what exchanges share: messages, feedback and means."""
+"""The interface of every exchange, error feedback, and helpers for exchanges of one's own."""
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from typing import ClassVar, Literal
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar, Literal, TypeAlias
 
 import torch
 from torch import Tensor
 
-from thinwire import kernels
-from thinwire.base import host
 from thinwire.base.arguments import in_range, one_of
 from thinwire.base.flat import Spans, Vector
 from thinwire.base.host import Bytes
-from thinwire.base.rng import Key
-from thinwire.base.schedules import HSchedule
 from thinwire.base.value import Value
-from thinwire.compress import ByTensor, Compressor, Payload
+from thinwire.compress import Compressor, Payload
 from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError, NonFiniteError
-from thinwire.exchange.failure import (
-    ALL_RANKS,
-    NONFINITE_BODY,
-    ModelChanged,
-    first_nonfinite,
-    largest,
-    nonfinite_once_encoded,
-)
+from thinwire.exchange.context import RoundContext, tensor_name
+from thinwire.exchange.failure import NONFINITE_BODY, ModelChanged
 from thinwire.exchange.traffic import Traffic, TrafficContext
-from thinwire.kernels import PendingUpdate
+from thinwire.exchange.updates import Codec
 from thinwire.outer import Outer
 from thinwire.transport.base import CommCoroutine
-from thinwire.wire.body import Reader, in_pieces, reader_of, settle, unpack
-from thinwire.wire.frame import HEADER, Address, Kind, seal_pooled, unseal
+from thinwire.wire.body import Reader, unpack
+from thinwire.wire.frame import HEADER, Kind, unseal
+
+if TYPE_CHECKING:
+    from thinwire.exchange.outcome import Outcome
 
 ExchangeState = dict[str, Tensor]
 """The tensors that an exchange keeps between rounds, by name."""
 
-RoundCoroutine = CommCoroutine[tuple[Tensor, ExchangeState]]
-"""A round as a coroutine: yields communication steps, returns (direction, new state)."""
-
+RoundCoroutine: TypeAlias = "CommCoroutine[Outcome | tuple[Tensor, ExchangeState]]"
+"""A round as a coroutine: yields communication steps, and returns what `Exchange.round` says."""
 
 SyncMode = Literal["synchronous", "scheduled", "asynchronous"]
 
@@ -64,81 +55,6 @@ class StateField:
     late: bool = False
 
 
-@dataclass(frozen=True)
-class RoundContext:
-    """What a round runs with: this worker's rank and key, and the settings that all agreed on.
-
-    Args:
-        rank: this worker.
-        N: workers in all.
-        round: the round number.
-        key: this worker's key of this round.
-        compressor: the agreed operator C.
-        spans: the agreed tensors.
-        run: the agreed fingerprint of the run.
-        part: which conversation of the round this is.
-        H: the agreed local steps of a round.
-        called: whether `sync()` began this round, and not the H-th local step.
-        device: where this worker's vectors live.
-        fragments: parts of the model that take turns; the tensors are those of one.
-        rate: the measured bytes a second at which frames arrive; 0 if it was not measured.
-        far: whether the line is long, so that frames should take few hops; equal on all ranks.
-        changed: whether this worker's program has changed its model, so that no round can run.
-        thinned: if later rounds keep fewer entries, the agreed operator and that of this round;
-            `compressor` is then the second.
-    """
-
-    rank: int
-    N: int
-    round: int
-    key: Key
-    compressor: Compressor
-    spans: Spans
-    run: int
-    part: int = 0
-    H: HSchedule = 1
-    called: bool = False
-    device: torch.device = host.CPU
-    fragments: int = 1
-    rate: float = 0.0
-    changed: bool = False
-    thinned: tuple[Compressor, Compressor] | None = field(default=None, repr=False)
-    far: bool = False
-
-    def __post_init__(self) -> None:
-        agreed = self.compressor
-        if self.thinned is not None and self.thinned[1] is agreed:
-            agreed = self.thinned[0]  # This is a copy of a context, perhaps for another round.
-        own = agreed.in_round(self.turn)
-        object.__setattr__(self, "compressor", own)
-        object.__setattr__(self, "thinned", None if own is agreed else (agreed, own))
-
-    @property
-    def turn(self) -> int:
-        """How many rounds these tensors have had before this one, as schedules count."""
-        return self.round // self.fragments
-
-    def zeros(self) -> Tensor:
-        """Returns (d,) float32 zeros where this worker's vectors live."""
-        return host.zeros(self.spans.d, self.device)
-
-    def address(self, rank: int, part: int | None = None) -> Address:
-        """Returns the address that a frame of that rank must have, in this part or another."""
-        return Address(self.run, self.round, rank, self.part if part is None else part)
-
-    def seal(self, kind: Kind, *body: Bytes) -> Bytes:
-        """Returns this worker's frame of that body, which may come in pieces."""
-        return seal_pooled(kind, self.address(self.rank), *body)
-
-    def key_of(self, rank: int) -> Key:
-        """Returns the key under which that rank compressed its message."""
-        return replace(self.key, rank=rank)
-
-    def reader(self, body: Bytes, rank: int) -> Reader:
-        """Returns a reader whose errors name that rank and this round."""
-        return reader_of(body, f"frame from rank {rank}, round {self.round}", self.device)
-
-
 class Exchange(Value, ABC):
     """Turns all workers' pseudo-gradients into one direction, by sending and receiving frames.
 
@@ -149,6 +65,7 @@ class Exchange(Value, ABC):
             of its own that the others can compute; "asynchronous", at any time.
         hands_anchor: whether a round returns the new anchor, not a direction, since a master or hub
             makes the outer step.
+        in_place: whether `round` returns an `Outcome`, and so needs no vector of the model's size.
         sits_out: whether a round can run without some workers; see `ExcludingRanks`.
         state_fields: how to treat the entries of its state, by name or by prefix up to "/". An
             entry that is not listed has the defaults of `StateField`.
@@ -158,6 +75,7 @@ class Exchange(Value, ABC):
     on_device: ClassVar[bool] = True
     sync_mode: ClassVar[SyncMode] = "synchronous"
     hands_anchor: ClassVar[bool] = False
+    in_place: ClassVar[bool] = False
     sits_out: ClassVar[bool] = False
     state_fields: ClassVar[dict[str, StateField]] = {
         "residual": StateField("share_out", pending="own")
@@ -177,14 +95,18 @@ class Exchange(Value, ABC):
     def round(
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
-        """Sends delta, and returns the direction and the new state.
+        """Sends this worker's update, and receives the others'. It writes to none of its arguments.
 
         Args:
             anchor: (d,) float32, this worker's parameters after the last round.
             delta: (d,) float32, anchor - params, computed when it is sliced; the round may write
                 to a slice.
             state: what `init` or the last round returned.
-            ctx: of this round.
+            ctx: this worker's rank and key, and the agreed settings.
+
+        Returns:
+            The direction, (d,) float32, and the new state. Or an `Outcome`, which is applied in
+            place, and gives the same pair when it is unpacked.
 
         Raises:
             NonFiniteError: some rank's message would hold a NaN or an infinity.
@@ -250,12 +172,6 @@ class Exchange(Value, ABC):
     @abstractmethod
     def check(self, compressor: Compressor, spans: Spans) -> None:
         """Raises a ConfigError unless this exchange can carry that operator over those tensors."""
-
-
-def tensor_name(ctx: RoundContext, tensor: int) -> str:
-    """Returns that tensor's name, or its number where there is no such tensor."""
-    names = ctx.spans.names
-    return names[tensor] if tensor < len(names) else f"number {tensor}"
 
 
 @dataclass(frozen=True, repr=False)
@@ -385,71 +301,23 @@ class Message:
 def encode_update(
     delta: Vector, state: ExchangeState, ctx: RoundContext, feedback: Feedback | NoFeedback
 ) -> Message:
-    """Returns this worker's message, C(u) of u = delta + residual.
+    """Returns this worker's message, C(u) of u = delta + residual, for whole-vector exchanges.
 
     `Message.subtract_sent` then makes the new residual.
 
     Args:
-        delta: (d,) float32.
-        state: holds "residual" where feedback is on.
-        ctx: of this round.
+        delta: (d,) float32, the pseudo-gradient.
+        state: the exchange's state; it holds "residual" where feedback is on.
+        ctx: this worker's rank and key, and the agreed compressor.
         feedback: whether and how the residual is kept.
     """
     u = feedback.pending(delta, state)
-    message = encode_pending(u, ctx)
-    if message.payload is None or isinstance(feedback, NoFeedback):
-        return message
-    return replace(message, u=u)
-
-
-def encode_pending(u: Tensor | PendingUpdate, ctx: RoundContext) -> Message:
-    """Returns the message that sends C(u), or the alarm that u is not finite; u stays unchanged.
-
-    Args:
-        u: (d,) float32, or the parts that it is computed from.
-        ctx: of this round.
-    """
-    if ctx.changed:
-        return Message(ctx.seal(Kind.CHANGED))
-    payload, broken = checked_payload(u, ctx.compressor, ctx.spans, ctx.key, ctx.device)
-    if broken >= 0 or payload is None:
-        return encode_nonfinite(broken, ctx)
-    return Message(ctx.seal(Kind.UPDATE, *in_pieces(payload, ctx.compressor, ctx.rate)), payload)
-
-
-def checked_payload(
-    u: Tensor | PendingUpdate, C: Compressor, spans: Spans, key: Key, device: torch.device
-) -> tuple[Payload | None, int]:
-    """Returns C(u), and the first tensor that is not finite, or -1."""
-    starts, table = spans.starts, kernels.active(device)
-    by_tensor = isinstance(C, ByTensor)
-    if by_tensor or not C.sparsifier.sees_nonfinite:
-        u = table.materialize(u) if isinstance(u, PendingUpdate) else u
-        if (broken := table.first_nonfinite(u, starts)) >= 0:
-            return None, broken
-    if by_tensor:
-        assert isinstance(u, Tensor)
-        payload = C.compress(u, key, spans)
-        return payload, nonfinite_once_encoded(payload, u, C, starts)
-    kept = C.keep(u, key, spans)
-    scaled = device != host.CPU and C.quantizer.scales and C.quantizer.scales_show_nonfinite
-    encoded = C.payload_of(kept) if scaled else None
-    if encoded is not None and largest(encoded, C) < host.LARGEST:
-        # On a device, finite scales mean finite values. To check the values themselves would wait
-        # for the device once more.
-        return encoded, -1
-    broken = -1
-    if C.sparsifier.sees_nonfinite or kept.values is not u:
-        broken = first_nonfinite(kept.index, kept.values, starts)
-    if broken >= 0:
-        return None, broken
-    payload = C.payload_of(kept) if encoded is None else encoded
-    return payload, nonfinite_once_encoded(payload, kept.values, C, starts)
-
-
-def encode_nonfinite(tensor: int, ctx: RoundContext) -> Message:
-    """Returns the alarm that replaces a message: that tensor is not finite."""
-    return Message(ctx.seal(Kind.ALARM, tensor.to_bytes(NONFINITE_BODY, "little")))
+    frame, update = Codec(ctx, 1).message(Pending(u))
+    if update is None:
+        return Message(frame)
+    reader = ctx.reader(memoryview(frame)[HEADER:], ctx.rank)
+    payload = unpack(reader, ctx.compressor, ctx.spans, ctx.key, ctx.device)
+    return Message(frame, payload, u if isinstance(feedback, Feedback) else None)
 
 
 def max_update_bytes(ctx: RoundContext) -> int:
@@ -522,99 +390,7 @@ def unseal_update(frame: Bytes, rank: int, ctx: RoundContext) -> tuple[memoryvie
     return body, tensor_name(ctx, tensor)
 
 
-def mean_of(bodies: list[memoryview], ctx: RoundContext) -> Tensor:
-    """Returns the mean of these whole bodies, one of each rank, in rank order."""
-    later: list[Reader] = []
-    readers = [ctx.reader(body, rank) for rank, body in enumerate(bodies)]
-    direction = mean(readers, ctx)
-    for reader in readers:
-        reader.end(later)
-    settle(later)
-    return direction
-
-
-def mean(readers: list[Reader], ctx: RoundContext, shares: Sequence[float] = ()) -> Tensor:
-    """Returns (sum of sent, in rank order) / N, (d,) float32: summed first, divided once.
-
-    Args:
-        readers: at the start of each rank's body, in rank order; one reader N times for a bundle.
-        ctx: of this round.
-        shares: a factor for each update; empty if all count in full.
-
-    Raises:
-        NonFiniteError: finite messages sum to an infinity.
-    """
-    total = ctx.zeros()
-    shares = shares or [1.0] * len(readers)
-    most = sum(
-        add(total, reader, rank, ctx, share)
-        for rank, (reader, share) in enumerate(zip(readers, shares, strict=True))
-    )
-    return divided(total, ctx, most, shares)
-
-
-def add(total: Tensor, reader: Reader, rank: int, ctx: RoundContext, share: float = 1.0) -> float:
-    """Adds that rank's update, times its share, to a sum that begins at +0, in place.
-
-    Returns:
-        An upper bound of the update's magnitudes; infinity if that would take a pass over them.
-    """
-    key = ctx.key_of(rank)
-    payload = unpack(reader, ctx.compressor, ctx.spans, key, ctx.device)
-    return add_payload(total, payload, ctx, share)
-
-
-def add_payload(total: Tensor, payload: Payload, ctx: RoundContext, share: float = 1.0) -> float:
-    """Adds a payload to a sum that begins at +0, in place, and returns what `add` does."""
+def add(total: Tensor, reader: Reader, rank: int, ctx: RoundContext, share: float = 1.0) -> None:
+    """Reads that rank's update, and adds it to `total` in place, times its share."""
+    payload = unpack(reader, ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device)
     ctx.compressor.accumulate(total, payload, share)
-    # On the host, `divided` checks the sum in the same pass that divides it.
-    return math.inf if ctx.device == host.CPU else largest(payload, ctx.compressor)
-
-
-def divided(
-    total: Tensor, ctx: RoundContext, most: float = math.inf, shares: Sequence[float] = ()
-) -> Tensor:
-    """Divides total by N in place and returns it, with no negative zero, as in a sparse reply.
-
-    Args:
-        total: of N messages.
-        ctx: of this round.
-        most: an upper bound of the total's magnitudes.
-        shares: of the messages, if there is a bound; N does not count those with a share of 0.
-
-    Raises:
-        NonFiniteError: finite messages make a sum that is not finite.
-    """
-    N = ctx.N - shares.count(0)
-    if ctx.device != host.CPU and surely_finite(most):
-        # To check it would wait for all work that is queued on the device.
-        return divide_finite(total, N)
-    _refuse(kernels.active(ctx.device).divide(total, N, ctx.spans.starts), ctx)
-    return total
-
-
-def surely_finite(most: float) -> bool:
-    """Returns whether a float32 sum must be finite if its magnitudes add up to at most `most`."""
-    # Half of the largest float32: rounding at each step may make the sum larger than the exact one.
-    return most < host.LARGEST / 2
-
-
-def divide_finite(total: Tensor, N: int) -> Tensor:
-    """Divides total by N in place and returns it, with no negative zero."""
-    return total.div_(divisor(N, total)).add_(0.0)
-
-
-def divisor(N: int, v: Tensor) -> Tensor:
-    """Returns N as a tensor, so that v / N is rounded once on every device."""
-    # By a plain number CUDA would multiply with 1 / N, and round twice.
-    return v.new_full((), N)
-
-
-def check_finite(total: Tensor, ctx: RoundContext) -> None:
-    """Raises a NonFiniteError where finite messages make a sum that is not finite."""
-    _refuse(kernels.active(ctx.device).first_nonfinite(total, ctx.spans.starts), ctx)
-
-
-def _refuse(broken: int, ctx: RoundContext) -> None:
-    if broken >= 0:
-        raise NonFiniteError([(ALL_RANKS, tensor_name(ctx, broken))], ctx.round)

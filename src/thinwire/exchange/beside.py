@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, NonFiniteError, TransportError
-from thinwire.exchange.base import RoundContext
+from thinwire.exchange.context import RoundContext
 from thinwire.transport.base import CommCoroutine, CommResult, CommStep, Recv, Send, sendrecv
 from thinwire.wire.frame import WATCH_PART, Kind, seal, unseal
 

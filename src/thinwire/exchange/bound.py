@@ -26,13 +26,7 @@ from thinwire.base.arguments import in_range
 from thinwire.base.value import Value
 from thinwire.compress import ByTensor, Compressor, Payload
 from thinwire.errors import ConfigError
-from thinwire.exchange.base import (
-    RoundContext,
-    add_payload,
-    divided,
-)
 from thinwire.transport.base import CommCoroutine, CommStep
-from thinwire.wire.body import Reader, settle, unpack
 
 FEWEST = 3
 """Updates that a bound needs: of two, either may be the one that is too long."""
@@ -137,8 +131,8 @@ def noted(shares: Sequence[float]) -> CommCoroutine[None]:
     yield CommStep(shares=tuple(shares))
 
 
-def without_cut(residual: Tensor | None, share: float) -> Tensor | None:
-    """Scales a worker's residual by its update's share, in place, and returns it: share (u - C(u)).
+def kept_share(share: float) -> float:
+    """Returns the factor on a worker's residual, given its update's share: share (u - C(u)).
 
     So (1 - share) u is dropped. The residual of an update that was too long is as wrong, and would
     be sent for many rounds. Good workers whose share is a little below 1 learn more this way, too.
@@ -146,31 +140,4 @@ def without_cut(residual: Tensor | None, share: float) -> Tensor | None:
     After an update that was left out the residual stays whole. Without it the worker's next update
     would be shorter than those of the others, who keep theirs, and a wrong one would pass.
     """
-    return residual if residual is None or share in (0, 1) else residual.mul_(host.float_(share))
-
-
-def bounded_mean(
-    bodies: Sequence[memoryview], ctx: RoundContext, bound: Bound
-) -> tuple[Tensor, tuple[float, ...]]:
-    """Returns (sum of share C(u), in rank order) / N, (d,) float32, and each update's share.
-
-    Args:
-        bodies: one of each rank, in rank order.
-        ctx: of this round.
-        bound: how many times the median norm an update may be long.
-
-    Raises:
-        NonFiniteError, FrameError: a worker's update, or its frame, is broken.
-    """
-    later: list[Reader] = []
-    payloads = []
-    for rank, body in enumerate(bodies):
-        reader = ctx.reader(body, rank)
-        payloads.append(unpack(reader, ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device))
-        reader.end(later)
-    settle(later)
-    shares = shares_of([norm_of(payload, ctx.compressor) for payload in payloads], bound)
-    total, most = ctx.zeros(), 0.0
-    for payload, share in zip(payloads, shares, strict=True):
-        most += add_payload(total, payload, ctx, share)
-    return divided(total, ctx, most, shares), shares
+    return share or 1.0

@@ -21,9 +21,10 @@ from torch import Tensor
 from thinwire.base import flat, host
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, NonFiniteError
-from thinwire.exchange.base import RoundContext, divisor, tensor_name
 from thinwire.exchange.consensus import ROOT, Info, decide
+from thinwire.exchange.context import RoundContext, tensor_name
 from thinwire.exchange.failure import ALL_RANKS, first_nonfinite
+from thinwire.exchange.outcome import divisor
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send
 from thinwire.wire.body import Reader, as_tensor
 from thinwire.wire.frame import BUFFER_PART, HEADER, WATCH_PART, Address, Kind, seal_pooled, unseal

@@ -28,7 +28,7 @@ from thinwire.base.host import Bytes
 from thinwire.compress import goes_on
 from thinwire.errors import ConfigError, DivergedError, FrameError, NonFiniteError
 from thinwire.exchange.auto import replaces
-from thinwire.exchange.base import RoundContext
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.kernels import conventions

@@ -2,37 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import ClassVar
 
-import torch
-from torch import Tensor
-
-from thinwire import kernels
-from thinwire.base import host
 from thinwire.base.arguments import of_kind
 from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
-from thinwire.compress import ByTensor, Compressor
+from thinwire.compress import Compressor
 from thinwire.compress.pending import Pending
-from thinwire.errors import FrameError, NonFiniteError
+from thinwire.errors import FrameError
 from thinwire.exchange.all_gather import all_gather, use_ring
 from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     check_feedback,
     max_update_bytes,
-    surely_finite,
     unseal_update,
     unseal_updates,
     zero_residual,
 )
-from thinwire.exchange.bound import Bound, check_bound, check_workers, norm_of, noted, shares_of
-from thinwire.exchange.failure import ALL_RANKS, ModelChanged, largest
+from thinwire.exchange.bound import (
+    Bound,
+    check_bound,
+    check_workers,
+    kept_share,
+    norm_of,
+    noted,
+    shares_of,
+)
+from thinwire.exchange.context import RoundContext
+from thinwire.exchange.failure import ModelChanged
 from thinwire.exchange.outcome import Outcome, Result, Streaming
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.exchange.updates import Codec
@@ -102,7 +104,7 @@ def gather_updates(
     Args:
         collective: `all_gather`, or `ring_all_gather`.
         u: this worker's pending update.
-        ctx: of this round.
+        ctx: the round's context.
         bound: as in `Gather`.
     """
     inbox = Inbox(Codec(ctx, ctx.N))
@@ -122,10 +124,10 @@ class Inbox:
     """The whole updates that a worker has read in a round.
 
     Args:
-        codec: of the round.
+        codec: decodes the bodies.
 
     Attributes:
-        updates: by rank.
+        updates: those that were read, by rank.
     """
 
     def __init__(self, codec: Codec) -> None:
@@ -155,61 +157,42 @@ class Inbox:
             reader.end(self._unchecked)
             self.updates[rank] = update
 
-    def outcome(self, u: Pending, own: Update | None, bound: Bound | None) -> Outcome:
+    def shares(self, bound: Bound | None) -> tuple[float, ...]:
+        """Returns what each update counts under a bound, in rank order; empty without one."""
+        if bound is None:
+            return ()
+        # The norms decode the values, so a device must have found the bodies valid.
+        settle(self._unchecked)
+        self._unchecked, C = [], self.codec.ctx.compressor
+        norms = [norm_of(update.payload, C) for _, update in sorted(self.updates.items())]
+        return shares_of(norms, bound)
+
+    def mean(self, shares: Sequence[float] = ()) -> Result:
         """Returns the mean of all updates in rank order, once they are known to be valid.
 
         Args:
-            u: this worker's pending update.
-            own: its update, if that is among them.
-            bound: as in `Gather`.
+            shares: what each update counts; empty if all count in full.
 
         Raises:
             FrameError: a device has found a body broken.
             NonFiniteError: finite updates sum to an infinity.
         """
         ctx, updates = self.codec.ctx, [update for _, update in sorted(self.updates.items())]
-        limits = [limit for update in updates for limit in _limits(update)]
-        measured = settle(self._unchecked, *(n for n in limits if isinstance(n, Tensor)))
-        most = sum(n for n in limits if isinstance(n, float)) + sum(map(float, measured))
-        result = Result(0, ctx.spans.d, updates, len(updates), own)
-        if bound is not None:
-            shares = shares_of([norm_of(each.payload, ctx.compressor) for each in updates], bound)
-            # After an update that was left out the residual stays whole: see `without_cut`.
-            share = 1.0 if own is None else shares[updates.index(own)] or 1.0
-            count = len(updates) - shares.count(0)
-            result = replace(result, count=count, weights=shares, share=share)
-        outcome = Outcome(u, [result], ctx)
-        if not surely_finite(most):
-            _check_finite(outcome)
-        return outcome
+        result = Result(0, ctx.spans.d, updates, len(updates) - shares.count(0), weights=shares)
+        Outcome.of(result, ctx).check(self._unchecked)
+        return result
 
+    def outcome(self, u: Pending, own: Update | None, bound: Bound | None) -> Outcome:
+        """Returns the round's outcome for a worker; raises the same errors as `mean`.
 
-def _limits(update: Update) -> list[float | Tensor]:
-    """Returns numbers whose sum is at least the largest magnitude of an update.
-
-    Those that the scales do not show are measured, and returned as tensors on the update's device.
-    """
-    C, payload = update.compressor, update.payload
-    runs = (
-        [(r.compressor, part) for r, part in C.parts(payload)]
-        if isinstance(C, ByTensor)
-        else [(C, payload)]
-    )
-    limits: list[float | Tensor] = []
-    for own, part in runs:
-        if (limit := largest(part, own)) < host.LARGEST:
-            limits.append(limit)
-        elif len(values := own.values(part)):
-            limits.append(torch.stack(torch.aminmax(values)).abs().max().view(1))
-    return limits
-
-
-def _check_finite(outcome: Outcome) -> None:
-    """Raises a NonFiniteError if the sum of the updates is not finite."""
-    for tile in outcome.tiles():
-        spans, table = tile.spans, kernels.active(outcome.ctx.device)
-        if (broken := table.first_nonfinite(tile.total(), spans.starts)) >= 0:
-            raise NonFiniteError([(ALL_RANKS, spans.names[broken])], outcome.ctx.round)
+        Args:
+            u: this worker's pending update.
+            own: what it has sent, if that is among the updates.
+            bound: as in `Gather`.
+        """
+        result = self.mean(self.shares(bound))
+        share = result.weights[result.updates.index(own)] if own and result.weights else 1.0
+        return Outcome(u, [replace(result, sent=own, share=kept_share(share))], self.codec.ctx)
 
 
 def ring_traffic(at: TrafficContext) -> Traffic:

@@ -24,12 +24,11 @@ from thinwire.errors import ConfigError, FrameError, NonFiniteError
 from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
-    RoundContext,
     RoundCoroutine,
     StateField,
     check_feedback,
-    tensor_name,
 )
+from thinwire.exchange.context import RoundContext, tensor_name
 from thinwire.exchange.failure import decode_abort, encode_abort
 from thinwire.exchange.neighbours import (
     Mixing,

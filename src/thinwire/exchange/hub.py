@@ -29,22 +29,22 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     RoundCoroutine,
     SyncMode,
     check_feedback,
-    encode_update,
     max_update_bytes,
-    tensor_name,
-    with_residual,
+    unseal_update,
     zero_residual,
 )
-from thinwire.exchange.failure import NONFINITE_BODY
+from thinwire.exchange.context import RoundContext
+from thinwire.exchange.outcome import Exactly, Outcome, Result
 from thinwire.exchange.server import MASTER_PART
+from thinwire.exchange.updates import Codec
 from thinwire.outer import Average, Outer, check_on_master
 from thinwire.transport.base import Recv, Send, sendrecv
 from thinwire.wire.body import Reader, as_bytes, pack_sparse, unpack, unpack_entries
 from thinwire.wire.frame import HEADER, Address, Kind, address_of, kind_of, unseal
+from thinwire.wire.update import Update
 
 HUB = 0
 """The hub's rank; workers are numbered from 1."""
@@ -256,6 +256,7 @@ class Hub(Exchange):
     on_device: ClassVar[bool] = False
     sync_mode: ClassVar[SyncMode] = "asynchronous"
     hands_anchor: ClassVar[bool] = True
+    in_place: ClassVar[bool] = True
     feedback: Feedback | NoFeedback = field(default_factory=Feedback)
     outer: Outer = field(default_factory=Average)
     counting: Counting = field(default_factory=LiveCount)
@@ -305,12 +306,15 @@ class Hub(Exchange):
     def round(
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
-        message = encode_update(delta, state, ctx, self.feedback)
-        post = Send(HUB, message.frame, max_update_bytes(ctx))
-        if kind_of(message.frame) == Kind.ALARM:
+        u = self.feedback.unsent(delta, state)
+        frame, own = Codec(ctx, 1).message(u)
+        post = Send(HUB, frame, max_update_bytes(ctx))
+        if kind_of(frame) == Kind.ALARM:
+            # The hub logs it, and goes on without this worker.
             yield from sendrecv((post,))
-            tensor = int.from_bytes(message.frame[HEADER : HEADER + NONFINITE_BODY], "little")
-            raise NonFiniteError([(ctx.rank, tensor_name(ctx, tensor))], ctx.round)
+            raise NonFiniteError(
+                [(ctx.rank, unseal_update(frame, ctx.rank, ctx)[1] or "")], ctx.round
+            )
         max_bytes = max_anchor_bytes(ctx.spans.d)
         frames = yield from sendrecv((post,), (Recv(HUB, max_bytes),))
         _, body = unseal(frames[0], ctx.address(HUB), Kind.ANCHOR)
@@ -321,62 +325,85 @@ class Hub(Exchange):
                 f"the reply is a change to model version {head.since}, but this worker holds "
                 f"version {state['version']}"
             )
-        x = self.apply(anchor, head, reader, ctx)
         # A refused update stays in m whole.
-        residual = message.subtract_sent(ctx) if head.taken else message.u
-        return x, {**with_residual(state, residual), "version": host.ints([head.version])}
+        model = replace(self.model(anchor, head, reader, ctx), sent=own if head.taken else None)
+        return Outcome(u, [model], ctx, {**state, "version": host.ints([head.version])})
 
-    def apply(self, anchor: Tensor, head: Head, reader: Reader, ctx: RoundContext) -> Tensor:
-        """Returns this worker's model after a reply, (d,) float32.
+    def model(self, anchor: Tensor, head: Head, reader: Reader, ctx: RoundContext) -> Result:
+        """Returns this worker's model after a reply, as a result whose mean it is.
 
         Args:
-            anchor: (d,) float32, its model before.
-            head: the reply's.
-            reader: of the reply, after the head.
-            ctx: of this round.
-        """
-        if head.form in (Form.WHOLE, Form.VALUES):
-            x = decode_values(reader, head.form, anchor)
-        else:
-            x = anchor.clone()
-            if head.form is Form.RESIDUAL:
-                self._make_up(x, reader, ctx)
-            else:
-                self._go_on(x, head, reader, ctx)
-            if kernels.active().first_nonfinite(x, ctx.spans.starts) >= 0:
-                reader.fail("the model after this reply would not be finite")
-        reader.end()
-        return x
+            anchor: (d,) float32, the worker's model before the reply.
+            head: the head of the reply.
+            reader: reads the rest of the reply.
+            ctx: the round's context.
 
-    def _make_up(self, x: Tensor, reader: Reader, ctx: RoundContext) -> None:
+        Raises:
+            FrameError: the reply is broken, or does not fit this hub's settings.
+        """
+        model = Result(0, len(anchor), start=Exactly(anchor))
+        versions = range(head.since, head.version)
+        if head.form in (Form.WHOLE, Form.VALUES):
+            model = replace(model, start=read_values(reader, head.form, anchor))
+        elif head.form is Form.RESIDUAL:
+            model = replace(model, updates=[self._what_it_lacks(reader, ctx)])
+        elif head.form is Form.STREAM:
+            frames = [self._stream_frame(v, len(versions), reader, ctx) for v in versions]
+            model = replace(model, updates=frames)
+        else:
+            each = [self._repeated(len(versions), reader, ctx) for _ in versions]
+            updates, divisors = [update for update, _ in each], [by for _, by in each]
+            model = replace(model, updates=updates, weights=[-1.0] * len(each), divisors=divisors)
+        reader.end()
+        try:
+            Outcome.of(model, ctx).check()
+        except NonFiniteError:
+            reader.fail("the model after this reply would not be finite")
+        return model
+
+    def _what_it_lacks(self, reader: Reader, ctx: RoundContext) -> Update:
         if not isinstance(self.downlink, PerWorker):
             reader.fail(
                 f"the reply is a residual of one worker, which downlink={self.downlink!r} does "
                 "not send"
             )
-        C, key = self.downlink.compressor, reply_key(ctx.key.seed, ctx.round, ctx.rank)
-        C.accumulate(x, unpack(reader, C, ctx.spans, key))
+        key = reply_key(ctx.key.seed, ctx.round, ctx.rank)
+        return Codec(ctx.coded_by(self.downlink.compressor, key), 1).read(reader, key.rank)
 
-    def _go_on(self, x: Tensor, head: Head, reader: Reader, ctx: RoundContext) -> None:
-        for version in range(head.since, head.version):
-            if head.form is Form.UPDATES:
-                self._repeat(x, reader, ctx)
-            elif isinstance(self.downlink, Stream):
-                next_frame(x, self.downlink.compressor, version, reader, ctx)
-            else:
-                reader.fail(
-                    f"the reply is a stream for all workers, which downlink={self.downlink!r} "
-                    "does not send"
-                )
+    def _stream_frame(self, version: int, held: int, reader: Reader, ctx: RoundContext) -> Update:
+        """Reads the stream's frame after `version`, one of `held` in this reply."""
+        if not isinstance(self.downlink, Stream):
+            reader.fail(
+                f"the reply is a stream for all workers, which downlink={self.downlink!r} "
+                "does not send"
+            )
+        length = PIECE.unpack(reader.take(PIECE.size, "length"))[0]
+        piece = Reader(reader.take(length, "frame of the stream"), reader.where)
+        at = ctx.coded_by(self.downlink.compressor, stream_key(ctx.key.seed, version))
+        update = Codec(at, held).read(piece, SHARED)
+        piece.end()
+        return update
 
-    def _repeat(self, x: Tensor, reader: Reader, ctx: RoundContext) -> None:
+    def _repeated(self, held: int, reader: Reader, ctx: RoundContext) -> tuple[Update, float]:
+        """Reads another worker's update, one of `held` in this reply, and its divisor."""
         if not isinstance(self.downlink, Exact) or self.outer != Average():
             reader.fail(f"the reply repeats other workers' messages, which {self!r} does not do")
         divisor, length = ENTRY.unpack(reader.take(ENTRY.size, "divisor and length"))
-        frame = bytes(reader.take(length, "message"))
+        frame = reader.take(length, "message")
         at = address_of(frame)
-        index, step = decoded(frame, Address(ctx.run, at.round, at.rank), divisor, ctx)
-        subtract(x, index, step)
+        message, theirs = _opened(frame, Address(ctx.run, at.round, at.rank), ctx)
+        update = Codec(theirs, held).read(message, at.rank)
+        message.end()
+        return update, divisor
+
+
+def _opened(frame: Bytes, address: Address, ctx: RoundContext) -> tuple[Reader, RoundContext]:
+    """Returns a reader of a worker's message, and the context in which that worker made it."""
+    _, body = unseal(frame, address, Kind.UPDATE)
+    reader = Reader(body, f"frame from worker {address.rank}, update {address.round}")
+    # Each worker counts its own updates as rounds: a new worker begins with all entries.
+    key = Key(ctx.key.seed, address.round, address.rank)
+    return reader, replace(ctx, round=address.round, key=key)
 
 
 def decoded(
@@ -393,14 +420,10 @@ def decoded(
     Raises:
         FrameError: the frame is not of that kind or address, or a value is not finite.
     """
-    _, body = unseal(frame, address, Kind.UPDATE)
-    reader = Reader(body, f"frame from worker {address.rank}, update {address.round}")
-    # Each worker counts its own updates as rounds: a new worker begins with all entries.
-    C = replace(ctx, round=address.round).compressor
-    key = Key(ctx.key.seed, address.round, address.rank)
-    payload = unpack(reader, C, ctx.spans, key)
+    reader, theirs = _opened(frame, address, ctx)
+    payload = unpack(reader, theirs.compressor, ctx.spans, theirs.key)
     reader.end()
-    step = C.values(payload) / divisor
+    step = theirs.compressor.values(payload) / divisor
     if not isfinite(largest(step)):
         reader.fail("an entry of the update is not finite")
     return payload.index, step
@@ -417,15 +440,6 @@ def largest(values: Tensor) -> float:
 def subtract(x: Tensor, index: Tensor | None, step: Tensor) -> None:
     """Subtracts `step` from x in place, at `index` or everywhere."""
     kernels.active().accumulate(x, index, step, -1.0)
-
-
-def next_frame(x: Tensor, C: Compressor, version: int, reader: Reader, ctx: RoundContext) -> None:
-    """Adds the stream's next frame, the one after `version`, to x in place."""
-    length = PIECE.unpack(reader.take(PIECE.size, "length"))[0]
-    piece = Reader(reader.take(length, "frame of the stream"), reader.where)
-    payload = unpack(piece, C, ctx.spans, stream_key(ctx.key.seed, version))
-    piece.end()
-    C.accumulate(x, payload)
 
 
 def stream_key(seed: int, version: int) -> Key:
@@ -514,21 +528,21 @@ def encode_values(x: Tensor, touched: Tensor, head: Head) -> bytes:
     return Head(head.since, head.version, head.taken, Form.WHOLE).pack() + as_bytes(x)
 
 
-def decode_values(reader: Reader, form: Form, anchor: Tensor) -> Tensor:
-    """Returns the model that a WHOLE or VALUES body sends, (d,) float32.
+def read_values(reader: Reader, form: Form, anchor: Tensor) -> Exactly:
+    """Returns the model that a WHOLE or VALUES body sends.
 
     Args:
-        reader: of the reply, after the head.
+        reader: reads the reply, after its head.
         form: WHOLE or VALUES.
-        anchor: (d,) float32, what the worker holds.
+        anchor: (d,) float32, the model that the worker holds.
 
     Raises:
         FrameError: the bytes are no such body.
     """
     if form is Form.WHOLE:
-        return reader.floats(len(anchor), "model")
+        return Exactly(reader.many_floats(len(anchor), "model"))
     index, values = unpack_entries(reader, len(anchor))
-    return anchor.index_put((index,), values)
+    return Exactly(values, index, anchor)
 
 
 def changed(before: Tensor, after: Tensor) -> Tensor:

@@ -14,8 +14,9 @@ from thinwire.base.flat import Spans, Vector
 from thinwire.compress import Compressor, Identity, Sign
 from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError
-from thinwire.exchange.base import Exchange, ExchangeState, NoFeedback, RoundContext, RoundCoroutine
+from thinwire.exchange.base import Exchange, ExchangeState, NoFeedback, RoundCoroutine
 from thinwire.exchange.consensus import agreed_mean, mean_traffic
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.pieces import PieceCoder
 from thinwire.exchange.ring import Ring, hop_traffic, ring_schedule
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext

@@ -32,8 +32,9 @@ from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
 from thinwire.compress import Compressor, Payload
 from thinwire.errors import ConfigError, FrameError, NonFiniteError
-from thinwire.exchange.base import Exchange, ExchangeState, RoundContext, StateField, tensor_name
+from thinwire.exchange.base import Exchange, ExchangeState, StateField
 from thinwire.exchange.consensus import agreed_mean, mean_traffic
+from thinwire.exchange.context import RoundContext, tensor_name
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort, nonfinite_once_encoded
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext
 from thinwire.topology import RingGraph, Topology

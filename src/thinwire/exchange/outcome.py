@@ -8,31 +8,37 @@ So a round that fails leaves the state as it was, and yet needs no vector of the
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import pairwise
+from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.flat import Spans, Vector
+from thinwire.compress import ByTensor
 from thinwire.compress.pending import RESIDUAL_PART, Pending, rounded
+from thinwire.errors import NonFiniteError
 from thinwire.exchange.base import (
     Exchange,
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     RoundCoroutine,
-    divide_finite,
     with_residual,
 )
+from thinwire.exchange.context import RoundContext
+from thinwire.exchange.failure import ALL_RANKS, largest
 from thinwire.kernels import Entries
 from thinwire.transport.base import CommCoroutine
+from thinwire.wire.body import Floats, Reader, settle
 from thinwire.wire.update import Update
 
 LEAST_TILE = 1 << 18
@@ -42,38 +48,69 @@ TILES = 64
 
 
 @dataclass(frozen=True, eq=False)
+class Exactly:
+    """Values that a master or a hub has sent without compression.
+
+    Args:
+        values: float32, one for every entry or for each of `index`.
+        index: (n,) int64 ascending, on the host; None for every entry.
+        others: (d,) float32 with the entries that `index` leaves out; None for zeros.
+    """
+
+    values: Tensor | Floats
+    index: Tensor | None = None
+    others: Tensor | None = None
+
+    def write(self, out: Tensor, low: int, high: int) -> None:
+        """Overwrites `out` with the entries low:high."""
+        if self.index is None:
+            out.copy_(host.to_device(self.values[low:high], out.device))
+            return
+        out.zero_() if self.others is None else out.copy_(self.others[low:high])
+        a, b = torch.searchsorted(self.index, host.ints([low, high])).tolist()
+        places = host.to_device(self.index[a:b] - low, out.device)
+        out[places] = host.to_device(self.values[a:b], out.device)
+
+
+@dataclass(frozen=True, eq=False)
 class Result:
     """What a round has found for the entries low:high.
 
-        mean = (sum of weight * update, in order) / count
+        mean = (start + sum of weight * update / divisor, in order) / count
         residual = share * ((sum of addends, in order) - times * sent)
 
     Args:
         low: the first entry.
         high: one past the last.
-        updates: of these entries.
+        updates: the compressed updates of these entries.
         count: the divisor of their sum.
         sent: what this worker has sent of these entries; None if nothing, or without feedback.
-        addends: what it has compressed: None stands for its own u, updates for those of others.
+        addends: what this worker has compressed. None stands for its own u; updates stand for
+            those of other workers, which the owner of a segment has added to it.
         times: the factor of `sent`.
-        weights: of the updates; empty if all count in full.
+        weights: a factor for each update; empty if all count in full.
         share: the part of the residual that is kept.
+        start: the values with which the sum begins; None for zeros.
+        divisors: one for each update, as a hub has divided it; empty for none.
     """
 
     low: int
     high: int
-    updates: Sequence[Update]
-    count: int
+    updates: Sequence[Update] = ()
+    count: int = 1
     sent: Update | None = None
     addends: Sequence[Update | None] = (None,)
     times: int = 1
     weights: Sequence[float] = ()
     share: float = 1.0
+    start: Exactly | None = None
+    divisors: Sequence[float] = ()
 
     @property
     def is_plain(self) -> bool:
-        """Whether all updates count in full, and the residual is u - sent."""
-        return len(self.addends) == self.times == self.share == 1 and not self.weights
+        """Whether the mean is that of its updates as they are, and the residual is u - sent."""
+        alike = not (self.weights or self.divisors or self.start)
+        return alike and len(self.addends) == self.times == self.share == 1
 
     @cached_property
     def all(self) -> list[Update]:
@@ -89,9 +126,9 @@ class Tile:
     Args:
         low: the first entry in the model's vector.
         high: one past the last.
-        result: what it is a tile of.
-        entries: what each update has for these entries.
-        ctx: of the round.
+        result: the result that covers these entries.
+        entries: the decoded values of each of its updates.
+        ctx: the round's context.
     """
 
     low: int
@@ -121,17 +158,22 @@ class Tile:
     def total(self, out: Tensor | None = None) -> Tensor:
         """Returns the sum of its updates, float32, in `out` or in a new vector."""
         out = host.empty(self.high - self.low, device=self.ctx.device) if out is None else out
-        add, weights = kernels.active(out.device).add_entries, self.result.weights
-        out.zero_()
+        add, result = kernels.active(out.device).add_entries, self.result
+        if result.start is None:
+            out.zero_()
+        else:
+            # Copied, not added to zeros: a hub's -0.0 must stay what it is.
+            result.start.write(out, self.low, self.high)
         for n, update in enumerate(self.updates):
-            add(out, update, weights[n] if weights else 1.0)
+            values = update.values / result.divisors[n] if result.divisors else update.values
+            add(out, replace(update, values=values), result.weights[n] if result.weights else 1.0)
         return out
 
     def mean(self, out: Tensor | None = None) -> Tensor:
         """Returns its part of the direction, float32, in `out` or in a new vector."""
         total, count = self.total(out), self.result.count
-        # A sum that began at +0 holds no negative zero.
-        return total if count == 1 else divide_finite(total, count)
+        # Adding 0 removes the negative zeros, which a master's sparse reply could not carry.
+        return total if count == 1 else total.div_(divisor(count, total)).add_(0.0)
 
     def update_residual(self, u: Pending) -> None:
         """Overwrites its part of the residual, if there is one; u is that of the whole model."""
@@ -157,15 +199,32 @@ class Tile:
 class Outcome:
     """All that a worker has received in a round, checked, and not applied yet.
 
+    It unpacks into whole vectors, `direction, state = outcome`, for code that computes with them.
+
     Args:
         u: the worker's pending update.
         results: in order; together they cover the model.
-        ctx: of the round.
+        ctx: the round's context.
+        state: the exchange's state after the round. Its residual is still the old one, which
+            applying the outcome overwrites.
     """
 
     u: Pending
     results: Sequence[Result]
     ctx: RoundContext
+    state: ExchangeState = field(default_factory=dict)
+
+    @staticmethod
+    def of(result: Result, ctx: RoundContext) -> Outcome:
+        """Returns the outcome of one result for a reader without a residual, such as a master."""
+        return Outcome(Pending(host.empty(0)), [result], ctx)
+
+    def __iter__(self) -> Iterator[Any]:
+        direction, residual = self.vectors()
+        return iter((direction, with_residual(self.state, residual)))
+
+    def __getitem__(self, n: int) -> Any:
+        return tuple(self)[n]
 
     def tiles(self, summed: bool = True) -> Iterator[Tile]:
         """Yields the tiles of the model in order, each decoded only now.
@@ -195,6 +254,57 @@ class Outcome:
             tile.mean(direction[tile.low : tile.high])
             tile.update_residual(u)
         return direction, u.residual
+
+    def check(self, unchecked: Sequence[Reader] = ()) -> None:
+        """Raises an error unless the frames are valid and the direction is finite.
+
+        Args:
+            unchecked: readers whose device has still to report whether their bodies are broken.
+
+        Raises:
+            FrameError: a device has found a body broken.
+            NonFiniteError: finite updates sum to an infinity.
+        """
+        limits = [limit for result in self.results for limit in _limits(result)]
+        measured = settle(unchecked, *(n for n in limits if isinstance(n, Tensor)))
+        most = sum(n for n in limits if isinstance(n, float)) + sum(map(float, measured))
+        # Half of the largest float32: rounding at each step may make a sum larger than it is.
+        if most < host.LARGEST / 2:
+            return
+        for tile in self.tiles():
+            spans, table = tile.spans, kernels.active(self.ctx.device)
+            if (broken := table.first_nonfinite(tile.total(), spans.starts)) >= 0:
+                raise NonFiniteError([(ALL_RANKS, spans.names[broken])], self.ctx.round)
+
+
+def divisor(N: int, v: Tensor) -> Tensor:
+    """Returns N as a tensor, so that v / N is rounded once on every device."""
+    # By a plain number CUDA would multiply with 1 / N, and round twice.
+    return v.new_full((), N)
+
+
+def _limits(result: Result) -> Iterator[float | Tensor]:
+    """Yields numbers whose sum is at least the largest magnitude of a result's sum.
+
+    Scales show most of them. The others are measured, as tensors on the updates' device.
+    """
+    if result.start is not None and result.updates:
+        yield from _measured(result.start.values[:])
+    for n, update in enumerate(result.updates):
+        C, payload = update.compressor, update.payload
+        runs = [(C, payload)]
+        if isinstance(C, ByTensor):
+            runs = [(run.compressor, part) for run, part in C.parts(payload)]
+        for own, part in runs:
+            known = largest(part, own)
+            by = abs(result.divisors[n]) if result.divisors else 1.0
+            for limit in [known] if known < host.LARGEST else _measured(own.values(part)):
+                yield limit / by if by else math.inf
+
+
+def _measured(values: Tensor) -> list[Tensor]:
+    """Returns the largest magnitude as a tensor of one entry; none if there are no values."""
+    return [torch.stack(torch.aminmax(values)).abs().max().view(1)] if len(values) else []
 
 
 def _cuts(result: Result, spans: Spans, most: int, summed: bool) -> list[int]:
@@ -226,8 +336,9 @@ def _cut_before(low: int, limit: int, spans: Spans) -> int:
 
 
 class Streaming(Exchange):
-    """An exchange whose rounds can be applied piece by piece."""
+    """An exchange that keeps only the residual, and says in `receive` how its frames travel."""
 
+    in_place: ClassVar[bool] = True
     feedback: Feedback | NoFeedback
 
     @abstractmethod
@@ -242,5 +353,4 @@ class Streaming(Exchange):
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
         outcome = yield from self.receive(self.feedback.unsent(delta, state), ctx)
-        direction, residual = outcome.vectors()
-        return direction, with_residual(state, residual)
+        return replace(outcome, state=state)

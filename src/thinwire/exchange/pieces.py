@@ -24,7 +24,7 @@ from thinwire.base.host import Bytes
 from thinwire.compress import Compressor
 from thinwire.compress.pending import Pending
 from thinwire.errors import FrameError, NonFiniteError
-from thinwire.exchange.base import RoundContext, tensor_name
+from thinwire.exchange.context import RoundContext, tensor_name
 from thinwire.exchange.failure import (
     ABORT_BODY,
     ALL_RANKS,

@@ -23,10 +23,10 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     check_feedback,
     zero_residual,
 )
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.gather import gather_updates, ring_traffic
 from thinwire.exchange.outcome import Outcome, Result, Streaming
 from thinwire.exchange.pieces import Piece, PieceCoder, RecvQueue, cut, place, places

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import ClassVar
 
@@ -14,39 +14,37 @@ from thinwire.base import host
 from thinwire.base.arguments import of_kind, whole
 from thinwire.base.flat import Spans, Vector
 from thinwire.base.host import Bytes
-from thinwire.base.rng import Key
+from thinwire.base.rng import SHARED
 from thinwire.compress import Compressor
+from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError, FrameError, NonFiniteError, ThinwireError
 from thinwire.exchange.base import (
     Exchange,
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     RoundCoroutine,
     StateField,
     check_feedback,
-    check_finite,
-    encode_update,
     max_update_bytes,
-    mean,
-    mean_of,
     unseal_updates,
-    with_residual,
     zero_residual,
 )
 from thinwire.exchange.bound import (
     Bound,
-    bounded_mean,
     check_bound,
     check_workers,
+    kept_share,
     noted,
-    without_cut,
 )
-from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
+from thinwire.exchange.context import RoundContext, tensor_name
+from thinwire.exchange.failure import ABORT_BODY, ALL_RANKS, decode_abort, encode_abort
+from thinwire.exchange.gather import Inbox
+from thinwire.exchange.outcome import Exactly, Outcome, Result
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
+from thinwire.exchange.updates import Codec
 from thinwire.transport.base import CommStep, Recv, Send, sendrecv
-from thinwire.wire.body import Reader, as_bytes, once, pack, pack_sparse, unpack, unpack_sparse
+from thinwire.wire.body import Reader, as_bytes, once, pack_sparse, unpack_entries
 from thinwire.wire.frame import HEADER, Kind, unseal
 
 MASTER_PART = 1
@@ -54,8 +52,8 @@ MASTER_PART = 1
 
 SHARE = 4
 """Bytes of an update's share in a reply."""
-_Answer = tuple[Tensor, ExchangeState, tuple[float, ...]]
-"""The direction, the master's state, and each update's share, if there is a bound."""
+_Answer = tuple[Result, ExchangeState, tuple[float, ...]]
+"""The mean, the master's state, and each update's share, if there is a bound."""
 
 
 class Form(IntEnum):
@@ -82,7 +80,7 @@ class Server(Exchange):
 
     Price: 2 steps; a worker sends |C| and receives |reply| bytes; the master receives (N - 1)|C|
     and sends (N - 1)|reply|. Memory: the residual, one d-vector; the master one more with a
-    downlink operator.
+    downlink operator, and in a round the mean.
 
     Args:
         feedback: of the workers, `Feedback()` or `NoFeedback()`.
@@ -94,6 +92,7 @@ class Server(Exchange):
     Differs: the paper counts the uplink only and sends the mean as it is; we frame both.
     """
 
+    in_place: ClassVar[bool] = True
     sits_out: ClassVar[bool] = True
     state_fields: ClassVar[dict[str, StateField]] = {
         **Exchange.state_fields,
@@ -142,37 +141,38 @@ class Server(Exchange):
     def round(
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
-        message = encode_update(delta, state, ctx, self.feedback)
+        u, inbox = self.feedback.unsent(delta, state), Inbox(Codec(ctx, ctx.N))
+        frame, own = inbox.codec.message(u)
         downlink = self._downlink_in(ctx.turn)
         up, down = max_update_bytes(ctx), max_reply_bytes(downlink, ctx)
         if self.bound is not None:
             down += SHARE * ctx.N
-        post = Send(self.root, message.frame, up)
+        post = Send(self.root, frame, up)
         if ctx.rank == self.root:
-            frames = yield from sendrecv((post,), from_all(ctx.N, up))
-            reply, answer = self._answer(frames, state, ctx)
-            others = tuple(p for p in to_all(reply, ctx.N, down) if p.to != self.root)
-            yield from sendrecv(others)
-            residual = message.subtract_sent(ctx)
+            frames = yield from sendrecv((post,), tuple(Recv(rank, up) for rank in range(ctx.N)))
+            reply, answer = self._answer(frames, inbox, state)
+            others = (rank for rank in range(ctx.N) if rank != self.root)
+            yield from sendrecv(tuple(Send(rank, reply, down) for rank in others))
             if isinstance(answer, ThinwireError):
                 raise answer
-            direction, state, shares = answer
+            mean, state, shares = answer
         else:
             yield from sendrecv((post,))
-            residual = message.subtract_sent(ctx)
             frames = yield from sendrecv(recvs=(Recv(self.root, down),))
             kind, body = unseal(frames[0], ctx.address(self.root), Kind.REPLY, Kind.REFUSAL)
             reader = ctx.reader(body, self.root)
-            shares = self._read_shares(kind, reader, ctx)
-            direction = decode_reply(kind, reader, downlink, ctx, shares)
+            if kind is Kind.REFUSAL:
+                raise decode_abort(reader, ctx.round)
+            shares = self._read_shares(reader, ctx)
+            mean = read_reply(reader, downlink, inbox, shares)
         if shares:
             yield from noted(shares)
-            residual = without_cut(residual, shares[ctx.rank])
-        return direction, with_residual(state, residual)
+            mean = replace(mean, share=kept_share(shares[ctx.rank]))
+        return Outcome(u, [replace(mean, sent=own)], ctx, state)
 
-    def _read_shares(self, kind: Kind, reader: Reader, ctx: RoundContext) -> tuple[float, ...]:
+    def _read_shares(self, reader: Reader, ctx: RoundContext) -> tuple[float, ...]:
         """Returns each update's share, with which a reply begins if there is a bound."""
-        if self.bound is None or kind is Kind.REFUSAL:
+        if self.bound is None:
             return ()
         shares = tuple(reader.floats(ctx.N, "shares").tolist())
         if not all(0 <= share <= 1 for share in shares):
@@ -185,19 +185,20 @@ class Server(Exchange):
         return None if self.downlink is None else self.downlink.in_round(turn)
 
     def _answer(
-        self, frames: list[Bytes], state: ExchangeState, ctx: RoundContext
+        self, frames: list[Bytes], inbox: Inbox, state: ExchangeState
     ) -> tuple[Bytes, _Answer | NonFiniteError | FrameError]:
-        shares: tuple[float, ...] = ()
+        """Returns the master's reply, and what it says; or a refusal, and its error."""
+        ctx = inbox.codec.ctx
         try:
             bodies = unseal_updates(frames, ctx)
-            if self.bound is None:
-                direction = mean_of(bodies, ctx)
-            else:
-                direction, shares = bounded_mean(bodies, ctx, self.bound)
+            inbox.read(dict(enumerate(bodies)))
+            shares = inbox.shares(self.bound)
+            direction, _ = Outcome.of(inbox.mean(shares), ctx).vectors()
             if (downlink := self._downlink_in(ctx.turn)) is None:
                 body = encode_exact(direction, bodies)
+                mean = Result(0, ctx.spans.d, start=Exactly(direction))
             else:
-                body, direction, down = encode_compressed(direction, state["down"], downlink, ctx)
+                body, mean, down = encode_compressed(direction, state["down"], downlink, ctx)
                 state = {**state, "down": down}
         except (NonFiniteError, FrameError) as error:
             body = encode_abort(error)
@@ -206,7 +207,7 @@ class Server(Exchange):
                 ctx.reader(body, self.root), ctx.round
             )
         counts = as_bytes(host.floats(shares))
-        return ctx.seal(Kind.REPLY, counts, body), (direction, state, shares)
+        return ctx.seal(Kind.REPLY, counts, body), (mean, state, shares)
 
 
 def max_reply_bytes(downlink: Compressor | None, ctx: RoundContext) -> int:
@@ -237,74 +238,60 @@ def encode_exact(direction: Tensor, bodies: Sequence[memoryview]) -> bytes:
 
 def encode_compressed(
     direction: Tensor, down: Tensor, downlink: Compressor, ctx: RoundContext
-) -> tuple[bytes, Tensor, Tensor]:
+) -> tuple[bytes, Result, Tensor]:
     """Returns (body, w, down'): v = direction + down, w = C'(v), down' = v - w.
+
+    `direction` is overwritten.
 
     Raises:
         NonFiniteError: v or w holds a NaN or an infinity.
     """
-    v = direction + down
-    check_finite(v, ctx)
-    payload = downlink.compress(v, master_key(ctx), ctx.spans)
-    w = downlink.decompress(payload)
-    check_finite(w, ctx)
-    downlink.remove(v, payload)
-    return bytes([Form.COMPRESSED]) + pack(payload, downlink), w, v
+    v = direction.add_(down)
+    made = _downlink_codec(downlink, ctx).encode(Pending(v))
+    if isinstance(made, int):
+        raise NonFiniteError([(ALL_RANKS, tensor_name(ctx, made))], ctx.round)
+    body = b"".join((bytes([Form.COMPRESSED]), *made[0]))
+    w = Result(0, ctx.spans.d, [made[1]])
+    # A new vector: values that are sent as they are may be views of v.
+    rest, _ = Outcome.of(replace(w, start=Exactly(v), weights=[-1.0]), ctx).vectors()
+    return body, w, rest
 
 
-def decode_reply(
-    kind: Kind, reader: Reader, downlink: Compressor | None, ctx: RoundContext,
-    shares: tuple[float, ...] = (),
-) -> Tensor:  # fmt: skip
-    """Returns the direction a reply sends, (d,) float32, the master's own bits.
+def read_reply(
+    reader: Reader, downlink: Compressor | None, inbox: Inbox, shares: tuple[float, ...]
+) -> Result:
+    """Returns the mean that a reply sends, bit-identical to the master's.
 
     Args:
-        kind: of the reply.
-        reader: of the reply, from its form on.
+        reader: reads the reply, from its form on.
         downlink: the operator that made it, or None.
-        ctx: of this round.
-        shares: each update's, if there is a bound.
+        inbox: is empty; it takes the workers' updates, if the reply repeats them.
+        shares: what each update counts, if there is a bound.
 
     Raises:
-        NonFiniteError, FrameError: the master ended the round; every rank raises the same.
+        FrameError: the reply is broken.
+        NonFiniteError: it repeats updates that sum to an infinity.
     """
-    if kind is Kind.REFUSAL:
-        raise decode_abort(reader, ctx.round)
-    # Decoding a reply depends on the workers' keys, too, for which one key stands here.
-    asked = (downlink, ctx.compressor, ctx.spans, ctx.key.shared(), ctx.N, ctx.device, shares)
-    direction = once(reader, asked, lambda: _direction(reader, downlink, ctx, shares), torch.clone)
-    reader.end()
-    return direction
-
-
-def _direction(
-    reader: Reader, downlink: Compressor | None, ctx: RoundContext, shares: tuple[float, ...]
-) -> Tensor:
-    form = reader.take(1, "form")[0]
+    ctx, form = inbox.codec.ctx, reader.take(1, "form")[0]
     if (form == Form.COMPRESSED) != (downlink is not None) or form not in tuple(Form):
         reader.fail(f"reply form {form} does not fit downlink={downlink!r}")
+    mean = Result(0, ctx.spans.d)
     if downlink is not None:
-        payload = unpack(reader, downlink, ctx.spans, master_key(ctx), ctx.device)
-        direction = downlink.decompress(payload)
-        check_finite(direction, ctx)
-        return direction
-    if form == Form.DENSE:
-        return host.to_device(reader.floats(ctx.spans.d, "mean"), ctx.device)
-    if form == Form.UNION:
-        return unpack_sparse(reader, ctx.spans.d, ctx.device)
-    return mean([reader] * ctx.N, ctx, shares)
+        mean = replace(mean, updates=[_downlink_codec(downlink, ctx).read(reader, SHARED)])
+    elif form == Form.DENSE:
+        mean = replace(mean, start=Exactly(reader.many_floats(ctx.spans.d, "mean")))
+    elif form == Form.UNION:
+        index, values = once(reader, ctx.spans.d, lambda: unpack_entries(reader, ctx.spans.d))
+        mean = replace(mean, start=Exactly(values, index))
+    else:
+        inbox.updates = {rank: inbox.codec.read(reader, rank) for rank in range(ctx.N)}
+    reader.end()
+    if form == Form.BUNDLE:
+        return inbox.mean(shares)
+    Outcome.of(mean, ctx).check()
+    return mean
 
 
-def master_key(ctx: RoundContext) -> Key:
-    """Returns the key of the master's own draws in this round."""
-    return ctx.key.shared().of_part(MASTER_PART)
-
-
-def to_all(frame: Bytes, N: int, max_bytes: int) -> tuple[Send, ...]:
-    """Returns sends of one frame to every rank, the sender included."""
-    return tuple(Send(rank, frame, max_bytes) for rank in range(N))
-
-
-def from_all(N: int, max_bytes: int) -> tuple[Recv, ...]:
-    """Returns receives from every rank, in rank order."""
-    return tuple(Recv(rank, max_bytes) for rank in range(N))
+def _downlink_codec(downlink: Compressor, ctx: RoundContext) -> Codec:
+    """Returns the codec of a master's replies, whose random draws have a key of their own."""
+    return Codec(ctx.coded_by(downlink, ctx.key.shared().of_part(MASTER_PART)), 1)

@@ -15,10 +15,10 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
-    RoundContext,
     check_feedback,
     zero_residual,
 )
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.outcome import Outcome, Streaming
 from thinwire.exchange.pieces import place
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext

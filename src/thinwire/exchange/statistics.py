@@ -20,8 +20,8 @@ import torch
 from thinwire.base import host
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
-from thinwire.exchange.base import RoundContext
 from thinwire.exchange.beside import frames_beside
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.transport.base import CommCoroutine, Recv, Send, sendrecv
 from thinwire.wire.body import Reader

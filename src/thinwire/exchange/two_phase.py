@@ -20,8 +20,8 @@ from itertools import zip_longest
 from thinwire.compress import Compressor
 from thinwire.compress.pending import Pending
 from thinwire.exchange.all_gather import use_ring
-from thinwire.exchange.base import RoundContext, divisor
-from thinwire.exchange.outcome import Outcome, Result
+from thinwire.exchange.context import RoundContext
+from thinwire.exchange.outcome import Outcome, Result, divisor
 from thinwire.exchange.pieces import PieceCoder, RecvQueue, cut, is_heavy, places
 from thinwire.exchange.traffic import Sized, Sizes, Traffic, TrafficContext, receive
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, sendrecv

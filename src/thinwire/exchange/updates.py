@@ -9,12 +9,20 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
+from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
-from thinwire.compress import Codes, Payload
+from thinwire.base.rng import Key
+from thinwire.compress import Codes, Compressor, Payload
 from thinwire.compress.pending import Pending
 from thinwire.compress.slices import Collected, Slice, select, slice_bytes, slices_of
-from thinwire.exchange.base import RoundContext, checked_payload, encode_nonfinite
-from thinwire.exchange.failure import largest
+from thinwire.exchange.context import RoundContext
+from thinwire.exchange.failure import (
+    NONFINITE_BODY,
+    first_nonfinite,
+    largest,
+    nonfinite_once_encoded,
+)
+from thinwire.kernels import PendingUpdate
 from thinwire.wire.body import Reader, in_pieces, index_section, value_sections
 from thinwire.wire.frame import Kind
 from thinwire.wire.update import Places, Update, compact, read_update, write_mask
@@ -25,7 +33,7 @@ class Codec:
     """Encodes and decodes the updates of one round.
 
     Args:
-        ctx: of this round, with the compressor and the tensors.
+        ctx: names the compressor, the tensors and the key.
         held: how many updates of these tensors a rank holds at a time.
         sliced: whether the tensors may be many, so that they are taken in slices.
     """
@@ -46,7 +54,7 @@ class Codec:
             return self.ctx.seal(Kind.CHANGED), None
         made = self.encode(u)
         if isinstance(made, int):
-            return encode_nonfinite(made, self.ctx).frame, None
+            return self.ctx.seal(Kind.ALARM, made.to_bytes(NONFINITE_BODY, "little")), None
         body, update = made
         return self.ctx.seal(Kind.UPDATE, *body), update
 
@@ -77,7 +85,7 @@ class Codec:
         (part,), ctx = parts, self.ctx
         run, C = part.run, part.run.compressor
         read = u.piece(part.low, part.high).to_read()
-        payload, broken = checked_payload(read, C, run.spans, run.key(ctx.key), ctx.device)
+        payload, broken = _checked_payload(read, C, run.spans, run.key(ctx.key), ctx.device)
         if broken >= 0 or payload is None:
             return run.first + broken
         sections = in_pieces(payload, C, ctx.rate)
@@ -122,6 +130,32 @@ class Codec:
         payload = Payload(whole, None, collected.values(), key)
         body += value_sections(payload, C, self.ctx.rate)
         return payload
+
+
+def _checked_payload(
+    u: Tensor | PendingUpdate, C: Compressor, spans: Spans, key: Key, device: torch.device
+) -> tuple[Payload | None, int]:
+    """Returns C(u), and the first tensor that is not finite, or -1."""
+    starts, table = spans.starts, kernels.active(device)
+    if not C.sparsifier.sees_nonfinite:
+        # Such a sparsifier may pass over a NaN, which would then stay in the residual for good.
+        u = table.materialize(u) if isinstance(u, PendingUpdate) else u
+        if (broken := table.first_nonfinite(u, starts)) >= 0:
+            return None, broken
+    kept = C.keep(u, key, spans)
+    scaled = device != host.CPU and C.quantizer.scales and C.quantizer.scales_show_nonfinite
+    encoded = C.payload_of(kept) if scaled else None
+    if encoded is not None and largest(encoded, C) < host.LARGEST:
+        # On a device, finite scales mean finite values. To check the values themselves would wait
+        # for the device once more.
+        return encoded, -1
+    broken = -1
+    if C.sparsifier.sees_nonfinite or kept.values is not u:
+        broken = first_nonfinite(kept.index, kept.values, starts)
+    if broken >= 0:
+        return None, broken
+    payload = C.payload_of(kept) if encoded is None else encoded
+    return payload, nonfinite_once_encoded(payload, kept.values, C, starts)
 
 
 def _first_nonfinite(values: Tensor, part: Slice) -> int:

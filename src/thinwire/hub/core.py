@@ -25,8 +25,9 @@ from thinwire.base.host import Bytes
 from thinwire.base.rng import Key
 from thinwire.compress import Codes, Compressor, Layout, Quantizer
 from thinwire.errors import FrameError
-from thinwire.exchange.base import RoundContext, unseal_update
+from thinwire.exchange.base import unseal_update
 from thinwire.exchange.bound import l2
+from thinwire.exchange.context import RoundContext
 from thinwire.exchange.hub import (
     ENTRY,
     HUB,

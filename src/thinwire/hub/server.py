@@ -26,8 +26,9 @@ from thinwire.base.host import keep_freed, set_aside
 from thinwire.base.rng import Key
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.exchange import ByWeight
-from thinwire.exchange.base import RoundContext, max_update_bytes
+from thinwire.exchange.base import max_update_bytes
 from thinwire.exchange.bound import check_bound
+from thinwire.exchange.context import RoundContext
 from thinwire.hub import protocol
 from thinwire.hub.access import DAY, AccessControl, ShownCertificate
 from thinwire.hub.alike import Alike

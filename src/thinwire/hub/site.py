@@ -181,7 +181,7 @@ class HubSite(Group):
         own["ahead"] = 0 if self.speaker is None else self.hub.rounds_ahead(self.speaker)
         infos = yield from all_in_site(own, site, at)
         self._ahead = infos[0]["ahead"]
-        state, buffers = worker.capture()
+        state, buffers = worker.state, worker.shared.agreed
         if (statistics := statistics_in(worker.shared)) is not None:
             buffers = yield from statistics.in_site(buffers, at)
         anchor = flat.read(worker.params, out=state.anchor)

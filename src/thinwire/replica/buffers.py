@@ -16,8 +16,8 @@ from thinwire.base.flat import Spans
 from thinwire.compress import Identity
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange import NoFeedback, RoundContext, Server
-from thinwire.exchange.base import tensor_name
 from thinwire.exchange.consensus import ROOT
+from thinwire.exchange.context import tensor_name
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Buffers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -489,14 +490,14 @@ class Worker:
         )  # fmt: skip
 
     def capture(self) -> tuple[RoundState, Tensor]:
-        """Returns (round state, shared buffers), which `restore` accepts."""
-        return self.state, self.shared.agreed
+        """Returns copies of the round state and the shared buffers, which `restore` accepts."""
+        return deepcopy((self.state, self.shared.agreed))
 
     def restore(self, state: RoundState, buffers: Tensor) -> None:
         """Continues from a state that another worker made; local steps count from 0 again.
 
         Args:
-            state: the round state to take over.
+            state: the round state to take over; later rounds overwrite its vectors.
             buffers: (b,) float32, the model's shared buffers; empty where buffers stay local.
         """
         self.write(state.anchor)
@@ -514,4 +515,4 @@ class Worker:
         for part in self.parts:
             own = part.of(self.state)
             own = replace(own, round=round, exchange_state={**own.exchange_state, **exchange_state})
-            self.state = part.into(self.state, own, in_place=True)
+            self.state = part.into(self.state, own)

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from thinwire.algorithm.in_place import uninterrupted
 from thinwire.algorithm.ledger import fold
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.host import Bytes
-from thinwire.exchange import ExchangeState
+from thinwire.compress.pending import RESIDUAL_PART, rounded
+from thinwire.exchange import Feedback
 from thinwire.outer import OuterState
 from thinwire.replica.worker import Worker
 from thinwire.runtime.round import Round
 from thinwire.transport import CommCoroutine
-from thinwire.wire.body import Reader, as_bytes, as_tensor
-from thinwire.wire.frame import HEADER, Address, Kind, seal, unseal
+from thinwire.wire.body import Floats, Reader, as_tensor
+from thinwire.wire.frame import HEADER, Address, Kind, header, unseal
 
 LOG = logging.getLogger("thinwire")
 STATE_PART = 0xFFE1
@@ -57,14 +61,22 @@ class StateTransfer:
         tensors = (self.anchor, *self.outer.values(), self.buffers)
         return HEADER + 8 + HISTORY + sum(t.numel() * t.element_size() for t in tensors)
 
-    def seal(self, run: int, rank: int) -> bytes:
-        """Returns the frame with this state, sent by that rank in that run."""
+    def seal(self, run: int, rank: int, behind: bytes = b"") -> bytes:
+        """Returns the frame with this state, sent by that rank in that run, and bytes behind it."""
         meta = json.dumps(self.history).encode()
         tensors = (self.anchor, *(self.outer[name] for name in sorted(self.outer)), self.buffers)
-        body = b"".join((len(meta).to_bytes(8, "little"), meta, *map(as_bytes, tensors)))
-        return seal(Kind.VECTOR, Address(run, 0, rank, STATE_PART), body)
+        body: tuple[Bytes, ...] = (
+            len(meta).to_bytes(8, "little"),
+            meta,
+            *map(host.bytes_of, tensors),
+        )
+        # The frame is a copy of the model, and no round needs its free memory meanwhile.
+        host.make_room()
+        return b"".join(
+            (header(Kind.VECTOR, Address(run, 0, rank, STATE_PART), body), *body, behind)
+        )
 
-    def unseal(self, frame: Bytes, run: int, rank: int) -> StateTransfer:
+    def unseal(self, frame: Bytes, run: int, rank: int) -> ReceivedState:
         """Returns the state in a received frame, in the shapes of this one.
 
         Raises:
@@ -77,15 +89,37 @@ class StateTransfer:
             meta = json.loads(bytes(reader.take(n, "history")))
         except (ValueError, RecursionError):
             reader.fail("its history is not JSON")
-        anchor = _like(reader, self.anchor, "anchor")
-        outer = {name: _like(reader, self.outer[name], name) for name in sorted(self.outer)}
-        buffers = _like(reader, self.buffers, "buffers")
+        anchor = reader.many_floats(len(self.anchor), "anchor")
+        # Several entries of an outer state may be one tensor of zeros, which is not overwritten.
+        alone = [t.shape for t in self.outer.values()] == [self.anchor.shape]
+        outer = {name: _like(reader, self.outer[name], name, alone) for name in sorted(self.outer)}
+        buffers = reader.floats(len(self.buffers), "buffers")
         reader.end()
-        return StateTransfer(meta, anchor, outer, buffers)
+        return ReceivedState(meta, anchor, outer, host.to_device(buffers, self.buffers.device))
 
 
-def _like(reader: Reader, like: Tensor, what: str) -> Tensor:
+@dataclass(frozen=True, eq=False)
+class ReceivedState:
+    """A `StateTransfer` that has arrived and is valid; its long vectors are still in the frame."""
+
+    history: Any
+    anchor: Floats
+    outer: dict[str, Floats | Tensor]
+    buffers: Tensor
+
+    def into(self, state: RoundState) -> RoundState:
+        """Returns `state` with the received anchor and outer state, in the memory of its own."""
+        outer = {
+            name: new.copy_to(state.outer[name]) if isinstance(new, Floats) else new
+            for name, new in self.outer.items()
+        }
+        return replace(state, anchor=self.anchor.copy_to(state.anchor), outer=outer)
+
+
+def _like(reader: Reader, like: Tensor, what: str, in_place: bool) -> Floats | Tensor:
     if like.dtype == torch.float32:
+        if in_place:
+            return reader.many_floats(len(like), what)
         value = reader.floats(like.numel(), what)
     else:
         raw = as_tensor(reader.take(like.numel() * like.element_size(), what))
@@ -93,38 +127,51 @@ def _like(reader: Reader, like: Tensor, what: str) -> Tensor:
     return host.to_device(value.reshape(like.shape), like.device)
 
 
-def with_local_steps(worker: Worker, round: Round | None) -> ExchangeState:
-    """Returns a worker's exchange state, with the steps of a round that it missed in the residual.
-
-    Args:
-        worker: is behind, or new.
-        round: its round, whose local steps nobody has received; None if it has none.
-    """
-    held, settings = worker.state.exchange_state, worker.settings
-    if round is None:
-        return held
-    held, entry = fold(settings.exchange, round.learned(), held)
-    round.local_steps = 0
-    if settings.ledger is not None:
-        settings.ledger.book(entry)
-    return held
-
-
 def catch_up(
-    worker: Worker, round: Round | None, received: StateTransfer, number: int, held: ExchangeState
+    worker: Worker,
+    round: Round | None,
+    received: ReceivedState,
+    number: int,
+    settle: Callable[[Tensor | None], None] | None = None,
 ) -> CommCoroutine[None]:
-    """Gives a worker the group's state, in place of its own round's result if it has a round.
+    """Gives a worker the group's state; the local steps of its round go into its residual.
 
     Args:
-        worker: is behind, or new.
-        round: its round, or None.
+        worker: the worker that is behind, or new.
+        round: its round, whose local steps nobody has received; None if it has none.
         received: the group's state.
         number: the rounds that this state has done.
-        held: the worker's own exchange state from now on; see `with_local_steps`.
+        settle: gets the residual with these local steps, float32, and may change it in place.
     """
-    taker = round or worker
-    taker.restore(RoundState(received.anchor, held, received.outer, number), received.buffers)
-    yield from taker.broadcast_in_site()
+    ledger, kept = worker.settings.ledger, worker.state.exchange_state.get("residual")
+    # A program that catches Ctrl-C and saves must not find its local steps in the residual, too.
+    with uninterrupted(), worker.lock:
+        residual = None if kept is None else kept.float()
+        if round is not None:
+            _keep_local_steps(worker, round, residual)
+        if settle is not None:
+            settle(residual)
+        if kept is not None and residual is not None and residual is not kept:
+            kept.copy_(rounded(residual, worker.key(number).of_part(RESIDUAL_PART + 1)))
+            if ledger is not None:
+                ledger.forget(residual - kept)
+        state = replace(worker.state, round=number)
+        if round is None:
+            worker.restore(received.into(state), received.buffers)
+        else:
+            round.restore(partial(received.into, state), received.buffers)
+    yield from (round or worker).broadcast_in_site()
+
+
+def _keep_local_steps(worker: Worker, round: Round, residual: Tensor | None) -> None:
+    """Adds what a round would have sent to the residual, in place; without one it is lost."""
+    settings, learned = worker.settings, round.learned()
+    if settings.ledger is not None:
+        settings.ledger.book(fold(settings.exchange, learned[:], worker.state.exchange_state)[1])
+    if residual is not None:
+        feedback = getattr(settings.exchange, "feedback", Feedback())
+        feedback.unsent(learned, {"residual": residual}).keep_unsent()
+    round.local_steps = 0
 
 
 def resumed(worker: Worker, saved: RoundState, sent_since: bool, name: str) -> RoundState:

@@ -5,13 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from torch import Tensor
-
-from thinwire.base.flat import Vector
-from thinwire.base.host import float_
 from thinwire.errors import ConfigError
-from thinwire.exchange import Exchange, ExchangeState, RoundContext
-from thinwire.exchange.base import RoundCoroutine
 from thinwire.replica.site import all_in_site
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
@@ -62,25 +56,3 @@ def _left_in_site(worker: Worker, left: int) -> CommCoroutine[int]:
     """Returns how many local steps are left, as the first rank of this site sees it."""
     infos = yield from all_in_site({"left": left}, worker.site, worker.at_site)
     return int(infos[0]["left"])
-
-
-class Weighted:
-    """Another exchange's rounds, in which this worker's update is multiplied by a number.
-
-    Args:
-        exchange: the other exchange.
-        weight: that number; see `Timed`.
-    """
-
-    def __init__(self, exchange: Exchange, weight: float) -> None:
-        self._exchange, self._weight = exchange, float_(weight)
-        self.state_field = exchange.state_field
-
-    def round(
-        self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
-    ) -> RoundCoroutine:
-        """Runs the round."""
-        return (yield from self._exchange.round(anchor, delta[:] * self._weight, state, ctx))
-
-    def mean_of_params(self, *_: object) -> None:
-        """Returns None: the update is not the plain difference."""

@@ -23,35 +23,30 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import cast
 
 import torch
 from torch import Tensor
 
-from thinwire import kernels
 from thinwire.algorithm import in_place
 from thinwire.algorithm.fragments import Fragment
-from thinwire.algorithm.ledger import Entry, Watched
+from thinwire.algorithm.ledger import Entry, recorded
 from thinwire.algorithm.nonfinite import apply_policy, reset_nonfinite_state
-from thinwire.algorithm.one_round import RoundState, one_round
+from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
 from thinwire.algorithm.stats import HeldBack, RoundReport
-from thinwire.base import flat, host
-from thinwire.base.flat import ALL
+from thinwire.base import flat
+from thinwire.base.flat import ALL, Difference
 from thinwire.base.schedules import Timed
-from thinwire.compress.pending import RESIDUAL_PART, rounded
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
 from thinwire.exchange.base import ExcludingRanks
 from thinwire.exchange.beside import largest_of, note_beside
 from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
-from thinwire.outer import Outer
 from thinwire.replica.membership import Place
 from thinwire.replica.shared_link import added, of_machine
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
 from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
-from thinwire.runtime.clock import Weighted
 from thinwire.runtime.consistency import follow_changes
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
@@ -65,30 +60,31 @@ class PendingRound:
     """A finished round that is not committed yet, and can still be dropped.
 
     Args:
-        state: the state of the part that the round moved, after it.
+        began: the state of the part that the round moves, before the round.
+        exchanged: what the round has received. None if it is skipped: a value was not finite, so
+            no worker's update is applied.
         shared: (b,) float32, the agreed values of the model's shared buffers; None if the ranks
             could not agree on them.
         cleared: whether the residual was cleared before the round.
-        apply: if the round runs in place, overwrites the vectors of `state`, which are still those
-            before the round, and unless it is late the parameters.
         entry: what the round adds to the ledger, if there is one.
-        skipped: whether a value was not finite, so that no worker's update was applied.
-        dropped: the ranks whose updates were left out, because they held such a value.
+        dropped: the ranks whose updates were left out, because they were not finite.
         held: the workers whose updates were scaled down; see `RoundReport`.
-        before: the counters when the round began.
         noted: the largest of the numbers in the notes of this rank and its counterparts.
     """
 
-    state: RoundState
+    began: RoundState
+    exchanged: Exchanged | None = None
     shared: Tensor | None = None
     cleared: bool = False
-    apply: Callable[[], None] | None = None
     entry: Entry | None = None
-    skipped: bool = False
     dropped: tuple[int, ...] = ()
     held: HeldBack = ()
-    before: tuple[int, ...] = ()
     noted: list[int] | None = None
+
+    @property
+    def skipped(self) -> bool:
+        """Whether no worker's update is applied."""
+        return self.exchanged is None
 
 
 @dataclass(eq=False)
@@ -108,6 +104,7 @@ class Round:
     Attributes:
         params: of a late round: copies of the parameters that it reads; at its end, its result.
         whole: of a late round: the result for each of `tensors`, without the local steps since.
+        earlier: the late rounds that were still on their way when it began.
         taken: local steps since it began.
         came_after: the value of `taken` when the round ended.
         next_late: how late the next round may be, as all ranks have agreed.
@@ -128,6 +125,7 @@ class Round:
     shared: Tensor | None = None
     params: list[Tensor] = field(default_factory=list)
     whole: list[Tensor] = field(default_factory=list)
+    earlier: list[Round] = field(default_factory=list)
     taken: int = 0
     came_after: int = 0
     next_late: int = 0
@@ -136,6 +134,7 @@ class Round:
     noted: list[int] | None = None
     report: RoundReport | None = None
     work: Work[RoundReport | None] = field(init=False)
+    _views_anchor: bool = field(default=False, init=False)
 
     @staticmethod
     def of(worker: Worker, number: int, local_steps: int, late: int, called: bool) -> Round:
@@ -217,58 +216,50 @@ class Round:
         """Returns the round's context: this worker's rank and key, and the agreed settings."""
         return self.worker.ctx(self.part, self.called, self.place)
 
-    def state(self) -> RoundState:
-        """Returns the worker's state of the part that the round moves."""
-        return widened(self.part.of(self.worker.state))
-
     def copies(self) -> Named:
         """Returns its parameters of which each rank of this site holds a copy."""
         now = self.begun or [local(p) for _, p in self.trained]
         pairs = zip(self.trained, now, strict=False)
         return [(name, held) for (name, p), held in pairs if not is_sharded(p)]
 
-    def delta(self) -> Tensor:
-        """Returns the pseudo-gradient of the part that it moves, as it counts, float32."""
-        delta = flat.difference(self.part.of(self.worker.state).anchor, self.read)
-        return delta if self.weight == 1 else delta * self.weight
-
-    def learned(self) -> Tensor:
-        """Returns what local steps had changed in all parameters when it began, (d,) float32."""
-        late = self.is_late
-        moved = flat.difference(self.worker.anchor, self.params) if late else self.worker.learned()
-        return moved if self.weight == 1 else moved * self.weight
-
-    def whole_of(self, part: Tensor) -> Tensor:
-        """Returns a vector over the part that it moves as one over all parameters, 0 elsewhere."""
-        whole = host.zeros(self.worker.spans.d, part.device)
-        whole[self.part.entries] = part
-        return whole
+    def learned(self) -> Difference:
+        """Returns what local steps had changed in all parameters when the round began."""
+        params = self.params if self.is_late else self.worker.params
+        return Difference(self.worker.anchor, params, self.weight)
 
     # Its communication, which may run in another thread than the local steps.
 
     def attempt(
         self,
         place: Place | None = None,
-        outer: Outer | None = None,
         exchange: Exchange | None = None,
         confirm: Callable[[PendingRound], CommCoroutine[PendingRound]] | None = None,
+        share: float = 1.0,
     ) -> CommCoroutine[RoundReport]:
         """Exchanges updates, commits the result to the worker's state, and returns the report.
 
         Args:
             place: this worker's place among those that take part; None for its usual one.
-            outer: used in place of the agreed outer step.
             exchange: used in place of the agreed exchange.
             confirm: runs between exchange and commit, and returns what to commit. If it raises an
                 error, the worker stays as it was.
+            share: a factor on the direction that the outer step gets.
+
+        Raises:
+            ConfigError: programs have changed their models since the last round, and differently.
         """
         self.place = place
-        pending = yield from self._run(outer, exchange)
+        before, exchange = self.worker.stats.counters(), exchange or self.worker.settings.exchange
+        pending = yield from self._exchange_or_skip(exchange)
+        if pending is None:
+            # All ranks have first taken over what the program has changed in the model.
+            pending = yield from self._exchange_or_skip(exchange)
+        assert pending is not None
         if confirm is not None:
             pending = yield from confirm(pending)
         # A program that catches Ctrl-C and saves must not find half of a round applied.
         with in_place.uninterrupted(), self.worker.lock:
-            report = self._commit(pending)
+            report = self._commit(pending, share, before)
         yield from self.broadcast_in_site()
         self.report = yield from self._of_site(report)
         if pending.noted is not None:
@@ -277,34 +268,7 @@ class Round:
             self.noted = largest_of([info["noted"] for info in infos])
         return self.report
 
-    def _run(self, outer: Outer | None, exchange: Exchange | None) -> CommCoroutine[PendingRound]:
-        """Runs the round and returns its result, not yet committed.
-
-        Raises:
-            ConfigError: programs have changed their models since the last round, and differently.
-        """
-        worker, before = self.worker, self.worker.stats.counters()
-        outer, exchange = outer or worker.settings.outer, exchange or worker.settings.exchange
-        pending = yield from self._exchange_or_skip(outer, exchange)
-        if pending is None:
-            # All ranks have first taken over what the program has changed in the model.
-            pending = yield from self._exchange_or_skip(outer, exchange)
-        assert pending is not None
-        entry, exchange_state = pending.entry, pending.state.exchange_state
-        halved = worker.settings.residual != "float32" and "residual" in exchange_state
-        if halved and pending.apply is None:
-            residual = exchange_state["residual"]
-            kept = rounded(residual, self.ctx().key.of_part(RESIDUAL_PART))
-            exchange_state = {**exchange_state, "residual": kept}
-            entry = entry and entry.with_forgotten(residual - kept)
-        if worker.settings.state_in_parts:
-            entry = entry and entry.at(self.part.entries, worker.spans.d)
-        state = replace(pending.state, exchange_state=exchange_state)
-        return replace(pending, state=state, entry=entry, before=before)
-
-    def _exchange_or_skip(
-        self, outer: Outer, exchange: Exchange
-    ) -> CommCoroutine[PendingRound | None]:
+    def _exchange_or_skip(self, exchange: Exchange) -> CommCoroutine[PendingRound | None]:
         """Runs the round; if a value is not finite, does what `Watch` is set to do.
 
         Returns:
@@ -312,15 +276,11 @@ class Round:
         """
         worker, settings = self.worker, self.worker.settings
         began, cleared = self._cleared_at_drop()
-        books = Watched(exchange) if settings.ledger is not None else None
-        exchange = cast(Exchange, books or exchange)
-        if self.weight != 1:
-            exchange = cast(Exchange, Weighted(exchange, self.weight))
         shared = unsent = None
         statistics = self.statistics
         try:
             shared = yield from worker.fail_together(self._share_buffers())
-            pending = yield from worker.fail_together(self._exchange(began, exchange, outer))
+            pending = yield from worker.fail_together(self._exchange(began, exchange))
             if statistics is not None and pending.shared is not None:
                 shared = yield from statistics.in_site(pending.shared, worker.at_site)
             worker.count_round(refused=False)
@@ -328,26 +288,24 @@ class Round:
             yield from follow_changes(worker)
             return None
         except NonFiniteError as error:
-            unsent = None if books is None else self.delta()
-            pending = yield from self._without_nonfinite(
-                error, widened(began), exchange, shared is not None
-            )
+            unsent = None if settings.ledger is None else self._delta(began)[:]
+            pending = yield from self._without_nonfinite(error, began, exchange, shared is not None)
             if statistics is not None and not pending.skipped:
                 own = None if self.ctx().rank in pending.dropped else self.shared
                 shared = yield from statistics.alone(own, self.ctx(), worker.at_site)
-        if books is not None:
-            entry = Entry.nothing(len(began.anchor)) if pending.skipped else books.entry
+        if settings.ledger is not None:
+            entry = pending.entry or Entry.nothing(len(began.anchor))
             if unsent is not None and (pending.skipped or self.ctx().rank in pending.dropped):
                 entry = entry.with_unsent(unsent)
-            entry = entry.after_reset(self.state().exchange_state if cleared else {})
+            entry = entry.after_reset(self.part.of(worker.state).exchange_state if cleared else {})
+            if settings.state_in_parts:
+                entry = entry.at(self.part.entries, worker.spans.d)
             pending = replace(pending, entry=entry)
         held = () if pending.skipped else worker.stats.held_back()
         return replace(pending, shared=shared, cleared=cleared, held=held)
 
-    def _exchange(
-        self, began: RoundState, exchange: Exchange, outer: Outer
-    ) -> CommCoroutine[PendingRound]:
-        worker, ctx, updates = self.worker, self.ctx(), self._updates(began, exchange, outer)
+    def _exchange(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
+        worker, ctx, updates = self.worker, self.ctx(), self._updates(began, exchange)
         if self.note is not None:
             updates = self._with_note(updates, self.note)
         if (statistics := self.statistics) is None:
@@ -369,17 +327,21 @@ class Round:
         pending, noted = yield from note_beside(updates, note, self.ctx())
         return replace(pending, noted=noted)
 
-    def _updates(
-        self, began: RoundState, exchange: Exchange, outer: Outer
-    ) -> CommCoroutine[PendingRound]:
-        worker, ctx, params = self.worker, self.ctx(), self.read
-        if worker.change is not None:
+    def _delta(self, began: RoundState) -> Difference:
+        return Difference(began.anchor, self.read, self.weight)
+
+    def _updates(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
+        settings, ctx = self.worker.settings, self.ctx()
+        if self.worker.change is None:
+            delta = self._delta(began)
+        else:
             # The program may train other tensors now, so this rank sends no update of them.
-            ctx, params = replace(ctx, changed=True), [began.anchor]
-        if _may_overwrite(worker) and in_place.fits(exchange, outer):
-            apply = yield from in_place.receive(began, params, exchange, outer, ctx, self.is_late)
-            return PendingRound(replace(began, round=began.round + 1), apply=apply)
-        return PendingRound((yield from one_round(widened(began), params, exchange, outer, ctx)))
+            ctx, delta = replace(ctx, changed=True), Difference(began.anchor, [began.anchor])
+        given = began, delta, exchange, settings.outer, ctx
+        if settings.ledger is None:
+            return PendingRound(began, (yield from exchange_updates(*given)))
+        exchanged, entry = yield from recorded(*given)
+        return PendingRound(began, exchanged, entry=entry)
 
     def _without_nonfinite(
         self, error: NonFiniteError, began: RoundState, exchange: Exchange, can_exclude: bool
@@ -393,14 +355,13 @@ class Round:
         if excluded:
             if ctx.rank in excluded:
                 self._write(began.anchor)
-            rest = ExcludingRanks(exchange, excluded)
-            without = one_round(began, self.read, rest, settings.outer, ctx)
+            without = self._updates(began, ExcludingRanks(exchange, excluded))
             try:
-                return PendingRound((yield from worker.fail_together(without)), dropped=excluded)
+                return replace((yield from worker.fail_together(without)), dropped=excluded)
             except NonFiniteError as again:
                 if worker.site.rank == 0:
                     LOG.warning("rank %d: %s. The round is skipped", ctx.rank, again)
-        return PendingRound(replace(began, round=began.round + 1), skipped=True)
+        return PendingRound(began)
 
     def _reset_inner(self) -> int:
         # While local steps continue, `apply` does this once the round is applied.
@@ -425,21 +386,21 @@ class Round:
 
     # Its result.
 
-    def _commit(self, pending: PendingRound) -> RoundReport:
+    def _commit(self, pending: PendingRound, share: float, counted: tuple[int, ...]) -> RoundReport:
         """Stores the round's result in the worker's state, and returns the round's report.
 
         Local steps that have waited find it in the model; those that have not, after `apply`.
         """
         worker, before = self.worker, self.worker.state
-        if pending.apply is None:
-            self._write(pending.state.anchor)
+        self._before_overwriting()
+        if pending.exchanged is None:
+            after = replace(pending.began, round=pending.began.round + 1)
         else:
-            pending.apply()
-            if self.is_late:
-                # A copy: the next round may overwrite the anchor before this one is in the model.
-                self._write(pending.state.anchor.clone())
-            else:
-                worker.tracked.written()
+            after = pending.exchanged.apply(share, to_params=not self.is_late)
+        if self.is_late or pending.skipped or worker.change is not None:
+            self._write(after.anchor)
+        else:
+            worker.tracked.written()
         if pending.shared is not None and self.shares_buffers:
             if self.is_late:
                 worker.shared.keep(pending.shared)
@@ -449,15 +410,13 @@ class Round:
                 statistics.sent()
         if pending.cleared:
             before = with_residual(before, torch.zeros_like(before.exchange_state["residual"]))
-        # The state may still be sent to a worker that catches up, or be undone: so it needs a copy.
-        overwrite = not worker.members.catches_up
-        worker.store(self.part.into(before, pending.state, overwrite), self.lr)
+        worker.store(self.part.into(before, after), self.lr)
         if worker.settings.ledger is not None and pending.entry is not None:
             worker.settings.ledger.book(pending.entry)
         # The group may go on with rounds that have no further steps of this worker.
         local_steps, self.local_steps = self.local_steps, 0
         uplink, sent, received, lost, repairs, mended = (
-            b - a for a, b in zip(pending.before, worker.stats.counters(), strict=True)
+            b - a for a, b in zip(counted, worker.stats.counters(), strict=True)
         )
         return RoundReport(
             before.round, local_steps, uplink, sent, received, pending.cleared, lost,
@@ -468,19 +427,34 @@ class Round:
         """Writes the anchor of its part into the parameters, or where a late round keeps them."""
         if self.is_late:
             moved = self.part.tensors if self.worker.members.catches_up else ALL
-            self.params[moved] = flat.pieces(anchor, self.read)
+            # Views: a copy is made only if another round overwrites the anchor before `apply`.
+            self.params[moved], self._views_anchor = flat.pieces(anchor, self.read), True
         else:
             flat.write(anchor, self.read)
             self.worker.tracked.written()
 
-    def restore(self, state: RoundState, buffers: Tensor) -> None:
-        """Takes the state of a worker that is ahead as this round's result."""
+    def _before_overwriting(self) -> None:
+        """Copies the results of earlier rounds that still wait in the anchor to be applied."""
+        for other in self.earlier:
+            if other._views_anchor and (other.part is self.part or self.worker.members.catches_up):
+                pairs = zip(other.whole, other.begun, strict=True)
+                other.whole = [came if came is begun else came.clone() for came, begun in pairs]
+                other.params, other._views_anchor = [], False
+
+    def restore(self, read: Callable[[], RoundState], buffers: Tensor) -> None:
+        """Takes the state of a worker that is ahead as this round's result.
+
+        Args:
+            read: returns that state; it may use the memory of this worker's own.
+            buffers: (b,) float32, the model's shared buffers.
+        """
+        self._before_overwriting()
         if not self.is_late:
-            self.worker.restore(state, buffers)
+            self.worker.restore(read(), buffers)
             return
         # Local steps continue; they are added to this state when the round is applied.
-        self.params = flat.pieces(state.anchor, self.params)
-        self.worker.store(state)
+        self.worker.store(state := read())
+        self.params, self._views_anchor = flat.pieces(state.anchor, self.params), True
         self.worker.shared.keep(buffers)
 
     def broadcast_in_site(self) -> CommCoroutine[None]:
@@ -530,24 +504,18 @@ class Round:
         mend = report is not None and (report.skipped or bool(report.dropped))
         if mend:
             reset_nonfinite_state(worker.inner)
-        for (_, p), came, begun in zip(self.tensors, self.whole, self.begun, strict=True):
-            if came is not begun:
-                flat.carry(local(p), came, begun, mend)
+        # Under the lock, since a later round in the other thread may be about to overwrite `whole`.
+        with in_place.uninterrupted(), worker.lock:
+            for (_, p), came, begun in zip(self.tensors, self.whole, self.begun, strict=True):
+                if came is not begun:
+                    flat.carry(local(p), came, begun, mend)
+            self._views_anchor = False
         worker.tracked.written()
-
-
-def _may_overwrite(worker: Worker) -> bool:
-    """Returns whether nobody needs the state and the parameters as they were before a round."""
-    kept = worker.settings.ledger or worker.members.catches_up
-    return not kept and worker.change is None and kernels.active(worker.device).name != "reference"
+        # Later rounds still refer to this one, and must not keep its copies alive.
+        self.begun[:] = [copy.new_empty(0) for copy in self.begun]
+        self.params, self.whole, self.earlier = [], [], []
 
 
 def with_residual(state: RoundState, residual: Tensor) -> RoundState:
     """Returns a state with this residual in place of its own."""
     return replace(state, exchange_state={**state.exchange_state, "residual": residual})
-
-
-def widened(state: RoundState) -> RoundState:
-    """Returns a state with its residual as float32, as a round that is not in place needs it."""
-    residual = state.exchange_state.get("residual")
-    return state if residual is None else with_residual(state, residual.float())

@@ -347,6 +347,7 @@ class RoundRunner:
         self._position.reach(self.run_rounds, self.worker)
         self._position.count(self.local, called)
         self.local = 0
+        round.earlier = list(self._on_way)
         self._on_way.append(round)
         for call in filter(None, (*self.on_begin, self.before_round)):
             call()

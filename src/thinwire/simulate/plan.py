@@ -24,7 +24,6 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
 
-from thinwire.algorithm import in_place
 from thinwire.base import host
 from thinwire.base.arguments import whole
 from thinwire.base.busiest import ddp_link, ring_bytes
@@ -435,7 +434,7 @@ def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
     held = max(sum(t.numel() // spans.d for t in (*s.values(), *outer.values())) for s in states)
     kept, vectors = 4 * d * (1 + held), 4 * d * VECTORS_OF_A_ROUND
     frame = max(_bytes_an_entry(C.in_round(round)) for round in C.changes)
-    if not in_place.fits(exchange, preset["outer"]):
+    if not (exchange.in_place and preset["outer"].by_pieces):
         return kept, vectors + round(received * frame / _bytes_an_entry(C.settled))
     places = ROOM if C.sends_index else 0.0
     frames = _frames_held(exchange, C, N, frame, feedback="residual" in states[0])

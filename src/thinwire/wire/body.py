@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from thinwire import kernels
-from thinwire.base import host
+from thinwire.base import flat, host
 from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
 from thinwire.base.rng import Key
@@ -46,6 +46,29 @@ def reader_of(body: Bytes, where: str, device: torch.device) -> Reader:
         reader: Reader = _device().DeviceReader(body, where, device)
         return reader
     return Reader(body, where)
+
+
+@dataclass(frozen=True, eq=False)
+class Floats:
+    """Float32 values in a frame, read slice by slice.
+
+    Torch needs bytes that are aligned and writable, so a whole tensor of them would be a copy.
+    """
+
+    data: memoryview
+
+    def __len__(self) -> int:
+        return len(self.data) // VALUE
+
+    def __getitem__(self, at: slice) -> Tensor:
+        low, high, _ = at.indices(len(self))
+        return as_tensor(self.data[VALUE * low : VALUE * high], VALUE).view(torch.float32)
+
+    def copy_to(self, vector: Tensor) -> Tensor:
+        """Overwrites a vector of the same length, on any device, and returns it."""
+        for at in flat.cuts(len(self)):
+            vector[at] = host.to_device(self[at], vector.device)
+        return vector
 
 
 class Reader:
@@ -89,6 +112,13 @@ class Reader:
         values = as_tensor(self.take(4 * n, what), VALUE).view(torch.float32)
         if kernels.active().first_nonfinite(values, host.ints([0, n])) >= 0:
             self.fail(f"{what} holds a NaN or an infinity")
+        return values
+
+    def many_floats(self, n: int, what: str) -> Floats:
+        """Does the same as `floats` for values of a model's size, which stay in their frame."""
+        values = Floats(self.take(4 * n, what))
+        for at in flat.cuts(n):
+            Reader(values.data[4 * at.start :], self.where).floats(at.stop - at.start, what)
         return values
 
     def values(self, n: int, what: str) -> Tensor:
@@ -328,18 +358,6 @@ def pack_sparse(index: Tensor, values: Tensor, d: int) -> bytes:
     return len(index).to_bytes(6, "little") + as_bytes(section) + as_bytes(values)
 
 
-def unpack_sparse(reader: Reader, d: int, device: torch.device = host.CPU) -> Tensor:
-    """Returns the vector that `pack_sparse` wrote, (d,) float32 on that device.
-
-    Raises:
-        FrameError: the bytes are not such a body.
-    """
-    index, values = unpack_entries(reader, d)
-    vector = host.zeros(d, device)
-    vector[host.to_device(index, device)] = host.to_device(values, device)
-    return vector
-
-
 def unpack_entries(reader: Reader, d: int) -> tuple[Tensor, Tensor]:
     """Returns the entries that `pack_sparse` wrote: (n,) int64 ascending, (n,) float32.
 
@@ -355,16 +373,13 @@ def unpack_entries(reader: Reader, d: int) -> tuple[Tensor, Tensor]:
     return index, reader.floats(n, "values")
 
 
-def once(
-    reader: Reader, asked: object, read: Callable[[], T], copy: Callable[[T], T] = lambda x: x
-) -> T:
+def once(reader: Reader, asked: object, read: Callable[[], T]) -> T:
     """Returns what `read` reads next; within `decoded_once` it reads the same bytes only once.
 
     Args:
         reader: is moved past these bytes.
         asked: all that the result depends on besides the bytes.
         read: reads it from the reader.
-        copy: copies the result for a further worker, if workers write to it.
     """
     known = _known.get()
     if known is None:
@@ -373,9 +388,10 @@ def once(
     found = known.get((id(frame), left))
     if found is not None and found.asked == asked:
         reader.take(found.used, "body")
-        return copy(found.value)
+        kept: T = found.value
+        return kept
     value = read()
-    known[id(frame), left] = _Known(frame, asked, copy(value), left - len(reader))
+    known[id(frame), left] = _Known(frame, asked, value, left - len(reader))
     if len(known) > _MOST_KNOWN:
         known.popitem(last=False)
     return value

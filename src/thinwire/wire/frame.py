@@ -105,7 +105,7 @@ def seal(kind: Kind, address: Address, *body: Bytes) -> bytes:
         >>> len(seal(Kind.ALARM, Address(run=1, round=2, rank=3), b"body")) - HEADER
         4
     """
-    return b"".join((_header(kind, address, body), *body))
+    return b"".join((header(kind, address, body), *body))
 
 
 def seal_pooled(kind: Kind, address: Address, *body: Bytes) -> Bytes:
@@ -115,13 +115,14 @@ def seal_pooled(kind: Kind, address: Address, *body: Bytes) -> Bytes:
         return seal(kind, address, *body)
     # The body starts on a cache line, so that its values can be read in place.
     frame, at = large(n + LINE)[-HEADER % LINE :][:n].data, 0
-    for piece in (_header(kind, address, body), *body):
+    for piece in (header(kind, address, body), *body):
         frame[at : at + len(piece)] = piece
         at += len(piece)
     return frame
 
 
-def _header(kind: Kind, address: Address, body: tuple[Bytes, ...]) -> bytes:
+def header(kind: Kind, address: Address, body: tuple[Bytes, ...]) -> bytes:
+    """Returns the 26 bytes that stand before a body, which is given in pieces."""
     a, n = address, sum(len(piece) for piece in body)
     head = checked_head(kind, a.run, a.round, a.rank, a.part, n)
     checksum = crc32(head)

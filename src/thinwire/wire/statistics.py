@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TypeVar
 
 from torch import Tensor
 
@@ -11,6 +12,7 @@ from thinwire.errors import FrameError
 from thinwire.wire.body import Reader, as_bytes
 from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, length, seal, unseal
 
+B = TypeVar("B", bytes, memoryview)
 Layers = dict[int, Tensor]
 """By a layer's number: its statistics, one after another, as float32 on the host."""
 
@@ -63,7 +65,7 @@ def unseal_layers(frame: Bytes, sizes: Sequence[int], run: int, round: int, rank
     return unpack_layers(Reader(body, f"statistics from rank {rank}, round {round}"), sizes)
 
 
-def split_statistics(data: bytes) -> tuple[bytes, bytes]:
+def split_statistics(data: B) -> tuple[B, B]:
     """Returns the first frame in these bytes, and the frame of statistics behind it, if any.
 
     If they do not start with a whole frame, all of them are returned as the first; `unseal` then
@@ -77,8 +79,8 @@ def split_statistics(data: bytes) -> tuple[bytes, bytes]:
     try:
         end = length(data)
     except FrameError:
-        return data, b""
-    return (data[:end], data[end:]) if end + HEADER <= len(data) else (data, b"")
+        return data, data[:0]
+    return (data[:end], data[end:]) if end + HEADER <= len(data) else (data, data[:0])
 
 
 def _mask_bytes(sizes: Sequence[int]) -> int:

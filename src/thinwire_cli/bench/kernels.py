@@ -15,11 +15,12 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
-from thinwire.base.flat import Spans
+from thinwire.base.flat import Difference, Spans
 from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Codes, TopK
+from thinwire.compress.pending import Pending
 from thinwire.exchange import RoundContext
-from thinwire.exchange.base import encode_pending
+from thinwire.exchange.updates import Codec
 from thinwire.kernels import PendingUpdate
 from thinwire.kernels.cpu.support import ALONE
 
@@ -311,7 +312,6 @@ def _selections(u: Tensor, spans: Spans) -> Iterator[Case]:
 
 def _steps(u: Tensor, spans: Spans, seed: int) -> Iterator[Case]:
     C = TopK(density=0.01) >> QSGD(bits=4)
-    table = kernels.active()
     noise = torch.randn(spans.d, generator=torch.Generator().manual_seed(seed + 1))
     anchor = host.empty(spans.d).copy_(noise)
     params = tuple(torch.split(noise - u, list(spans.sizes)))
@@ -319,12 +319,11 @@ def _steps(u: Tensor, spans: Spans, seed: int) -> Iterator[Case]:
     mine, peers = host.zeros(spans.d), torch.zeros_like(u)
 
     def step() -> int:
-        pending = PendingUpdate(anchor, params, mine)
-        message = encode_pending(pending, ctx)
-        assert message.payload is not None
-        assert message.payload.index is not None
-        table.update_residual(pending, message.payload.index, C.values(message.payload))
-        return len(message.frame)
+        pending = Pending(Difference(anchor, params), mine)
+        frame, update = Codec(ctx, 1, sliced=False).message(pending)
+        assert update is not None
+        pending.keep_unsent(next(update.entries([0, spans.d])))
+        return len(frame)
 
     counts = C.layout(spans).counts
     first = C.payload_of(C.keep(PendingUpdate(anchor, params), ctx.key, spans))

@@ -11,6 +11,7 @@ import hashlib
 import json
 from collections import deque
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -156,12 +157,10 @@ class ReplayedWorker:
     def __init__(self, scenario: Scenario, rank: int, data: str, folder: Path) -> None:
         self.model = network(scenario.seed)
         self.worker = optimizer_of(scenario, self.model, Seat(rank, N))
-        self.worker.runner.before_round = self._before
         self.digits = Digits(data, rank, N, scenario.seed)
         self.all_steps = deque(_all_steps(folder, rank))
         self._kept = folder / f"kept-{rank}-{{}}.pt"
         self._life = -1
-        self._pending: Tensor | None = None
 
     def begin(self, past: list[RoundState], decided: TermId) -> LocalSteps:
         """Runs the worker up to the local steps whose update that attempt used, and returns them.
@@ -179,39 +178,22 @@ class ReplayedWorker:
             else:
                 exchange_state = self.worker.worker.capture()[0].exchange_state
             self.worker.worker.restore(
-                replace(past[steps.round], exchange_state=exchange_state), torch.empty(0)
+                replace(deepcopy(past[steps.round]), exchange_state=exchange_state), torch.empty(0)
             )
             if steps.round == len(past) - 1 and decided in steps.attempts:
                 return steps
             if steps.notified:
                 self._keep_pending(steps)
 
-    def end(self, steps: LocalSteps) -> None:
-        """Sets the residual to what was not sent, if others have used this worker's update."""
-        state, buffers = self.worker.worker.capture()
-        assert self._pending is not None
-        if steps.notified:
-            # Subtracted in the same order as in the scenario, since the last bit depends on it.
-            left = self._pending - (self._pending - state.exchange_state["residual"])
-            self.worker.worker.restore(
-                replace(state, exchange_state={**state.exchange_state, "residual": left}), buffers
-            )
-
     def _keep_pending(self, steps: LocalSteps) -> None:
         for step in range(steps.step, steps.step + H):
             backward(self.model, self.worker, self.digits, step)
             self.worker.inner.step()
-        self._before()
-        state, buffers = self.worker.worker.capture()
-        assert self._pending is not None
-        exchange_state = {**state.exchange_state, "residual": self._pending}
-        self.worker.worker.restore(replace(state, exchange_state=exchange_state), buffers)
-
-    def _before(self) -> None:
-        state, _ = self.worker.worker.capture()
-        delta = self.worker.delta(state.anchor)
-        exchange_state, _ = fold(self.worker.exchange, delta, state.exchange_state)
-        self._pending = exchange_state["residual"]
+        worker = self.worker.worker
+        exchange_state, _ = fold(
+            self.worker.exchange, worker.learned(), worker.state.exchange_state
+        )
+        worker.restore(replace(worker.state, exchange_state=exchange_state), worker.shared.agreed)
 
 
 def replayed(
@@ -241,8 +223,6 @@ def replayed(
                 backward(who.model, who.worker, who.digits, steps.step + step)
             optimizers = [who.worker for who in there]
             Network([w.steps() for w in optimizers], [w.stats for w in optimizers]).run()
-        for who, steps in zip(there, all_steps, strict=True):
-            who.end(steps)
         past.append(there[0].worker.worker.capture()[0])
     return outcome([past[-1].anchor] * left, workers[0].digits)
 

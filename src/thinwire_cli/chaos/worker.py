@@ -27,7 +27,7 @@ from thinwire.elastic.meet import ElasticOp, ElasticResult, QuorumRequest
 from thinwire.errors import PeerLost, SnapshotError
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.worker import Worker
-from thinwire.runtime.catch_up import StateTransfer
+from thinwire.runtime.catch_up import ReceivedState
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.snapshots import Snapshots
 from thinwire.transport import CommCoroutine, DistributedTransport
@@ -252,7 +252,7 @@ class RecordedQuorum(Quorum):
             file.write(json.dumps([what, *facts]) + "\n")
 
     def adopt(
-        self, worker: Worker, record: StateTransfer, round: Round | None
+        self, worker: Worker, record: ReceivedState, round: Round | None
     ) -> CommCoroutine[None]:
         """Takes the group's state, and notes that."""
         yield from super().adopt(worker, record, round)
@@ -265,16 +265,16 @@ class RecordedQuorum(Quorum):
             self.faults.message()
         return super().answer(ask, worker, observer)
 
-    def attempt(self, round: Round, delta: Tensor, tried: PendingRound) -> Attempt:
+    def attempt(self, round: Round, tried: PendingRound) -> Attempt:
         """Saves the ledger as it is now, and as it will be if this or an earlier attempt counts.
 
         The others commit a round only after this worker has confirmed it, so the file covers
         whatever they commit.
         """
-        attempt, worker = super().attempt(round, delta, tried), round.worker
+        attempt, worker = super().attempt(round, tried), round.worker
         assert worker.settings.ledger is not None
         exchange_state, _ = fold(
-            worker.settings.exchange, delta, worker.capture()[0].exchange_state
+            worker.settings.exchange, worker.learned(), worker.state.exchange_state
         )
         tries = []
         earlier = (t for t in self.standing.attempts if t.round == attempt.round)
@@ -284,7 +284,8 @@ class RecordedQuorum(Quorum):
             books = Ledger()
             books.load_state_dict(worker.settings.ledger.state_dict())
             books.book(t.entry)
-            left = {"residual": exchange_state["residual"] - t.sent}
+            left = {"residual": exchange_state["residual"].clone()}
+            t.sent.subtract_from(left["residual"])
             tries.append((t.round, t.generation, books.closed(worker.settings.exchange, left, 1)))
         _save({"books": worker.books(), "tries": tries}, self.file)
         self.note("said", *attempt.generation)
