@@ -10,6 +10,7 @@ random change of all weights, whose rows differ in size as those of a trained mo
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import math
 import os
@@ -17,8 +18,10 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -50,6 +53,7 @@ METHODS: dict[str, Callable[[], Any]] = {
     "qprsgd_ring": tw.qprsgd_ring,
     "diloco": tw.diloco,
 }
+WAYS = {"process": "process group", "bucket": "bucket", "quorum": "quorum", "hub": "hub"}
 WORKERS = (2, 3, 4, 5, 8, 16, 32, 64)
 
 
@@ -122,17 +126,69 @@ def copy_seconds(params: list[Tensor], into: Tensor) -> float:
     return statistics.median(seconds(lambda: flat.read(params, into)) for _ in range(5))
 
 
+def group_of(way: str, place: str, rank: int, N: int) -> Any:
+    """Returns a worker's `group=`; `place` is a folder, or the address of a server."""
+    if way == "bucket":
+        # A state is stored every 4 rounds, so that the peak includes that.
+        return tw.Bucket(place, rank, N, wait=None, every=4)
+    if way == "quorum":
+        from thinwire.elastic import Quorum
+
+        return Quorum(place, N, f"w{rank}", host="127.0.0.1", deadline=600)
+    if way == "hub":
+        return tw.HubGroup(place, worker=f"w{rank}")
+    dist.init_process_group("gloo", f"file://{place}/store", rank=rank, world_size=N)
+    return None
+
+
+@contextmanager
+def place_of(way: str, size: int, N: int) -> Iterator[str]:
+    """Yields where workers meet, and runs the server that they need meanwhile."""
+    with tempfile.TemporaryDirectory() as folder:
+        if way == "quorum":
+            from thinwire.elastic import Lighthouse
+
+            with Lighthouse(N, 60.0, "127.0.0.1:0") as lighthouse:
+                yield lighthouse.address
+        elif way == "hub":
+            from thinwire.hub.server import HubServer
+            from thinwire.hub.settings import HubSettings
+
+            model = [*Changing(shapes_of(size), 0).model.named_parameters()]
+            hub, loop = HubServer(HubSettings(H=H), model, Path(folder)), asyncio.new_event_loop()
+            port = loop.run_until_complete(hub.start("127.0.0.1:0", None))
+            serving = threading.Thread(target=loop.run_until_complete, args=(hub.serve(2.0),))
+            serving.start()
+            try:
+                yield f"127.0.0.1:{port}"
+            finally:
+                loop.call_soon_threadsafe(hub.stop)
+                serving.join()
+        else:
+            yield folder
+
+
 def one_rank(size: int, method: str) -> dict[str, Any]:
     """Runs the rounds of one process, and returns their times and its peak memory."""
     torch.set_num_threads(1)
-    rank, N = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    dist.init_process_group("gloo", f"file://{os.environ['STORE']}", rank=rank, world_size=N)
+    rank, N, way = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), os.environ["WAY"]
+    group, late = group_of(way, os.environ["PLACE"], rank, N), int(os.environ["LATE"])
     torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1)  # Torch imports more for the first one.
     bare = status("VmRSS")
     cpu.warm()
     fixed, own = status("VmRSS") - bare, Changing(shapes_of(size), rank)
     own.change()
-    rise, optimizer, times = watch_peak(), own.optimizer(method), []
+    rise, optimizer, times = watch_peak(), own.optimizer(method, group=group, late=late), []
+    if group is not None or late:
+        # Only the peak counts here, and the first rounds make it: they send the most entries.
+        for _ in range(FIRST + 1):
+            own.change()
+            for _ in range(H):
+                optimizer.step()
+        optimizer.sync()
+        peak = rise()
+        optimizer.leave()
+        return {"peak": peak / own.d}
     for _ in numbered([optimizer]):
         own.change()
         dist.barrier()
@@ -145,10 +201,10 @@ def one_rank(size: int, method: str) -> dict[str, Any]:
     return {"times": times, "copy": copy, "peak": peak / own.d, "d": own.d, "fixed": fixed}
 
 
-def ranks(N: int, size: int, method: str) -> dict[str, Any]:
+def ranks(N: int, size: int, method: str, way: str = "process", late: int = 0) -> dict[str, Any]:
     """Starts N processes; returns the figures of rank 0, and the highest peak of all."""
-    with tempfile.TemporaryDirectory() as folder:
-        env = {**os.environ, "STORE": str(Path(folder, "store")), "WORLD_SIZE": str(N)}
+    with place_of(way, size, N) as place:
+        env = {**os.environ, "PLACE": place, "WORLD_SIZE": str(N), "WAY": way, "LATE": str(late)}
         command = [sys.executable, __file__, "--sizes", str(size), "--methods", method]
         running = [
             subprocess.Popen(command, env={**env, "RANK": str(rank)}, stdout=subprocess.PIPE)
@@ -163,6 +219,30 @@ def ranks(N: int, size: int, method: str) -> dict[str, Any]:
         raise SystemExit("a rank failed: see above")
     found = [json.loads(text) for text in printed]
     return {**found[0], "peak": max(each["peak"] for each in found)}
+
+
+def groups(given: argparse.Namespace) -> list[str]:
+    """Returns the table of peak memory in each kind of group."""
+    size = 124 if 124 in given.sizes else given.sizes[0]
+    lines = [
+        f"| group | no overlap | `late={H}`: a whole round of overlap |",
+        "|---|---|---|",
+    ]
+    for way in given.ways:
+        lates = (0,) if way == "hub" else (0, H)
+        peaks = [f"{ranks(2, size, 'default', way, late)['peak']:.1f}" for late in lates]
+        peaks += ["refused"] * (way == "hub")
+        lines.append(f"| {WAYS[way]} | {' | '.join(peaks)} |")
+        print(lines[-1], file=sys.stderr)
+    return [
+        "## Peak memory in each group",
+        "",
+        f"Bytes per parameter beyond the model itself: the default, {size} M parameters, the "
+        "higher peak of two workers. A worker that joins a bucket or a hub receives the whole "
+        "model, and one worker of the bucket, a folder, also stores a state.",
+        "",
+        *lines,
+    ]
 
 
 def rounds(given: argparse.Namespace) -> list[str]:
@@ -307,13 +387,14 @@ def losses(given: argparse.Namespace) -> list[str]:
     ]
 
 
-PARTS = {part.__name__: part for part in (rounds, threads, links, losses)}
+PARTS = {part.__name__: part for part in (rounds, groups, threads, links, losses)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--sizes", nargs="+", type=int, choices=SHAPES, default=[12, 124, 500])
+    parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument(
         "--workers", nargs="*", type=int, default=[4, 5, 16],
@@ -327,7 +408,7 @@ def main() -> None:
         "--out", type=Path, default=Path(__file__).with_name("RESULTS-real_size.md")
     )
     given = parser.parse_args()
-    if "STORE" in os.environ:
+    if "PLACE" in os.environ:
         print(json.dumps(one_rank(given.sizes[0], given.methods[0])))
         return
     command = " ".join(["python bench/real_size.py", *sys.argv[1:]])

@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from thinwire.exchange.outcome import Outcome
 from thinwire.transport.network import Network
 
 Tamper = Callable[[int, int, bytes], bytes]
@@ -50,7 +51,7 @@ class Stage(Network):
         self.start()
         self.deliver()
         for who, value in self.results.items():
-            self.ends[who].value = value
+            self.ends[who].value = tuple(value) if isinstance(value, Outcome) else value
 
     def resume(self, who: int, answer: Any) -> None:
         self.noting_errors(super().resume, who, answer)

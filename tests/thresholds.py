@@ -15,7 +15,7 @@ from thinwire.compress import slices
 from thinwire.transport.process_group import Cutting
 
 MEMORY = {
-    "thinwire.compress.pending.CHECKED": 50,
+    "thinwire.base.flat.PIECE": 50,
     "thinwire.compress.slices.LEAST_BYTES": 0,
     "thinwire.compress.slices.LONG": 8,
     "thinwire.exchange.outcome.LEAST_TILE": 40,

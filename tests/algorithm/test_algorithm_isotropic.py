@@ -8,6 +8,7 @@ from torch import nn
 
 import thinwire as tw
 from tests.thresholds import shrunk
+from tests.whole_vectors import use_whole_vectors
 from thinwire.base.flat import Spans
 from thinwire.kernels import polar
 from thinwire.kernels.polar import flatten_spectrum
@@ -136,7 +137,7 @@ def test_rounds_in_place_give_the_bits_of_whole_vectors_on_all_ranks(N, more, mo
     # Tiles of 40 entries, and with five workers the owners' segments, cut every matrix.
     with shrunk(["thinwire.exchange.outcome.LEAST_TILE"]):
         in_place = trained(N, **settings)
-    monkeypatch.setattr("thinwire.algorithm.in_place.fits", lambda *_: False)
+    use_whole_vectors(monkeypatch)
     assert in_place == trained(N, **settings) == in_place[:1] * N
     assert in_place != trained(N, **{**settings, "outer": tw.Average()})
 

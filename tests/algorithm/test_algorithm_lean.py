@@ -13,8 +13,9 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from tests.whole_vectors import use_whole_vectors
 from thinwire import QSGD, Feedback, Gather, Levels, NoFeedback, Sign, TopK
-from thinwire.algorithm.in_place import receive
+from thinwire.algorithm.in_place import apply
 from thinwire.base.flat import Difference
 
 N = 3
@@ -75,9 +76,9 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
     def counted(*args: object):
         seen.append(1)
-        return receive(*args)
+        return apply(*args)
 
-    monkeypatch.setattr("thinwire.algorithm.in_place.receive", counted)
+    monkeypatch.setattr("thinwire.algorithm.in_place.apply", counted)
     return seen
 
 
@@ -99,7 +100,7 @@ def test_a_round_in_place_is_the_round(
     for at in range(4):
         mine.round(at)
     assert len(calls) == 4 * N
-    monkeypatch.setattr("thinwire.algorithm.in_place.fits", lambda *_: False)
+    use_whole_vectors(monkeypatch)
     defined = Cluster(dtype, **settings)
     for at in range(4):
         defined.round(at)
@@ -127,7 +128,7 @@ def test_a_refused_round_has_written_nothing(spoil, says: str, calls: list[int])
     anchors = [(w.anchor.clone(), w.residual.clone()) for w in mine.workers]
     with pytest.raises(tw.NonFiniteError, match=says):
         mine.round(1, spoil)
-    assert calls
+    assert len(calls) == N
     for worker, (anchor, residual) in zip(mine.workers, anchors, strict=True):
         assert torch.equal(worker.anchor, anchor)
         assert torch.equal(worker.residual, residual)
@@ -137,7 +138,8 @@ def test_a_refused_round_has_written_nothing(spoil, says: str, calls: list[int])
 
 class OwnRound(Gather):
     def round(self, *given):
-        return super().round(*given)
+        direction, state = yield from super().round(*given)
+        return direction * 0, state
 
 
 class OwnStep(tw.Nesterov):
@@ -160,17 +162,60 @@ def test_ctrl_c_waits_until_a_round_is_applied(monkeypatch: pytest.MonkeyPatch) 
     assert equal(stopped.held()[:6], calm.held()[:6])
 
 
-def test_other_settings_and_the_definition_take_the_plain_round(calls: list[int]) -> None:
-    for settings in (
-        {"compressor": Sign(), "exchange": OwnRound()},
-        {"compressor": TopK(k=2), "exchange": tw.Server()},
-        {"compressor": TopK(k=2), "exchange": Gather(), "outer": OwnStep()},
-        {"compressor": TopK(k=2), "exchange": Gather(), "outer": tw.DelayedNesterov()},
-    ):
-        Cluster(**settings).round(0)
-    with tw.kernels.use("reference"):
-        Cluster(compressor=TopK(k=2), exchange=Gather()).round(0)
+def test_an_exchange_or_outer_step_of_ones_own_gets_whole_vectors(calls: list[int]) -> None:
+    for outer in (OwnStep(), tw.DelayedNesterov()):
+        Cluster(compressor=TopK(k=2), exchange=Gather(), outer=outer).round(0)
+    own = Cluster(compressor=Sign(), exchange=OwnRound())
+    before = own.workers[0].anchor
+    own.round(0)
     assert calls == []
+    assert torch.equal(own.workers[0].anchor, before)
+    assert own.workers[0].residual.any()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"exchange": tw.Server()},
+        {"exchange": tw.Server(downlink=Sign(), bound=1.0)},
+        {"exchange": tw.Asynchronous()},
+        {"exchange": tw.Sharded(), "residual": "bfloat16"},
+        {"exchange": tw.AllReduce(), "compressor": tw.Identity(), "outer": tw.Nesterov()},
+        {"exchange": Gather(), "H": tw.Timed(100.0, as_if=2)},
+    ],
+    ids=str,
+)
+def test_every_exchange_that_averages_is_applied_in_place(settings, calls, monkeypatch) -> None:
+    settings = {"compressor": TopK(density=0.2), **settings}
+    mine = Cluster(**settings)
+    anchors = [worker.worker.anchor.data_ptr() for worker in mine.workers]
+    for at in range(2):
+        mine.round(at)
+    assert len(calls) == 2 * N
+    assert anchors == [worker.worker.anchor.data_ptr() for worker in mine.workers]
+    use_whole_vectors(monkeypatch)
+    defined = Cluster(**settings)
+    for at in range(2):
+        defined.round(at)
+    assert equal(mine.held(), defined.held())
+
+
+def test_a_late_result_outlives_the_next_round_that_overwrites_the_anchor(monkeypatch) -> None:
+    def trained() -> list[torch.Tensor]:
+        # H falls below `late`, so that two rounds of the whole model are on their way at once.
+        own = Cluster(compressor=TopK(density=0.2), exchange=Gather(), H=3, late=3)
+        draws = torch.Generator().manual_seed(0)
+        monkeypatch.setattr("thinwire.runtime.runner.steps_of", lambda *_: 1)
+        for _ in range(6):
+            for p in (p for model in own.models for p in model.parameters()):
+                p.grad = torch.randn(p.shape, generator=draws)
+            own.cluster.step()
+        assert len(own.workers[0].runner._on_way) > 1
+        return own.held()
+
+    mine = trained()
+    use_whole_vectors(monkeypatch)
+    assert equal(mine, trained())
 
 
 MEASURE = """
@@ -185,18 +230,18 @@ MEASURE = """
         with open("/proc/self/statm") as f:
             return int(f.read().split()[1]) * 4096
 
-    def begin(d, exchange):
+    def begin(d, exchange, outer):
         p = [torch.nn.Parameter(torch.zeros(n)) for n in (d // 2, d - d // 2)]
         for q in p:
             q.grad = torch.randn(q.shape)
         C = tw.TopK(density=0.01) >> tw.QSGD(bits=4)
         inner = torch.optim.SGD(p, lr=0.1)
-        return p, tw.LocalSGD(p, inner, compressor=C, exchange=exchange)
+        return p, tw.LocalSGD(p, inner, compressor=C, exchange=exchange, outer=outer)
 
-    def measure(d, exchange):
-        p, optimizer = begin(300_000, exchange)
+    def measure(d, exchange, outer=None):
+        p, optimizer = begin(300_000, exchange, outer)
         optimizer.step()
-        p, optimizer = begin(d, exchange)
+        p, optimizer = begin(d, exchange, outer)
         optimizer.inner.step()
         before = now()
         open("/proc/self/clear_refs", "w").write("5")
@@ -204,7 +249,7 @@ MEASURE = """
         return (peak() - before) / (4 * d)
 
     d = 16_000_000
-    print(measure(d, tw.Gather()), measure(d, tw.Server()))
+    print(measure(d, tw.Gather()), measure(d, tw.Gather(), tw.DelayedNesterov()))
 """
 
 
@@ -224,7 +269,7 @@ def test_a_round_in_place_adds_a_tenth_of_a_vector_to_anchor_and_residual() -> N
 @pytest.mark.parametrize("lean", [True, False])
 def test_a_sum_that_rounding_carries_over_the_edge_is_refused(lean, monkeypatch) -> None:
     if not lean:
-        monkeypatch.setattr("thinwire.algorithm.in_place.fits", lambda *_: False)
+        use_whole_vectors(monkeypatch)
     # Their magnitudes add up to less than the largest float32, in float64.
     said = [2.0**128 - 3 * 2.0**104, *[2.0**103 * (1 + 2.0**-20)] * 3]
     workers = []

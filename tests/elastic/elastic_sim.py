@@ -349,7 +349,7 @@ class Group:
                     delta = optimizer.delta(state.anchor)
                     exchange_state, entry = fold(optimizer.exchange, delta, exchange_state)
                     ledger.book(entry)
-                standing, exchange_state = standing.move(history, exchange_state, ledger)
+                standing.move(history, exchange_state.get("residual"), ledger)
             if life.dead and "residual" in exchange_state:
                 ledger.forget(exchange_state["residual"])
                 exchange_state = {}

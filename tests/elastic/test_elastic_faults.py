@@ -78,7 +78,7 @@ def test_no_fault_where_replicas_are_compared_does_harm() -> None:
 def test_replicas_that_part_between_two_quorums_are_found_and_named() -> None:
     group = Group(replace(COMPARED, watch=tw.Watch(compare=4)), 3, [])
     group.run(2)
-    group.lives[1].optimizer.worker.capture()[0].anchor[3] += 1
+    group.lives[1].optimizer.worker.anchor[3] += 1
     group.run(4)
     with pytest.raises(tw.DivergedError, match=r"rank 1.*anchor") as found:
         group.run(5)

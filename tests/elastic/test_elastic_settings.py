@@ -122,8 +122,8 @@ def test_a_record_is_read_back_to_the_bit_and_a_broken_one_is_refused() -> None:
     assert len(frame) <= record.max_bytes
     told = like.unseal(frame, 9, 1)
     assert History.from_json(told.history) == history
-    assert torch.equal(told.anchor, record.anchor)
-    assert torch.equal(told.outer["momentum"], momentum["momentum"])
+    assert torch.equal(told.anchor[:], record.anchor)
+    assert torch.equal(told.outer["momentum"][:], momentum["momentum"])
     assert torch.equal(told.outer["count"], momentum["count"])
     assert torch.equal(told.buffers, record.buffers)
     for broken in (frame[:-1], frame[:-1] + b"\0", b""):

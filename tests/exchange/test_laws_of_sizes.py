@@ -13,6 +13,7 @@ from tests.exchange.law_cases import COMPRESSORS, generator, same_bits, same_val
 from tests.exchange.peer_talks import contexts, fine, normal, round_of, total
 from tests.exchange.sized_runs import METHODS, digest, in_lock_step, trained
 from tests.thresholds import FEW_PARTS, MEMORY, PIECES, SMALL, WIRE, shrunk
+from tests.whole_vectors import use_whole_vectors
 from thinwire import kernels
 from thinwire.base.encryption import make_key_file
 from thinwire.base.flat import Spans
@@ -54,7 +55,7 @@ def test_small_thresholds_change_no_bit(name: str, N: int, dtype: torch.dtype, m
     with shrunk(PIECES):
         with shrunk(MEMORY | WIRE):
             above = digests(name, N, dtype)
-        monkeypatch.setattr("thinwire.algorithm.in_place.fits", lambda *_: False)
+        use_whole_vectors(monkeypatch)
         assert above == digests(name, N, dtype)
 
 

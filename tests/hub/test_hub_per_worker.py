@@ -226,7 +226,7 @@ def test_an_answer_of_another_kind_is_refused() -> None:
         at, head = Reader(reply[26:], "answer"), Head.read(Reader(reply[26:], "answer"))
         at.take(18, "head")
         with pytest.raises(FrameError, match=what):
-            worker.hub.exchange.apply(worker.state.anchor, head, at, worker.ctx(1))
+            worker.hub.exchange.model(worker.state.anchor, head, at, worker.ctx(1))
 
 
 @pytest.mark.network

@@ -15,8 +15,8 @@ from tests.exchange.plain_sim import Fault, Group, Setting, each_way, every_faul
 from tests.exchange.test_laws_of_every_yield import SETTINGS, check
 from thinwire.algorithm.fragments import cut, steps_to
 from thinwire.algorithm.ledger import conservation_error
+from thinwire.compress.pending import rounded
 from thinwire.replica.settings import Settings
-from thinwire.runtime.round import rounded
 
 UNBIASED = tw.QSGD(bits=8, norm="max", scale="none", coding="fixed")
 SPARSE = tw.TopK(density=0.3)

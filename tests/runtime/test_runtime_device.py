@@ -15,7 +15,9 @@ import thinwire as tw
 from thinwire import kernels
 from thinwire.base import flat, host
 from thinwire.base.flat import Spans
-from thinwire.exchange.base import RoundContext, encode_pending
+from thinwire.compress.pending import Pending
+from thinwire.exchange import RoundContext
+from thinwire.exchange.updates import Codec
 from thinwire.simulate import lockstep
 from thinwire.transport.work import Await, Begin, Work, WorkThread
 from thinwire.wire.body import in_pieces, pack, reader_of, unpack
@@ -424,7 +426,7 @@ def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> No
             for bad in (torch.nan, torch.inf, -torch.inf):
                 for rest in (torch.zeros(70), torch.randn(70)):
                     rest[45] = bad
-                    frame = encode_pending(Far(rest), ctx).frame
+                    frame, _ = Codec(ctx, 1).message(Pending(Far(rest)))
                     assert frame[3] == Kind.ALARM
                     assert int.from_bytes(frame[HEADER:], "little") == 1
 

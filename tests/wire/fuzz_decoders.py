@@ -130,10 +130,11 @@ def read_body(choice: int, data: bytes) -> None:
 
 def read_sparse(choice: int, data: bytes) -> None:
     try:
-        vector = body.unpack_sparse(body.Reader(data, "here"), choice)
+        index, values = body.unpack_entries(body.Reader(data, "here"), choice)
     except FrameError:
         return
-    assert vector.shape == (choice,)
+    assert len(index) == len(values)
+    assert bool((index.diff() > 0).all() and (index >= 0).all() and (index < choice).all())
 
 
 def read_frame(choice: int, data: bytes) -> None:

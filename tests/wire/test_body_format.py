@@ -26,7 +26,7 @@ from thinwire import (
 from thinwire.base.flat import Spans
 from thinwire.compress import Codes, Compressor
 from thinwire.kernels.reference.codes import _table, entropy_shares
-from thinwire.wire.body import Reader, as_bytes, pack, pack_sparse, unpack, unpack_sparse
+from thinwire.wire.body import Reader, as_bytes, pack, pack_sparse, unpack, unpack_entries
 
 KEY = Key(4, 2, 1)
 
@@ -383,7 +383,7 @@ def test_a_sparse_vector_is_count_index_values() -> None:
     assert body[:6] == (2).to_bytes(6, "little")
     assert body[-8:] == struct.pack("<ff", 2.0, -3.0)
     reader = Reader(body, "here")
-    assert unpack_sparse(reader, 10).nonzero().flatten().tolist() == [1, 9]
+    assert [part.tolist() for part in unpack_entries(reader, 10)] == [[1, 9], [2.0, -3.0]]
     reader.end()
 
 
@@ -391,9 +391,9 @@ def test_a_sparse_vector_is_count_index_values() -> None:
 def test_a_count_above_d_or_above_the_bytes_is_refused(n: int) -> None:
     body = n.to_bytes(6, "little") + b"\0" * 40
     with pytest.raises(FrameError, match=f"{n} entries are announced"):
-        unpack_sparse(Reader(body, "here"), 10)
+        unpack_entries(Reader(body, "here"), 10)
     with pytest.raises(FrameError, match=f"{n} entries are announced"):
-        unpack_sparse(Reader(body, "here"), 1 << 50)
+        unpack_entries(Reader(body, "here"), 1 << 50)
 
 
 def test_the_helper_that_writes_streams_writes_what_is_read() -> None:

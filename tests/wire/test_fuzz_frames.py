@@ -30,9 +30,13 @@ from thinwire.base.flat import Spans
 from thinwire.compress import Codes, Compressor
 from thinwire.exchange import RoundContext
 from thinwire.exchange.consensus import agree
-from thinwire.exchange.server import decode_reply
+from thinwire.exchange.failure import decode_abort
+from thinwire.exchange.gather import Inbox
+from thinwire.exchange.outcome import Outcome
+from thinwire.exchange.server import read_reply
+from thinwire.exchange.updates import Codec
 from thinwire.kernels.conventions import SEGMENT
-from thinwire.wire.body import Reader, pack, pack_sparse, unpack, unpack_sparse
+from thinwire.wire.body import Reader, pack, pack_sparse, unpack, unpack_entries
 from thinwire.wire.frame import HEADER, Address, Kind, length, seal, unseal
 
 SPANS = Spans(("a", "none", "b"), ((3, 5), (0,), (9,)))
@@ -191,10 +195,10 @@ def test_an_altered_sparse_vector_is_refused_or_sound(data, d: int, seed: int) -
 
 def check_sparse(body: bytes, d: int) -> None:
     try:
-        vector = unpack_sparse(Reader(body, "here"), d)
+        index, values = unpack_entries(Reader(body, "here"), d)
     except FrameError:
         return
-    assert vector.shape == (d,)
+    vector = torch.zeros(d).index_put((index,), values)
     assert bool(vector.isfinite().all())
     assert int(vector.count_nonzero()) <= int.from_bytes(body[:6], "little") <= d
 
@@ -206,7 +210,11 @@ def here(C: Compressor, N: int = 2) -> RoundContext:
 def check_reply(kind: Kind, body: bytes, C: Compressor, downlink: Compressor | None) -> None:
     at = here(C)
     try:
-        direction = decode_reply(kind, at.reader(memoryview(body), 0), downlink, at)
+        reader = at.reader(memoryview(body), 0)
+        if kind is Kind.REFUSAL:
+            raise decode_abort(reader, at.round)
+        mean = read_reply(reader, downlink, Inbox(Codec(at, at.N)), ())
+        direction, _ = Outcome.of(mean, at)
     except FrameError:
         return
     except NonFiniteError:
@@ -388,7 +396,7 @@ def check_memory(act, most: int) -> None:
 @pytest.mark.parametrize("n", [1 << 20, 1 << 40, (1 << 48) - 1])
 def test_an_announced_count_makes_nothing(n: int) -> None:
     body = n.to_bytes(6, "little") + b"\0" * 30
-    check_memory(lambda: unpack_sparse(Reader(body, "here"), 1 << 50), 1000)
+    check_memory(lambda: unpack_entries(Reader(body, "here"), 1 << 50), 1000)
 
 
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)

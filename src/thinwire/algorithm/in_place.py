@@ -5,8 +5,9 @@ from __future__ import annotations
 import signal
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -16,7 +17,7 @@ from thinwire.base import host
 from thinwire.base.flat import Difference, Spans
 from thinwire.exchange import RoundContext
 from thinwire.exchange.outcome import Outcome, Tile
-from thinwire.outer import Average, Outer, OuterState
+from thinwire.outer import Average, Nesterov, Outer, OuterState
 
 
 def apply(
@@ -38,15 +39,11 @@ def apply(
         share: a factor on the direction that the outer step gets.
     """
     u, ctx = outcome.u, outcome.ctx
-    # The usual case has a kernel of its own, which reads and writes each vector once.
-    fused = type(outer) is Average and share == 1 and params is not None and u.is_plain
+    fused = _kernel(outer, held, ctx.device) if share == 1 and params and u.is_plain else None
     means = _WholeTensors(ctx) if outer.shapes else None
-    for tile in outcome.tiles(summed=not fused):
-        if fused and isinstance(outer, Average) and tile.result.is_plain:
-            own = u.piece(tile.low, tile.high).for_kernels()
-            assert own is not None
-            count = tile.result.count
-            kernels.active(ctx.device).apply_updates(own, tile.sent, tile.updates, count, outer.lr)
+    for tile in outcome.tiles(summed=fused is None):
+        if fused is not None and tile.result.is_plain:
+            fused(u.piece(tile.low, tile.high).for_kernels(), tile)
             continue
         # The residual first, since u is computed from the old anchor.
         tile.update_residual(u)
@@ -63,6 +60,24 @@ def apply(
     for p in params.tensors if fused and params is not None else ():
         # Kernels write behind torch's back, and a graph that holds the old values must notice.
         torch.autograd.graph.increment_version(p)
+
+
+def _kernel(
+    outer: Outer, held: OuterState, device: torch.device
+) -> Callable[[Any, Tile], None] | None:
+    """Returns a function that does all of `apply` for a tile in one pass, if this step has one.
+
+    It reads and writes each vector once, which takes a third of the time.
+    """
+    table = kernels.active(device)
+    if type(outer) is Average:
+        return lambda u, t: table.apply_updates(u, t.sent, t.updates, t.result.count, outer.lr)
+    if type(outer) is Nesterov and device == host.CPU:
+        b, lr, mu = held["momentum"], outer.lr, outer.momentum
+        return lambda u, t: table.apply_with_momentum(
+            u, t.sent, t.updates, t.result.count, lr, b[t.low : t.high], mu
+        )
+    return None
 
 
 class _WholeTensors:

@@ -202,7 +202,7 @@ def _replayed(
             break
     else:
         return 0, None, f"{', '.join(f'state/{n}' for n in states)} is damaged"
-    state, last, stored = stored.state.into(state), None, None
+    state, last, stored = stored.state.into(state, outer.by_pieces), None, None
     ctx = RoundContext(0, 1, round, Key(own["seed"], round, 0), compressor, spans, number)
     while True:
         # Asked first: a running worker may make this list, and begin the next round, at any time.

@@ -72,9 +72,9 @@ class HubTransport:
         self._beat: Heartbeat | None = None
         self._asked: Iterator[Bytes] = iter(())
         self._description = json.dumps(description)
-        self.statistics_up = b""
+        self.statistics_up = self.statistics_down = b""
         try:
-            self._first, self.statistics_down = split_statistics(self._through(self._frame))
+            self._first = self._without_statistics(self._through(self._frame))
             self.version = head_of(self._first).version
         except BaseException:
             self.close()
@@ -129,14 +129,14 @@ class HubTransport:
 
     def take_model(self) -> memoryview:
         """Returns the bytes of the float32 model that the hub sent on joining, and forgets them."""
-        model, self._first = memoryview(self._first)[HEADER + HEAD :], b""
+        model, self._first = self._first[HEADER + HEAD :], memoryview(b"")
         return model
 
-    def _update(self, frame: bytes) -> bytes:
+    def _update(self, frame: bytes) -> memoryview:
         sequence, tries = address_of(frame).round, 0
         frame, self.statistics_up = frame + self.statistics_up, b""
 
-        def attempt() -> bytes:
+        def attempt() -> memoryview:
             nonlocal tries
             self.reconnected += tries > 0
             tries += 1
@@ -146,12 +146,18 @@ class HubTransport:
 
         self.sent += 1
         self.on_update("sent", sequence)
-        answer, self.statistics_down = split_statistics(self._through(attempt))
+        answer = self._without_statistics(self._through(attempt))
         self.acknowledged += 1
         self.sequence = sequence + 1
         self.on_update("acknowledged", sequence)
         self.version = head_of(answer).version
         return answer
+
+    def _without_statistics(self, reply: memoryview) -> memoryview:
+        """Returns the first frame of a reply, and keeps the one behind it in `statistics_down`."""
+        first, behind = split_statistics(reply)
+        self.statistics_down = bytes(behind)
+        return first
 
     def _alarm(self, frame: bytes) -> None:
         """Reports a NaN to the hub if it is there; this worker raises the error in any case."""
@@ -165,7 +171,7 @@ class HubTransport:
         finally:
             self._hang_up()
 
-    def _through(self, coroutine: Callable[[], bytes]) -> bytes:
+    def _through(self, coroutine: Callable[[], memoryview]) -> memoryview:
         """Calls this with an open stream, and again with a new one if the connection breaks.
 
         Raises:
@@ -207,14 +213,15 @@ class HubTransport:
         assert self._call is not None
         return self._call
 
-    def _frame(self) -> bytes:
-        parts = []
+    def _frame(self) -> memoryview:
+        # One growing buffer: a list of pieces, joined, would hold a whole model twice.
+        frame = bytearray()
         while True:
             piece = self._stream.recv().piece
-            parts.append(piece.data)
+            frame += piece.data
             if piece.last:
                 self.rounds = max(self.rounds, piece.rounds)
-                return b"".join(parts)
+                return memoryview(frame)
 
     def _hang_up(self) -> None:
         if self._beat is not None:

@@ -199,7 +199,7 @@ class HubGroup(Group):
     def join(self, worker: Worker) -> None:
         hub = self.transport
         reader = Reader(hub.take_model(), "frame from the hub")
-        worker.restart(reader.floats(worker.spans.d, "model"))
+        worker.restart(reader.many_floats(worker.spans.d, "model").copy_to(worker.anchor))
         reader.end()
         worker.stats.received["VECTOR"] += hub.model_bytes
         worker.fast_forward(hub.sequence, {"version": host.ints([hub.version])})

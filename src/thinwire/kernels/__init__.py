@@ -62,6 +62,9 @@ class Kernels:
     keep_largest: Callable[[Tensor, Tensor, Tensor], Tensor]
     add_entries: Callable[[Tensor, Entries, float], None]
     apply_updates: Callable[[PendingUpdate, Entries, Sequence[Entries], int, float], None]
+    apply_with_momentum: Callable[
+        [PendingUpdate, Entries, Sequence[Entries], int, float, Tensor, float], None
+    ]
     gather: Callable[[Tensor, Tensor], Tensor]
     randk: Callable[[Tensor, Tensor, Key], Tensor]
     checksums: Callable[[Tensor, Tensor], Tensor]
@@ -218,9 +221,9 @@ _CHANGING = {
 _ANSWERED_ON_CPU = {"first_nonfinite", "norms", "extrema", "fit", "largest_code"}
 _CPU_ONLY = {
     "encode_index", "decode_index", "encode_codes", "decode_codes",
-    "subtract_bodies", "topk_marked",
+    "subtract_bodies", "topk_marked", "apply_with_momentum",
 }  # fmt: skip
-"""Operations that only a hub and the wire call, with tensors on the host."""
+"""Operations that are called only with tensors on the host, such as by a hub and the wire."""
 
 
 def cpu_fallback(

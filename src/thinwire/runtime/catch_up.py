@@ -90,9 +90,7 @@ class StateTransfer:
         except (ValueError, RecursionError):
             reader.fail("its history is not JSON")
         anchor = reader.many_floats(len(self.anchor), "anchor")
-        # Several entries of an outer state may be one tensor of zeros, which is not overwritten.
-        alone = [t.shape for t in self.outer.values()] == [self.anchor.shape]
-        outer = {name: _like(reader, self.outer[name], name, alone) for name in sorted(self.outer)}
+        outer = {name: _like(reader, self.outer[name], name) for name in sorted(self.outer)}
         buffers = reader.floats(len(self.buffers), "buffers")
         reader.end()
         return ReceivedState(meta, anchor, outer, host.to_device(buffers, self.buffers.device))
@@ -107,18 +105,27 @@ class ReceivedState:
     outer: dict[str, Floats | Tensor]
     buffers: Tensor
 
-    def into(self, state: RoundState) -> RoundState:
-        """Returns `state` with the received anchor and outer state, in the memory of its own."""
+    def into(self, state: RoundState, overwrite: bool) -> RoundState:
+        """Returns `state` with the received anchor and outer state.
+
+        Args:
+            state: a worker's own.
+            overwrite: whether to use the memory of its vectors, as rounds in place do.
+        """
+
+        def read(new: Floats, old: Tensor) -> Tensor:
+            return new.copy_to(old if overwrite else host.like(old))
+
         outer = {
-            name: new.copy_to(state.outer[name]) if isinstance(new, Floats) else new
+            name: read(new, state.outer[name]) if isinstance(new, Floats) else new
             for name, new in self.outer.items()
         }
-        return replace(state, anchor=self.anchor.copy_to(state.anchor), outer=outer)
+        return replace(state, anchor=read(self.anchor, state.anchor), outer=outer)
 
 
-def _like(reader: Reader, like: Tensor, what: str, in_place: bool) -> Floats | Tensor:
+def _like(reader: Reader, like: Tensor, what: str) -> Floats | Tensor:
     if like.dtype == torch.float32:
-        if in_place:
+        if like.dim() == 1:
             return reader.many_floats(len(like), what)
         value = reader.floats(like.numel(), what)
     else:
@@ -143,7 +150,7 @@ def catch_up(
         number: the rounds that this state has done.
         settle: gets the residual with these local steps, float32, and may change it in place.
     """
-    ledger, kept = worker.settings.ledger, worker.state.exchange_state.get("residual")
+    settings, kept = worker.settings, worker.state.exchange_state.get("residual")
     # A program that catches Ctrl-C and saves must not find its local steps in the residual, too.
     with uninterrupted(), worker.lock:
         residual = None if kept is None else kept.float()
@@ -153,13 +160,16 @@ def catch_up(
             settle(residual)
         if kept is not None and residual is not None and residual is not kept:
             kept.copy_(rounded(residual, worker.key(number).of_part(RESIDUAL_PART + 1)))
-            if ledger is not None:
-                ledger.forget(residual - kept)
+            if settings.ledger is not None:
+                settings.ledger.forget(residual - kept)
         state = replace(worker.state, round=number)
+        read = partial(
+            received.into, state, settings.exchange.in_place and settings.outer.by_pieces
+        )
         if round is None:
-            worker.restore(received.into(state), received.buffers)
+            worker.restore(read(), received.buffers)
         else:
-            round.restore(partial(received.into, state), received.buffers)
+            round.restore(read, received.buffers)
     yield from (round or worker).broadcast_in_site()
 
 

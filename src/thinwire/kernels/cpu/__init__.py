@@ -58,7 +58,7 @@ from thinwire.kernels.cpu.quantization import (
 from thinwire.kernels.cpu.select import gather, randk, topk, topk_pending
 from thinwire.kernels.cpu.support import KERNELS, array, disabled, note_complete, on_disk
 from thinwire.kernels.cpu.two_levels import look_up, two_levels
-from thinwire.kernels.cpu.updates import add_entries, apply_updates
+from thinwire.kernels.cpu.updates import add_entries, apply_updates, apply_with_momentum
 from thinwire.kernels.cpu.vectors import (
     checksums,
     divide,

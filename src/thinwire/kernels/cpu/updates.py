@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import Entries, PendingUpdate
 from thinwire.kernels.cpu.pending import pending_arrays
@@ -119,8 +120,9 @@ def add_entries(acc: torch.Tensor, update: Entries, weight: float) -> None:
 
 @kernel
 def _apply(
-    pending: Any, rows: Array, sent: Array, count: Number, lr: Number, low: Number, high: Number
-) -> None:
+    pending: Any, rows: Array, sent: Array, momentum: Array, count: Number, lr: Number,
+    mu: Number, low: Number, high: Number,
+) -> None:  # fmt: skip
     total = np.empty(_BLOCK, np.float32)
     _skip(sent, low)
     for r in range(rows.shape[0]):
@@ -140,7 +142,13 @@ def _apply(
         # One loop over all three vectors keeps more loads from memory under way than three would.
         for j in range(m.size):
             m[j] = np.float32(a[j] - p[j]) + m[j] * pending.decay
-        for j in range(a.size):
+        b = momentum[at:upto]
+        for j in range(b.size):
+            mean = np.float32(np.float32(sums[j] / count) + np.float32(0))
+            b[j] = np.float32(b[j] * mu) + mean
+            a[j] = a[j] - np.float32(np.float32(mean + np.float32(b[j] * mu)) * lr)
+            p[j] = a[j]
+        for j in range(0 if b.size else a.size):
             mean = np.float32(np.float32(sums[j] / count) + np.float32(0))
             a[j] = a[j] - np.float32(mean * lr)
             p[j] = a[j]
@@ -153,13 +161,24 @@ def apply_updates(
     pending: PendingUpdate, sent: Entries, updates: Sequence[Entries], count: int, lr: float
 ) -> None:
     """Agrees bit for bit with `reference.apply_updates`."""
+    apply_with_momentum(pending, sent, updates, count, lr, host.empty(0), 0.0)
+
+
+def apply_with_momentum(
+    pending: PendingUpdate, sent: Entries, updates: Sequence[Entries], count: int, lr: float,
+    momentum: torch.Tensor, mu: float,
+) -> None:  # fmt: skip
+    """Agrees bit for bit with `reference.apply_with_momentum`; none if `momentum` is empty."""
     conventions.check_applied(pending, (sent, *updates))
-    rows, factors = _rows([sent, *updates]), (np.float32(count), np.float32(lr))
+    conventions.check_plain((momentum,))
+    if len(momentum) not in (0, len(pending)):
+        raise ValueError(f"expected a momentum of {len(pending)} entries, not {len(momentum)}")
+    rows, factors = _rows([sent, *updates]), [np.float32(n) for n in (count, lr, mu)]
 
     with pending_arrays(pending) as arrays:
 
         def work(low: int, high: int) -> None:
             own = rows.copy()
-            _apply(arrays, own[1:], own[0], *factors, low, high)
+            _apply(arrays, own[1:], own[0], array(momentum), *factors, low, high)
 
         parallel_for(len(pending), work)

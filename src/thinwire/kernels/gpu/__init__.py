@@ -47,7 +47,7 @@ from thinwire.kernels.gpu.vectors import (
     words,
 )
 
-CPU_FALLBACK = ("subtract_bodies", "topk_marked")
+CPU_FALLBACK = ("subtract_bodies", "topk_marked", "apply_with_momentum")
 """Operations that only a hub calls, which runs on the host."""
 
 

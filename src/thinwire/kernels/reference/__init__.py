@@ -27,6 +27,7 @@ from thinwire.kernels.reference.quantization import (
 from thinwire.kernels.reference.select import (
     add_entries,
     apply_updates,
+    apply_with_momentum,
     gather,
     keep_largest,
     materialize,

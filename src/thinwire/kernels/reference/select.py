@@ -132,6 +132,24 @@ def apply_updates(
         >>> pending.residual.tolist(), pending.anchor.tolist(), pending.params[0].tolist()
         ([0.5], [2.0], [2.0])
     """
+    apply_with_momentum(pending, sent, updates, count, lr, host.empty(0), 0.0)
+
+
+def apply_with_momentum(
+    pending: PendingUpdate, sent: Entries, updates: Sequence[Entries], count: int, lr: float,
+    momentum: torch.Tensor, mu: float,
+) -> None:  # fmt: skip
+    """Does the same as `apply_updates` with Nesterov's step, and overwrites the momentum b, too.
+
+    b = mu b + mean; anchor -= lr (mean + mu b). An empty b stands for the plain step.
+
+    Examples:
+        >>> pending, b = PendingUpdate(torch.tensor([3.0]), (torch.tensor([1.0]),)), torch.ones(1)
+        >>> sent = Entries(torch.tensor([1.5]))
+        >>> apply_with_momentum(pending, sent, [sent], 1, 1.0, b, 0.5)
+        >>> b.tolist(), pending.anchor.tolist()
+        ([2.0], [0.5])
+    """
     check_applied(pending, (sent, *updates))
     if pending.residual is not None:
         pending.residual.copy_(materialize(pending))
@@ -139,7 +157,10 @@ def apply_updates(
     total = host.zeros(len(pending))
     for update in updates:
         add_entries(total, update, 1.0)
-    pending.anchor.sub_((total / count + 0.0) * host.float_(lr))
+    step = total / count + 0.0
+    if len(momentum):
+        step += momentum.mul_(host.float_(mu)).add_(step) * host.float_(mu)
+    pending.anchor.sub_(step * host.float_(lr))
     parts = torch.split(pending.anchor, [p.numel() for p in pending.params])
     for p, part in zip(pending.params, parts, strict=True):
         p.view(-1).copy_(part)
