@@ -182,8 +182,9 @@ def one_rank(size: int, method: str) -> dict[str, Any]:
     if group is not None or late:
         # Only the peak counts here, and the first rounds make it: they send the most entries.
         for _ in range(FIRST + 1):
-            own.change()
-            for _ in range(H):
+            optimizer.step()
+            own.change()  # After a step: between two rounds it would count as loading weights.
+            for _ in range(H - 1):
                 optimizer.step()
         optimizer.sync()
         peak = rise()

@@ -232,7 +232,10 @@ class World:
         if isinstance(ask, Create):
             if ask.name in self.store:
                 return False
-            self.store[ask.name] = self.now, ask.data
+            self.store[ask.name] = (
+                self.now,
+                ask.data if isinstance(ask.data, bytes) else b"".join(ask.data),
+            )
             self.ever[ask.name].append(self.store[ask.name])
             return True
         if isinstance(ask, Get):

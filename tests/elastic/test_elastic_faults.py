@@ -17,6 +17,7 @@ import thinwire as tw
 from tests.elastic.elastic_sim import KINDS, ROUNDS, Fault, Group, Setting, every_fault, told
 from thinwire.elastic import attempts as rounds
 from thinwire.elastic.history import AttemptLog
+from thinwire.runtime import catch_up
 
 SPARSE = tw.TopK(k=3)
 CODES = tw.QSGD(bits=8, norm="max", scale="none")
@@ -167,19 +168,17 @@ def test_taking_up_a_round_before_all_are_done_would_be_noticed(monkeypatch) -> 
 
 
 def test_an_update_counted_twice_would_be_noticed(monkeypatch) -> None:
-    monkeypatch.setattr(
-        AttemptLog, "move", lambda self, to, exchange_state, books: (AttemptLog(to), exchange_state)
-    )
+    monkeypatch.setattr(AttemptLog, "move", lambda self, to, residual, books: AttemptLog(to))
     assert breaks(SETTINGS["gather"], 3, [("errs", None)])
 
 
 def test_an_update_that_is_lost_would_be_noticed(monkeypatch) -> None:
-    def dropped(exchange, delta, exchange_state):
-        return exchange_state, tw.ledger.Entry(
-            delta.double(), delta.double() * 0, delta.double() * 0
-        )
+    keep = catch_up._keep_local_steps
 
-    monkeypatch.setattr(rounds, "fold", dropped)
+    def dropped(worker, round, residual):
+        keep(worker, round, residual.clone())
+
+    monkeypatch.setattr(catch_up, "_keep_local_steps", dropped)
     assert breaks(SETTINGS["gather"], 3, [("sleeps", None)])
 
 

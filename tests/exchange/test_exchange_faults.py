@@ -127,7 +127,7 @@ def test_each_rank_is_named_with_its_first_tensor_however_late_a_piece_shows_it(
 ) -> None:
     if held_back:
         # As of long segments: a piece is said when one has been heard, and means go round.
-        monkeypatch.setattr("thinwire.exchange.two_phase.use_ring", lambda bound: True)
+        monkeypatch.setattr("thinwire.exchange.two_phase.use_ring", lambda bound, far: True)
         monkeypatch.setattr("thinwire.exchange.two_phase.MOST_AHEAD", 1)
     spans = Spans(tuple(f"t{n:02}" for n in range(15)), ((4,),) * 15)
     draw = random.Random(0)

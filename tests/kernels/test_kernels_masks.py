@@ -67,13 +67,17 @@ def test_applied_updates_agree(n: int, first: int, decay: float | None) -> None:
     for table in (cpu, reference):
         anchor, params = DRAWN[:n].clone(), tuple((0.3 * DRAWN[1 : n + 1]).split(n // 3 + 1))
         residual = None if decay is None else 0.1 * DRAWN[2 : n + 2]
+        momentum = DRAWN[3 : n + 3].clone()
         for sent in each:
             table.apply_updates(
                 PendingUpdate(anchor, params, residual, decay or 1), sent, each, 3, 0.7
             )
             same(torch.cat(params), anchor)
             table.add_entries(anchor, sent, 0.3)
-        ended.append(anchor if residual is None else torch.cat([anchor, residual]))
+            pending = PendingUpdate(anchor, params, residual, decay or 1)
+            table.apply_with_momentum(pending, sent, each, 3, 0.7, momentum, 0.9)
+            same(torch.cat(params), anchor)
+        ended.append(torch.cat([anchor, momentum, *([] if residual is None else [residual])]))
     same(*ended)
 
 

@@ -43,7 +43,7 @@ def untouched_zeros(n: int, device: torch.device = CPU) -> Tensor:
     """Returns (n,) float32 zeros that on the host take memory only when they are written to."""
     # A new worker's residual: until the first round, a received model can use its room.
     if n >= _LARGE and device.type == "cpu":
-        return torch.from_numpy(np.zeros(n, np.float32))
+        return torch.from_numpy(np.asarray(_Loan(4 * n, zeroed=True)).view(np.float32))
     return zeros(n, device)
 
 
@@ -233,8 +233,8 @@ def large(size: int) -> Memory:
 
 
 class _Loan:
-    def __init__(self, size: int) -> None:
-        self._memory = _taken(size + LINE)
+    def __init__(self, size: int, zeroed: bool = False) -> None:
+        self._memory = np.zeros(_rounded(size + LINE), np.uint8) if zeroed else _taken(size + LINE)
         at = -self._memory.ctypes.data % LINE
         self.__array_interface__ = self._memory[at : at + size].__array_interface__
 

@@ -11,7 +11,7 @@ import os
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from glob import has_magic
 from pathlib import Path
@@ -58,6 +58,10 @@ class Store(ABC):
     @abstractmethod
     def create(self, name: str, data: bytes) -> bool:
         """Makes an object; returns False, and changes nothing, if there is one of that name."""
+
+    def create_of(self, name: str, pieces: Sequence[bytes | memoryview]) -> bool:
+        """Does the same as `create` with an object in pieces; most clients need them as one."""
+        return self.create(name, b"".join(pieces))
 
     @abstractmethod
     def get(self, name: str) -> bytes | None:
@@ -272,13 +276,16 @@ class FolderStore(Backend):
         self._made = True
 
     def create(self, name: str, data: bytes) -> bool:
+        return self.create_of(name, (data,))
+
+    def create_of(self, name: str, pieces: Sequence[bytes | memoryview]) -> bool:
         self.make()
         for folder in list(Path(name).parents)[-2::-1]:
             (self.path / folder).mkdir(exist_ok=True)
         path, part = self.path / name, self.path / _part_of(name)
         try:
             with open(part, "wb") as file:
-                file.write(data)
+                file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
             # A link fails if the name exists, on network disks, too; and it shows a whole file.

@@ -9,6 +9,8 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from thinwire.base.host import Bytes
+
 R = TypeVar("R")
 SHORTEST, LONGEST = 0.02, 5.0
 """Seconds between two looks of a worker that waits."""
@@ -23,7 +25,8 @@ class Create:
     """Asks for an object to be made; the answer is whether there was none of that name."""
 
     name: str
-    data: bytes
+    data: bytes | tuple[Bytes, ...]
+    """The object, or its pieces in order."""
 
 
 @dataclass(frozen=True)

@@ -79,7 +79,8 @@ class Driver:
         if isinstance(ask, Probe):
             return self._patiently(f"write {ask.name}", lambda: store.probe(ask.name))
         if isinstance(ask, Create):
-            return self._patiently(f"write {ask.name}", lambda: store.create(ask.name, ask.data))
+            pieces = (ask.data,) if isinstance(ask.data, bytes) else ask.data
+            return self._patiently(f"write {ask.name}", lambda: store.create_of(ask.name, pieces))
         if isinstance(ask, Names):
             return self._patiently(f"list {ask.folder}/", lambda: store.names(ask.folder))
         if isinstance(ask, Remove):

@@ -100,9 +100,10 @@ class States:
         yield self._rest(worker)
         # Every release reads a history here, though a bucket has its lists for that.
         history = {"round": worker.round, "reigns": [], "stamp": 0}
+        state = _without_buffers(worker, history).pieces(self._number, 0)
         behind = self._statistics.behind_state(worker.round)
-        state = _without_buffers(worker, history).seal(self._number, 0, behind)
-        if not (yield Create(f"state/{worker.round}", state)):
+        host.make_room()  # For an object store the pieces are joined.
+        if not (yield Create(f"state/{worker.round}", (*state, behind))):
             return False
         del state
         frozen = {name: t for name, t in _untrained(worker).items() if _is_frozen(t)}

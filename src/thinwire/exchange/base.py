@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal, TypeAlias
 import torch
 from torch import Tensor
 
+from thinwire.base import host
 from thinwire.base.arguments import in_range, one_of
 from thinwire.base.flat import Spans, Vector
 from thinwire.base.host import Bytes
@@ -327,7 +328,9 @@ def max_update_bytes(ctx: RoundContext) -> int:
 
 def zero_residual(feedback: Feedback | NoFeedback, ctx: RoundContext) -> ExchangeState:
     """Returns the state of a worker that has nothing left to send yet."""
-    return {"residual": ctx.zeros()} if isinstance(feedback, Feedback) else {}
+    if isinstance(feedback, NoFeedback):
+        return {}
+    return {"residual": host.untouched_zeros(ctx.spans.d, ctx.device)}
 
 
 def with_residual(state: ExchangeState, residual: Tensor | None) -> ExchangeState:

@@ -73,7 +73,7 @@ class RoundContext:
 
     def zeros(self) -> Tensor:
         """Returns (d,) float32 zeros where this worker's vectors live."""
-        return host.untouched_zeros(self.spans.d, self.device)
+        return host.zeros(self.spans.d, self.device)
 
     def coded_by(self, compressor: Compressor, key: Key) -> RoundContext:
         """Returns the context of a message that another compressor has made under that key."""

@@ -61,20 +61,17 @@ class StateTransfer:
         tensors = (self.anchor, *self.outer.values(), self.buffers)
         return HEADER + 8 + HISTORY + sum(t.numel() * t.element_size() for t in tensors)
 
-    def seal(self, run: int, rank: int, behind: bytes = b"") -> bytes:
-        """Returns the frame with this state, sent by that rank in that run, and bytes behind it."""
+    def pieces(self, run: int, rank: int) -> tuple[Bytes, ...]:
+        """Returns the frame with this state in pieces, which on the host are the state's memory."""
         meta = json.dumps(self.history).encode()
         tensors = (self.anchor, *(self.outer[name] for name in sorted(self.outer)), self.buffers)
-        body: tuple[Bytes, ...] = (
-            len(meta).to_bytes(8, "little"),
-            meta,
-            *map(host.bytes_of, tensors),
-        )
-        # The frame is a copy of the model, and no round needs its free memory meanwhile.
+        body: list[Bytes] = [len(meta).to_bytes(8, "little"), meta, *map(host.bytes_of, tensors)]
+        return header(Kind.VECTOR, Address(run, 0, rank, STATE_PART), tuple(body)), *body
+
+    def seal(self, run: int, rank: int) -> bytes:
+        """Returns the frame with this state, sent by that rank in that run."""
         host.make_room()
-        return b"".join(
-            (header(Kind.VECTOR, Address(run, 0, rank, STATE_PART), body), *body, behind)
-        )
+        return b"".join(self.pieces(run, rank))
 
     def unseal(self, frame: Bytes, run: int, rank: int) -> ReceivedState:
         """Returns the state in a received frame, in the shapes of this one.

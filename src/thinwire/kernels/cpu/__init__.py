@@ -238,6 +238,7 @@ def _call_others() -> None:
     sent = Entries(v[:2], mask=keep_largest(v.clone(), starts, counts))
     add_entries(host.zeros(3), sent, 1.0)
     apply_updates(PendingUpdate(v.clone(), (v.clone(),)), sent, [sent], 2, 1.0)
+    apply_with_momentum(PendingUpdate(v.clone(), (v.clone(),)), sent, [sent], 2, 1, v.clone(), 1)
     accumulate(host.zeros(3), None, v, 1.0)
     accumulate(host.zeros(3), index, v[:2], 1.0)
     accumulate_codes(host.zeros(3), None, codes, 4, starts, low, step, 1.0)
