@@ -239,7 +239,7 @@ def groups(given: argparse.Namespace) -> list[str]:
         "## Peak memory in each group",
         "",
         f"Bytes per parameter beyond the model itself: the default, {size} M parameters, the "
-        "higher peak of two workers. A worker that joins a bucket or a hub receives the whole "
+        "higher peak of two workers. They begin with different weights, so one receives the whole "
         "model, and one worker of the bucket, a folder, also stores a state.",
         "",
         *lines,

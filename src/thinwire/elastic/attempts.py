@@ -148,6 +148,7 @@ class Elastic(Group):
             self.broken = TransportError("it joins again")
         self._joined = True
         self.drive(self.joining(worker), worker)
+        host.make_room()  # No round needs the memory in which the model has arrived.
 
     def run(self, round: Round) -> CommCoroutine[None]:
         # Each quorum has other connections, so the worker's own transport carries nothing.
