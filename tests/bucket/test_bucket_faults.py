@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.bucket.bucket_sim import Fault, N, World
+from tests.bucket.bucket_sim import Fault, Life, N, World
 
 CALLS = 60
 """What each worker asks of the store in about four rounds."""
@@ -100,3 +100,23 @@ def test_without_a_wait_all_rounds_have_all_workers() -> None:
     world.run()
     world.check()
     assert [world.listed(round) for round in range(world.rounds)] == [[0, 1, 2]] * world.rounds
+
+
+def test_rounds_and_a_stored_state_keep_a_workers_vectors_where_they_are() -> None:
+    world = World((Fault(1, 28, "sleeps", 60.0),), rounds=22)
+    places, begin = {}, Life.train
+
+    def noting(life: Life, saved: Any) -> Any:
+        state = life.optimizer.worker.state
+        places[life] = state.anchor, state.exchange_state["residual"], state.outer["momentum"]
+        return begin(life, saved)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Life, "train", noting)
+        world.run()
+    assert len(places) == N
+    for life, (anchor, residual, momentum) in places.items():
+        state = life.optimizer.worker.state
+        assert state.anchor is anchor
+        assert state.exchange_state["residual"] is residual
+        assert state.outer["momentum"] is momentum

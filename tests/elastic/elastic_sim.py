@@ -69,6 +69,7 @@ class Setting:
     outer: Any = field(default_factory=lambda: tw.Nesterov(lr=0.7, momentum=0.5))
     mean: str = "quorum"
     watch: tw.Watch = field(default_factory=tw.Watch)
+    residual: str = "float32"
     gives_up: int = 0
     """Who of those that wait for what never comes hears of it first: 0 or -1, by rank."""
 
@@ -121,7 +122,7 @@ class Group:
         s = self.setting
         optimizer = LocalSGD(
             [params], inner, compressor=s.compressor, exchange=s.exchange, outer=s.outer,
-            group=elastic, ledger=Ledger(), watch=s.watch,
+            group=elastic, ledger=Ledger(), watch=s.watch, residual=s.residual,
         )  # fmt: skip
         optimizer._warned_of_inner = True  # The simulation steps it, and runs the rounds itself.
         life = Life(

@@ -43,6 +43,7 @@ from thinwire.exchange import (
     Server,
     Sharded,
 )
+from thinwire.exchange.outcome import Streaming
 from thinwire.exchange.statistics import DIRECT, OWNERS
 from thinwire.exchange.traffic import TENSOR, Sizes, TrafficContext
 from thinwire.outer import Average
@@ -415,7 +416,8 @@ def _settled(
 def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
     """Returns the bytes that the busiest rank keeps, and those that its densest round adds.
 
-    A round in place holds all its frames until it applies them. Other rounds make whole vectors.
+    A round in place holds all its frames until it applies them. A master, gossip and the
+    engine's all-reduce also make whole vectors.
 
     Args:
         preset: the method.
@@ -434,7 +436,7 @@ def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
     held = max(sum(t.numel() // spans.d for t in (*s.values(), *outer.values())) for s in states)
     kept, vectors = 4 * d * (1 + held), 4 * d * VECTORS_OF_A_ROUND
     frame = max(_bytes_an_entry(C.in_round(round)) for round in C.changes)
-    if not (exchange.in_place and preset["outer"].by_pieces):
+    if not (isinstance(exchange, Streaming) and preset["outer"].by_pieces):
         return kept, vectors + round(received * frame / _bytes_an_entry(C.settled))
     places = ROOM if C.sends_index else 0.0
     frames = _frames_held(exchange, C, N, frame, feedback="residual" in states[0])

@@ -173,7 +173,7 @@ def apply_with_momentum(
     conventions.check_plain((momentum,))
     if len(momentum) not in (0, len(pending)):
         raise ValueError(f"expected a momentum of {len(pending)} entries, not {len(momentum)}")
-    rows, factors = _rows([sent, *updates]), [np.float32(n) for n in (count, lr, mu)]
+    rows, factors = _rows([sent, *updates]), (np.float32(count), np.float32(lr), np.float32(mu))
 
     with pending_arrays(pending) as arrays:
 
