@@ -86,6 +86,7 @@ def test_the_command_writes_what_it_says_it_does(tmp_path: Path) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.exhaustive
 def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
     mark = f"FAMILY={tmp_path}"
     process = subprocess.Popen(
@@ -112,6 +113,7 @@ def test_ctrl_c_leaves_no_process(tmp_path: Path) -> None:
 
 @pytest.mark.network
 @pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root")
+@pytest.mark.exhaustive
 def test_a_host_whose_cable_is_pulled_comes_back(tmp_path: Path) -> None:
     try:
         check_allowed()

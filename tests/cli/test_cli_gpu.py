@@ -32,6 +32,7 @@ def test_without_a_gpu_it_says_so_and_ends_with_0(capsys, tmp_path, monkeypatch)
     "name", [part.name for part in PARTS if part.N == 1 and part.name != "script"]
 )
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.in_ci("start", "operations", "parameters", "speed", "long_vectors", "sanitizer")
 def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
     rows: list[dict[str, Any]] = []
     run = speed.speed if name == "speed" else getattr(parts, name)
@@ -53,9 +54,8 @@ def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.network
-@pytest.mark.parametrize(
-    "layout", ["two ranks", pytest.param("two machines of two ranks", marks=pytest.mark.exhaustive)]
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("layout", ["two ranks", "two machines of two ranks"])
 def test_a_script_runs_and_resumes_beside_a_stand_in_for_nccl(layout: str, monkeypatch) -> None:
     rows: list[dict[str, Any]] = []
     monkeypatch.setattr(script, "LAYOUTS", {layout: script.LAYOUTS[layout]})

@@ -54,6 +54,7 @@ def test_the_demo_ends_with_an_equal_ledger(tmp_path: Path) -> None:
 @pytest.mark.network
 @pytest.mark.parametrize("updates", [0, 10], ids=["workers start", "workers train"])
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.in_ci("2-workers train")
 def test_the_demo_ends_quietly_and_leaves_no_process(
     tmp_path: Path, end: int, updates: int
 ) -> None:

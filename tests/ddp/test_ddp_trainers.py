@@ -18,9 +18,10 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(
-    scope="module", params=["ddp", "run", pytest.param("machines", marks=pytest.mark.exhaustive)]
-)
+LONGER = [pytest.param(way, marks=pytest.mark.exhaustive) for way in ("ddp", "machines")]
+
+
+@pytest.fixture(scope="module", params=["run", *LONGER])
 def ran(request, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, list[dict[str, Any]]]:
     folder = tmp_path_factory.mktemp(request.param)
     if request.param == "machines":

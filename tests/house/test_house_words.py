@@ -188,6 +188,7 @@ def test_the_examples_of_one_process_print_their_results(tmp_path: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TOGETHER)
+@pytest.mark.in_ci("complete.py", "bucket.py", "fsdp2_checkpoints.py")
 def test_an_example_of_several_processes_prints_its_result(name: str, tmp_path: Path) -> None:
     ranks, expected = TOGETHER[name]
     printed = run(ROOT / "examples" / name, tmp_path, ranks=ranks)

@@ -32,14 +32,14 @@ def test_no_file_of_kernels_is_left_out_of_the_count() -> None:
     assert compiled == {kernel.py_func.__module__.rpartition(".")[2] for kernel in KERNELS}
 
 
-def test_one_process_compiles_alone_where_no_second_can_be_had(monkeypatch) -> None:
+def test_a_second_compiler_that_cannot_start_is_no_error(monkeypatch) -> None:
     monkeypatch.setattr(sys, "executable", None)
     with cpu._beside():
         pass
 
 
 @pytest.mark.parametrize("lacks", [errno.ENOLCK, errno.ENOSYS])
-def test_kernels_are_warmed_on_a_disk_that_locks_nothing(
+def test_a_disk_that_locks_nothing_is_no_error(
     lacks: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def flock(file: int, how: int) -> None:

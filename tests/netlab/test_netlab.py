@@ -33,6 +33,7 @@ FORMS = pytest.mark.parametrize("form", [(), ("--plain",)], ids=["torchrun", "pl
 @needs_root
 @pytest.mark.network
 @FORMS
+@pytest.mark.in_ci("plain")
 def test_a_job_runs_at_the_rate_and_its_bytes_are_reconciled(tmp_path: Path, form) -> None:
     out = tmp_path / "r.json"
     with lab("run", "--hosts", 2, "--rate", "20mbit", *form, "--", ROUNDS, "--params", 500_000,
@@ -55,6 +56,7 @@ def test_a_job_runs_at_the_rate_and_its_bytes_are_reconciled(tmp_path: Path, for
 @pytest.mark.network
 @FORMS
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+@pytest.mark.in_ci("2-130-torchrun", "15-143-plain")
 def test_ctrl_c_leaves_no_namespace_process_or_qdisc(tmp_path: Path, number, code, form) -> None:
     script = script_of(tmp_path)
     with lab("run", "--hosts", 3, *form, "--", script, start_new_session=True) as process:
@@ -97,6 +99,7 @@ with lab.Lab(2, None) as hosts:
 @needs_root
 @pytest.mark.network
 @pytest.mark.parametrize("form", ["torchrun", "plain"])
+@pytest.mark.in_ci("plain")
 def test_a_job_that_is_given_up_ends_before_its_lab_does(tmp_path: Path, form) -> None:
     script = script_of(tmp_path)
     with program(LIMITED, script, form) as process:

@@ -11,7 +11,7 @@ from tests.netlab.netlab_hosts import BENCH, NOTHING, left_behind, needs_relay, 
 
 @needs_relay
 @pytest.mark.network
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_line_is_measured_and_written_beside_its_plan(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     given = "--params", 1_000_000, "--line", "2:20mbit,10ms", "--results", page

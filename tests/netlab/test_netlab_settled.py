@@ -47,7 +47,7 @@ def test_methods_run_the_exchange_that_their_name_says(settled) -> None:
 
 
 @needs_root
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_each_method_is_timed_and_its_bytes_are_counted(tmp_path: Path) -> None:
     pytest.importorskip("torchft")

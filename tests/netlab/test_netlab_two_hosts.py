@@ -116,7 +116,7 @@ def test_what_is_missing_is_named_in_one_line(
 
 
 @needs_root
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_one_command_prints_loss_seconds_memory_and_bytes_of_both(model, tmp_path) -> None:
     results = tmp_path / "R.md"

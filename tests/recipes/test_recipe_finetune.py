@@ -22,6 +22,7 @@ def call(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=500, check=False)
 
 
+@pytest.mark.exhaustive
 def test_a_pretrained_model_is_fine_tuned(tmp_path: Path) -> None:
     out = tmp_path / "runs.jsonl"
     done = call(RECIPE / "finetune.py", "--steps", 2, "--out", out)

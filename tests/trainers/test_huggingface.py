@@ -55,6 +55,7 @@ def test_the_trainers_logs_have_rounds_and_bytes(whole) -> None:
     assert logs[-1]["fewer_than_ddp"] > 0
 
 
+@pytest.mark.exhaustive
 def test_a_run_goes_on_from_the_trainers_checkpoint_in_the_same_bits(whole, tmp_path) -> None:
     folder, ranks, _ = whole
     again, _ = run(PROGRAM, tmp_path, 10, str(folder / "checkpoint-4"))

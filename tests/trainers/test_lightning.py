@@ -41,6 +41,7 @@ def test_the_example_learns(tmp_path) -> None:
     assert "56 rounds" in said
 
 
+@pytest.mark.exhaustive
 def test_a_trainer_that_torchrun_starts_again_goes_on_from_its_last_checkpoint(tmp_path) -> None:
     program = Path(__file__).with_name("lightning_restarts.py")
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]

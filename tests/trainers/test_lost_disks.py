@@ -16,6 +16,7 @@ SAVED_AT = {"huggingface": 6, "lightning": 26, "accelerate": 6}
 @pytest.mark.network
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", SAVED_AT)
+@pytest.mark.in_ci("huggingface")
 def test_all_ranks_continue_at_the_step_and_rate_of_the_newest(kind: str, tmp_path: Path) -> None:
     if importlib.util.find_spec(kind.replace("huggingface", "transformers")) is None:
         pytest.skip(f"no {kind}")
