@@ -58,10 +58,6 @@ class Entry:
 
         return Entry(whole(self.updates), whole(self.applied), whole(self.forgotten))
 
-    def with_forgotten(self, left: Tensor) -> Entry:
-        """Returns the entry after `left`, (d,) float32, was dropped from the residual as well."""
-        return replace(self, forgotten=self.forgotten + host.to_cpu(left).double())
-
     def with_unsent(self, delta: Tensor) -> Entry:
         """Returns the entry after an update was left out because it was not finite.
 

@@ -36,7 +36,7 @@ def apply_policy(
         can_exclude: whether this round can be repeated without some ranks.
         forget: resets the inner optimizer's state where it is not finite, and returns for how many
             tensors.
-        ctx: of this round.
+        ctx: the round's context.
 
     Raises:
         NonFiniteError: `watch` says so, or more than 10 rounds in a row have failed.
@@ -76,11 +76,11 @@ def find_nonfinite_ranks(
 ) -> CommCoroutine[tuple[int, ...]]:
     """Returns the ranks with values that are not finite, equal on all; () if only the sum is.
 
-    Price: 2 steps of less than a hundred bytes, and only after such a round.
+    Cost: 2 steps of less than a hundred bytes, and only after such a round.
 
     Args:
         error: the error that every rank raised in this round.
-        ctx: of this round.
+        ctx: the round's context.
     """
     own = {"ranks": sorted({rank for rank, _ in error.found if rank >= 0})}
     at = ctx.address(ctx.rank, WATCH_PART)

@@ -193,7 +193,7 @@ def carry(tensor: Tensor, came: Tensor, begun: Tensor, mend: bool = False) -> No
     """Sets a tensor to a round's result plus the local steps taken since the round began.
 
     Args:
-        tensor: as the local steps have left it.
+        tensor: a parameter, as the local steps have left it.
         came: float32 of its shape, the round's result.
         begun: the tensor's values when the round began.
         mend: leaves out changes that are not finite.

@@ -306,8 +306,8 @@ class ListedRounds(Group):
         """Runs one round of the worker, and returns whether its update counts.
 
         Args:
-            run: the worker's; its local steps go into the residual, or are posted.
-            decided: the round, if it is over; None if the worker takes part.
+            run: the worker's round; its local steps go into the residual, or are posted.
+            decided: its list and frames, if it is over; None if the worker takes part.
             late: whether the worker has missed the round before.
         """
         began, worker = (yield Pause(0)), run.worker

@@ -43,7 +43,7 @@ class Status:
     """How far a run is.
 
     Args:
-        settings: of the run, as its workers compare them.
+        settings: the run's settings, as its workers compare them.
         round: rounds done.
         listed: the ranks whose updates are in each of the last rounds, the newest last.
         posted: the ranks that have written their update of the open round.
@@ -75,7 +75,7 @@ def progress(store: Store, last: int = 10) -> Status:
 
     Args:
         store: where the run is.
-        last: of how many rounds the lists are read.
+        last: the number of rounds whose lists are read.
 
     Raises:
         ConfigError: there is no run.
@@ -190,7 +190,11 @@ def _loaded(data: bytes | None) -> dict[str, Any] | None:
 def _replayed(
     place: str, run: Run, spans: Spans, states: list[int]
 ) -> StoreCoroutine[tuple[int, Tensor | None, str]]:
-    """Returns rounds done and anchor, from the newest whole state on; and what is lost, if any."""
+    """Replays the rounds since the newest intact state.
+
+    Returns:
+        The number of rounds done, the anchor, and what is missing, if anything.
+    """
     own, number = run["settings"], fingerprint(run)
     compressor, outer = Value.from_json(own["compressor"]), Value.from_json(own["outer"])
     bound = getattr(Value.from_json(own["exchange"]), "bound", None)

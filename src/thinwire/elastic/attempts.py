@@ -226,7 +226,7 @@ class Elastic(Group):
         """Takes the group's state; an update that no committed round holds goes into the residual.
 
         Args:
-            worker: is behind, or new.
+            worker: the worker that is behind, or new.
             record: the group's state.
             round: the worker's round, whose local steps nobody has received; None if it has none.
         """
@@ -278,7 +278,7 @@ class Elastic(Group):
         meeting continues from the worker that is furthest.
 
         Args:
-            worker: has taken no local step since it joined.
+            worker: a worker that has taken no local step since it joined.
             state: the round state that it saved.
             saved: its whole `state_dict`.
         """
@@ -305,7 +305,7 @@ class Elastic(Group):
         """Tries the worker's round until an attempt counts, or the others are past that round.
 
         Args:
-            worker: its local steps are done.
+            worker: a worker whose local steps are done.
             round: its round, which has begun.
 
         Raises:
@@ -548,8 +548,8 @@ def _all_done(round: int, place: Place, first: int | None) -> CommCoroutine[dict
     """Waits until every worker of an attempt has confirmed that it has the result.
 
     Args:
-        round: its number.
-        place: this worker's.
+        round: the round's number.
+        place: this worker's place in the attempt.
         first: the checksum of this worker's update, if that is its first one.
 
     Returns:

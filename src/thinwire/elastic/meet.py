@@ -181,7 +181,7 @@ def quorum_handshake(
     Raises:
         FrameError: a worker's hello cannot be read.
 
-    Price: 1 step; sends and receives (size - 1) hellos.
+    Cost: 1 step; sends and receives (size - 1) hellos.
     """
     info = seal(Kind.HELLO, Address(0, 0, rank, MEET_PART), json.dumps(own).encode())
     others = [other for other in range(size) if other != rank]

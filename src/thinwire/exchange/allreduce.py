@@ -38,7 +38,7 @@ class AllReduce(Exchange):
     bytes are reported apart, as the dense bytes handed over. With `Average()`, and float32
     parameters, the parameters themselves are averaged, which is the same but for rounding.
 
-    Price: what the engine's all-reduce costs; a ring sends 2 (N - 1)/N 4d bytes a rank.
+    Cost: what the engine's all-reduce costs; a ring sends 2 (N - 1)/N 4d bytes a rank.
     """
 
     in_place: ClassVar[bool] = True
@@ -85,7 +85,7 @@ class AllReduce(Exchange):
 
         Args:
             vector: (d,) float32.
-            ctx: of this round.
+            ctx: the round's context.
             own: where the sum is not finite, returns this worker's first tensor that is not, or -1.
 
         Raises:

@@ -58,12 +58,12 @@ class Asynchronous(Exchange):
     nothing. If an update holds a NaN, the workers of that tick receive the error, and the master
     stops; the others find it gone when they next send.
 
-    Price: 2 steps; a worker sends |C| and receives at most the new values of the entries that
+    Cost: 2 steps; a worker sends |C| and receives at most the new values of the entries that
     changed since its last reply, or the whole model where that is smaller. Memory: the residual,
     one d-vector; the master its model, and when each entry last changed: two more.
 
     Args:
-        feedback: of the workers, `Feedback()` or `NoFeedback()`.
+        feedback: the workers' error feedback, `Feedback()` or `NoFeedback()`.
         outer: how the master's model moves along what it received.
         root: the rank that is also the master.
 

@@ -184,7 +184,7 @@ class ExcludingRanks(Exchange):
     workers. A master's own residual is in units of the mean: the round gets down / s, and s times
     the residual that it returns is kept.
 
-    Price: the other exchange's.
+    Cost: the other exchange's.
 
     Args:
         exchange: the other exchange; its `sits_out` is True.
@@ -363,7 +363,7 @@ def unseal_updates(frames: list[Bytes], ctx: RoundContext) -> list[memoryview]:
 
     Args:
         frames: one of each rank, in rank order.
-        ctx: of this round.
+        ctx: the round's context.
 
     Raises:
         NonFiniteError: some ranks sent an alarm; the error names them all.

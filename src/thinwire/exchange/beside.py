@@ -28,7 +28,7 @@ def note_beside(
     Args:
         exchange: a coroutine of all ranks.
         own: this rank's note: a few whole numbers, as many on each rank.
-        ctx: of this round.
+        ctx: the round's context.
 
     Raises:
         FrameError: a rank's note is broken.

@@ -83,7 +83,7 @@ def shares_of(norms: Sequence[float], bound: Bound) -> tuple[float, ...]:
     """Returns each update's share, from 0 to 1, rounded to float32.
 
     Args:
-        norms: of each rank's update; one that sent nothing has no part in the median. If fewer
+        norms: each update's norm; a rank that sent nothing has no part in the median. If fewer
             than three have sent something, all count in full.
         bound: how many times the median an update may be long.
 

@@ -167,7 +167,7 @@ def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
 
     Args:
         vector: (d,) float32 and finite, on any device.
-        ctx: of this worker; its round only serves to name an error.
+        ctx: this worker's context; its round only serves to name an error.
 
     Raises:
         NonFiniteError, FrameError: the sum overflows, or a piece of it is broken; on every rank.

@@ -104,7 +104,7 @@ def agree(own: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bo
     Raises:
         ConfigError: on every rank alike, naming both sides.
 
-    Price: 2 steps; each worker sends one hello and receives one verdict.
+    Cost: 2 steps; each worker sends one hello and receives one verdict.
     """
     verdict = yield from decide(own, _judged, Address(0, 0, rank), N, HELLO_BOUND)
     if not _is_sound(verdict, len(own.get("still", []))):
@@ -133,7 +133,7 @@ def decide(
     Raises:
         FrameError: rank 0's answer cannot be read, or a `strict` judge could not read a rank's.
 
-    Price: 2 steps; each worker sends one short frame and receives one.
+    Cost: 2 steps; each worker sends one short frame and receives one.
     """
     info, root = _sealed(Kind.HELLO, own, at), replace(at, rank=ROOT)
     if at.rank == ROOT:
@@ -370,11 +370,11 @@ def _is_sound(verdict: Info, still: int) -> bool:
 def agreed_mean(own: float | Refused, ctx: RoundContext) -> CommCoroutine[float]:
     """Returns the mean over workers of a number, NaN left out, the same bits on all of them.
 
-    Price: 2 steps, 34 bytes each way between every worker and rank 0.
+    Cost: 2 steps, 34 bytes each way between every worker and rank 0.
 
     Args:
         own: this worker's number, or why it has none.
-        ctx: of this round.
+        ctx: the round's context.
 
     Raises:
         NonFiniteError, FrameError: on all workers, if one has no number or sends a broken frame.
@@ -433,11 +433,11 @@ def _number(frame: Bytes, rank: int, ctx: RoundContext) -> float | Refused:
 def compare(held: Held, ctx: RoundContext) -> CommCoroutine[None]:
     """Raises an error on every rank if vectors of the same name differ between ranks.
 
-    Price: 2 steps; each worker sends 16 bytes a tensor and receives about a hundred.
+    Cost: 2 steps; each worker sends 16 bytes a tensor and receives about a hundred.
 
     Args:
         held: this worker's vectors.
-        ctx: of this worker, after `ctx.round` rounds.
+        ctx: this worker's context after `ctx.round` rounds.
 
     Raises:
         DivergedError: it names the ranks that differ from the majority, and the first tensor.
@@ -496,7 +496,7 @@ def first_difference(infos: list[Info]) -> Info:
     """Returns the ranks that differ from the majority, the vector's name, and the first such piece.
 
     Args:
-        infos: of each rank, in rank order: its digests by name.
+        infos: each rank's digests by name, in rank order.
 
     Example:
         >>> first_difference([{"held": {"x": d * 16}} for d in "aba"])

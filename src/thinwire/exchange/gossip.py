@@ -68,7 +68,7 @@ class DPSGD(Mixing):
     delta_j). With a quantizer it is the models themselves that are quantized: no replica, no
     difference, and an error floor.
 
-    Price: 1 step; sends and receives degree |C|. Memory: none.
+    Cost: 1 step; sends and receives degree |C|. Memory: none.
 
     Args:
         topology: which workers are neighbours, and the weights W: doubly stochastic; it may change
@@ -106,7 +106,7 @@ class DeepSqueeze(Stepping):
     replicas: what is compressed is the model, so the consensus error has a floor; only near 8
     bits does it match `Choco`.
 
-    Price: 1 step; sends and receives degree |C|. Memory: m, one d-vector.
+    Cost: 1 step; sends and receives degree |C|. Memory: m, one d-vector.
 
     Args:
         topology: which workers are neighbours, and the weights W: doubly stochastic; it may change
@@ -152,7 +152,7 @@ class Gossip(Mixing):
     moves as before, and no byte more is sent. Where data differ, this recovers much of what a
     sparse graph loses.
 
-    Price: 1 step; sends and receives degree |C|. Memory: p, one d-vector, whatever the degree; with
+    Cost: 1 step; sends and receives degree |C|. Memory: p, one d-vector, whatever the degree; with
     a correction s, one more; after a message that was lost, for one round, one more.
 
     Args:
@@ -233,7 +233,7 @@ class Choco(Stepping):
     r' = u - sent + gamma p', where p = x^_i - sum_j W_ij x^_j and r = x^_i - x_i of the textbook.
     The mean of the anchors moves by exactly -mean(delta).
 
-    Price: 1 step; sends and receives degree |C|, or 26 bytes if the trigger sends no update.
+    Cost: 1 step; sends and receives degree |C|, or 26 bytes if the trigger sends no update.
     Memory: p and r, two d-vectors, whatever the degree.
 
     Args:
@@ -352,7 +352,7 @@ class EdgeGossip(Stepping):
     what j holds of this worker and x^_ji what this worker holds of j. The mean of the anchors moves
     by exactly -mean(delta).
 
-    Price: 1 step; sends and receives degree |C|, each message its own. Memory: the common start,
+    Cost: 1 step; sends and receives degree |C|, each message its own. Memory: the common start,
     and two d-vectors for every worker ever met.
 
     Args:

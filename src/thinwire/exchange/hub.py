@@ -65,7 +65,7 @@ class Counting(Value, ABC):
         """Returns the divisor of one update.
 
         Args:
-            weight: of the worker that sent it.
+            weight: the weight of the worker that sent it.
             live: workers that are live, it among them.
             live_weight: the sum of their weights.
         """
@@ -168,7 +168,7 @@ class Stream(Value):
     however many they are.
 
     Args:
-        compressor: of the stream's frames, with feedback.
+        compressor: compresses the stream's frames, with error feedback.
         every: updates from one frame to the next; None for as many as there are live workers.
             With `Staleness(most, "refuse")` a frame leaves after most + 1 of them at the latest.
         memory: bytes of past frames that the hub keeps to send them again; a worker that missed
@@ -201,7 +201,7 @@ class PerWorker(Value):
     reply.
 
     Args:
-        compressor: of the replies, with feedback.
+        compressor: compresses the replies, with error feedback.
         memory: bytes for these copies. A worker for which no room is left receives the whole model
             each time, until another leaves. A restarted hub begins without copies.
     """
@@ -237,12 +237,12 @@ class Hub(Exchange):
     keep fewer entries, each worker counts its own: one that joins late begins with all entries.
     Hub: x = outer(x, factor sent / divisor), then the reply.
 
-    Price: 2 steps; a worker sends |C| and receives at most the whole model. Memory: the residual,
+    Cost: 2 steps; a worker sends |C| and receives at most the whole model. Memory: the residual,
     one d-vector; the hub its model, and with a `Stream` its own residual, with `Exact` when each
     entry last changed, with `PerWorker` what each worker holds.
 
     Args:
-        feedback: of the workers.
+        feedback: the workers' error feedback, `Feedback()` or `NoFeedback()`.
         outer: how the hub's model moves at every update.
         counting: what an update is divided by.
         staleness: what becomes of late updates.
@@ -412,7 +412,7 @@ def decoded(
     """Returns (index, sent / divisor) of a worker's message: the step of the hub's model.
 
     Args:
-        frame: of kind UPDATE.
+        frame: a frame of kind UPDATE.
         address: the address that it must have.
         divisor: what the message is divided by.
         ctx: the agreed operator, tensors and seed.
@@ -480,7 +480,7 @@ class Head:
         since: the version the worker must hold.
         version: the version it holds afterwards.
         taken: whether the hub applied the worker's message; if not, the worker keeps all of it.
-        form: of what follows.
+        form: how the rest of the body sends the model.
     """
 
     since: int
@@ -518,7 +518,7 @@ def encode_values(x: Tensor, touched: Tensor, head: Head) -> bytes:
     Args:
         x: (d,) float32, the model.
         touched: (n,) int64 ascending, at least the entries that changed since.
-        head: of a reply whose form is decided here.
+        head: the reply's head; its form is decided here.
     """
     whole = 4 * len(x)
     if 4 * len(touched) < whole:

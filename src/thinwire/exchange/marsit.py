@@ -41,7 +41,7 @@ class Marsit(Exchange):
     c = u - direction. Every K rounds the exact mean is taken instead and c starts anew: without
     that, c grows without bound where workers' data differ.
 
-    Price: 2 (N - 1) steps of one bit an entry of a segment, and 2 steps of 34 bytes for the scale;
+    Cost: 2 (N - 1) steps of one bit an entry of a segment, and 2 steps of 34 bytes for the scale;
     a full round, one two-phase ring of float32. Memory: c, one d-vector.
 
     Args:

@@ -164,12 +164,12 @@ def mix(
 ) -> CommCoroutine[NeighbourSum]:
     """Sends C(v) to the neighbours; returns what was sent, and the mix of what was received.
 
-    Price: 1 step; sends and receives degree |C|; a worker without an update sends 26 bytes to each
+    Cost: 1 step; sends and receives degree |C|; a worker without an update sends 26 bytes to each
     neighbour. Only after a lost message a neighbour receives a replica, too, 4d bytes.
 
     Args:
         v: (d,) float32.
-        ctx: of this round.
+        ctx: the round's context.
         topology: which workers are neighbours, and the weights W.
         silent: whether this worker sends no update in this round, which counts as zero.
         repair: what this worker and its neighbours ask of each other after a lost message; None if
@@ -242,7 +242,7 @@ def max_message_bytes(ctx: RoundContext, replica: bool = False) -> int:
     """Returns the most bytes that a message, or the frame that replaces one, can have.
 
     Args:
-        ctx: of this round.
+        ctx: the round's context.
         replica: whether a message may come with a replica. A worker cannot know whether its plea
             arrived, and both sides must name the same bound, so it is the same in every round.
     """
@@ -411,7 +411,7 @@ def agreed_step(u: Tensor, sent: Tensor, ctx: RoundContext) -> CommCoroutine[Exc
     Args:
         u: (d,) float32, this worker's update before compression.
         sent: (d,) float32, the same after it.
-        ctx: of this round.
+        ctx: the round's context.
     """
     if ctx.thinned is not None and len(u):
         # All later rounds take this step, too: it must be small enough for the sparsest of them.
@@ -439,7 +439,7 @@ def abort_on_error(
 
     Args:
         coroutine: what may fail.
-        ctx: of this round.
+        ctx: the round's context.
         topology: which workers are neighbours.
         measuring: whether an `agreed_step` follows, for which the others would wait.
         replica: whether messages may hold a replica, too: see `max_message_bytes`.
@@ -465,11 +465,11 @@ def propagate_abort(
     The news spreads over the graph, so each worker can compute which others know it by which round:
     it sends nothing to one that has stopped by then.
 
-    Price: at most degree frames of at most 4122 bytes a round, and only then.
+    Cost: at most degree frames of at most 4122 bytes a round, and only then.
 
     Args:
         reason: what went wrong.
-        ctx: of this round.
+        ctx: the round's context.
         topology: which workers are neighbours.
         replica: whether messages may hold a replica, too: see `max_message_bytes`.
     """

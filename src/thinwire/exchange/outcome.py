@@ -203,7 +203,7 @@ class Outcome:
 
     Args:
         u: the worker's pending update.
-        results: in order; together they cover the model.
+        results: the results for consecutive parts; together they cover the model.
         ctx: the round's context.
         state: the exchange's state after the round. Its residual is still the old one, which
             applying the outcome overwrites.

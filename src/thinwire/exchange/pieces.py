@@ -52,10 +52,10 @@ class Piece:
     """One piece of one segment: the entries low:high of the vector.
 
     Args:
-        ctx: of this round, with the piece's own spans, key and part.
+        ctx: the round's context, with the piece's own spans, key and part.
         low: first entry.
         high: one past the last.
-        kind: of the frames that send it.
+        kind: the kind of the frames that send it.
     """
 
     ctx: RoundContext
@@ -101,7 +101,7 @@ def cut(ctx: RoundContext, pipeline: int) -> list[list[Piece]]:
     Segment g of N is the entries g d // N to (g + 1) d // N, so any N >= 1 and any d will do.
 
     Args:
-        ctx: of this round.
+        ctx: the round's context.
         pipeline: entries of a piece.
     """
 
@@ -141,7 +141,7 @@ class RecvQueue:
     """All frames that a round will receive, in order, so that each step can name the next ones.
 
     Args:
-        all: in the order in which the round receives them.
+        all: the receives, in the order in which the round waits for them.
         far: whether the line is long; each step then names more of them.
     """
 
@@ -162,7 +162,7 @@ class PieceCoder:
     """Encodes and decodes the pieces of one round, and collects what goes wrong in any of them.
 
     Args:
-        ctx: of this round.
+        ctx: the round's context.
         own: this worker's pending update.
     """
 

@@ -42,7 +42,7 @@ Form = Literal["ring", "two-phase", "gather", "auto"]
 class Ring(Streaming):
     """All-reduces in segments, quantized on the way: no rank receives or holds more than another.
 
-    Price, per rank and per round, |C_g| one segment's frame:
+    Cost, per rank and per round, |C_g| one segment's frame:
       ring: 2 (N - 1) steps, sends 2 (N - 1) |C_g|, to its right neighbour alone;
       two-phase: 2 steps, of long segments 2 (N - 1), sends 2 (N - 1) |C_g|;
       gather: N - 1 steps, sends (N - 1) |C|, to its right neighbour alone.
@@ -153,7 +153,7 @@ def two_laps(u: Pending, ctx: RoundContext, pipeline: int) -> CommCoroutine[Outc
 
     Args:
         u: this worker's pending update.
-        ctx: of this round.
+        ctx: the round's context.
         pipeline: the most entries of a piece.
     """
     N, r, keeps = ctx.N, ctx.rank, u.residual is not None
@@ -213,7 +213,7 @@ def hop_traffic(at: TrafficContext, pipeline: int, size: Callable[[int, int], in
     """Returns the traffic of a ring that adds up its segments on their way.
 
     Args:
-        at: of this round.
+        at: this rank's place in the round, and the sizes of its frames.
         pipeline: the most entries of a piece.
         size: the bytes of a frame that sends the entries low:high.
     """

@@ -78,12 +78,12 @@ class Server(Exchange):
     Without a downlink operator the reply is the exact mean, coded losslessly as the smallest of
     dense, sparse union, or bundle of the messages; `down` is then always 0 and not kept.
 
-    Price: 2 steps; a worker sends |C| and receives |reply| bytes; the master receives (N - 1)|C|
+    Cost: 2 steps; a worker sends |C| and receives |reply| bytes; the master receives (N - 1)|C|
     and sends (N - 1)|reply|. Memory: the residual, one d-vector; the master one more with a
     downlink operator, and in a round the mean.
 
     Args:
-        feedback: of the workers, `Feedback()` or `NoFeedback()`.
+        feedback: the workers' error feedback, `Feedback()` or `NoFeedback()`.
         downlink: an operator for the reply, with the master's own residual; None for exact.
         root: the rank that is also the master.
         bound: as in `Gather`; the reply then also holds each update's share, 4 bytes a worker.
@@ -265,7 +265,7 @@ def read_reply(
     Args:
         reader: reads the reply, from its form on.
         downlink: the operator that made it, or None.
-        inbox: is empty; it takes the workers' updates, if the reply repeats them.
+        inbox: an empty inbox; it takes the workers' updates, if the reply repeats them.
         shares: what each update counts, if there is a bound.
 
     Raises:

@@ -82,7 +82,7 @@ def agree_beside(
         own: the layers that this rank sends.
         sizes: entries of each layer of the model.
         rule: makes the result.
-        ctx: of this round.
+        ctx: the round's context.
 
     Raises:
         FrameError: a frame is broken.

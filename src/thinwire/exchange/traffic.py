@@ -181,7 +181,7 @@ class TrafficContext:
         rank: this worker.
         N: workers in all.
         round: the round number.
-        seed: of the run.
+        seed: the run's seed.
         sizes: of its frames; where several ranks hold a replica together, of one of them.
         fragments: parts of the model that take turns; the sizes are those of one.
         far: whether the line is long, so that frames take few hops.

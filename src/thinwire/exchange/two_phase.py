@@ -90,7 +90,7 @@ def sends_ahead(segment: Sequence[int], entries: int) -> int:
 
     Args:
         segment: the most bytes of each piece.
-        entries: of the segment.
+        entries: the number of entries in the segment.
     """
     coded = sum(segment) < 4 * entries
     return max(2, min(len(segment), MOST_AHEAD // max(segment)) if coded else len(segment))
@@ -103,7 +103,7 @@ def two_phase(
 
     Args:
         u: this worker's pending update.
-        ctx: of this round.
+        ctx: the round's context.
         pipeline: the most entries of a piece.
         back: C', for the means; None for the same operator and kind of frame as the updates.
     """

@@ -45,8 +45,8 @@ class HubTransport:
 
     Attributes:
         sent: updates sent, without repetitions.
-        acknowledged: of those, how many the hub answered.
-        rounds: of the run, as the hub last reported them; 0 from an older hub.
+        acknowledged: how many of those the hub has answered.
+        rounds: the run's rounds, as the hub last reported them; 0 from an older hub.
         model_bytes: bytes of the frame with the model that this worker received when it joined.
         statistics_up: the frame of running statistics that follows the next update, if any.
         statistics_down: the one that followed the model or the last reply, if any.

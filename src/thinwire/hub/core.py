@@ -63,7 +63,7 @@ class Steps:
     of other compressors are read one by one, and so is any malformed frame.
 
     Args:
-        compressor: of the frames, with the share that it keeps in their round.
+        compressor: the frames' operator, with the share that it keeps in their round.
         spans: the tensors.
         plain: whether the hub's step is x - sent / divisor.
     """
@@ -184,7 +184,7 @@ class UpdateRequest:
     """An update as it arrived.
 
     Args:
-        name: of the worker.
+        name: the worker's name.
         base: the model version that the worker holds, by its own account.
         frame: its UPDATE frame.
         now: when it arrived, seconds.
@@ -212,7 +212,7 @@ class UpdateResult:
     Args:
         reply: the ANCHOR frame for its worker, in parts.
         record: what the journal must hold before the reply may leave; None where it already does.
-        staleness: of the update.
+        staleness: the update's staleness.
         averaged: the record of its running statistics, if any were counted.
     """
 
@@ -228,8 +228,8 @@ def is_awaited(request: UpdateRequest, member: Member, run: int, version: int) -
     Args:
         request: what arrived.
         member: the worker that sent it.
-        run: of this hub.
-        version: of this hub's model.
+        run: the fingerprint of this hub's run.
+        version: the version of this hub's model.
     """
     frame, n = request.frame, len(request.frame) - HEADER
     if n < 0 or request.base > version:
@@ -258,8 +258,8 @@ def validate(request: UpdateRequest, member: Member, run: int, version: int) -> 
     Args:
         request: what arrived.
         member: the worker that sent it.
-        run: of this hub.
-        version: of this hub's model.
+        run: the fingerprint of this hub's run.
+        version: the version of this hub's model.
 
     Raises:
         Rejected: it is of another run, replayed, too early, or no frame.
@@ -310,7 +310,7 @@ def read_step(
     """Returns (index, sent / divisor, its largest magnitude) of a finite update.
 
     Args:
-        name: of its worker.
+        name: its worker's name.
         frame: an UPDATE frame.
         where: the address that it must have.
         divisor: what it is divided by.
@@ -360,9 +360,9 @@ class Core:
 
     Args:
         exchange: the rules.
-        compressor: of the workers' messages.
+        compressor: the operator of the workers' messages.
         spans: the tensors.
-        seed: of the run.
+        seed: the run's seed.
         run: the run's fingerprint.
         state: what it starts from.
         timeout: seconds of silence after which a worker is lost.
@@ -419,8 +419,8 @@ class Core:
         """Marks a worker as live; returns it, and a record for the journal if anything changed.
 
         Args:
-            name: of the worker.
-            weight: of the worker.
+            name: the worker's name.
+            weight: the worker's weight.
             now: seconds.
             owner: the name in its certificate, if the hub accepts only some names.
 

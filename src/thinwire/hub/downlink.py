@@ -46,7 +46,7 @@ class ReplyBuilder:
         run: the run's fingerprint.
         exchange: the rules.
         spans: the tensors.
-        seed: of the run.
+        seed: the run's seed.
     """
 
     def __init__(self, run: int, exchange: Hub, spans: Spans, seed: int) -> None:
@@ -167,7 +167,7 @@ class WorkerModels:
     Args:
         downlink: the rules.
         spans: the tensors.
-        seed: of the run.
+        seed: the run's seed.
     """
 
     def __init__(self, downlink: PerWorker, spans: Spans, seed: int) -> None:
@@ -234,7 +234,7 @@ class SharedDownlink:
     Args:
         exchange: the rules, whose downlink is a stream.
         spans: the tensors.
-        seed: of the run.
+        seed: the run's seed.
         residual: (d,) float32, what was not sent yet; changed in place.
         by_entries: whether updates name the entries that they change, which then are marked.
         reach: bounds of the hub's vectors, which these frames change, too.

@@ -236,8 +236,8 @@ class HubGroup(Group):
         """Runs a round, and keeps the hub's running statistics as the agreed ones.
 
         Args:
-            round: of the worker that has joined.
-            statistics: of its model, if it has any.
+            round: a round of the worker that has joined.
+            statistics: its model's running statistics, if it has any.
             values: their values when the round began.
         """
         worker, hub, sequence = round.worker, self.transport, round.worker.round

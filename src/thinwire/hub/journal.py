@@ -332,8 +332,8 @@ class Joined:
 
     Args:
         number: of the worker.
-        weight: of the worker.
-        name: of the worker.
+        weight: the worker's weight.
+        name: the worker's name.
     """
 
     number: int

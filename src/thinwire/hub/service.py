@@ -120,7 +120,7 @@ class Session:
     """A worker's place on the hub, which one stream holds.
 
     Args:
-        name: of the worker.
+        name: the worker's name.
         task: serves the stream.
         busy: whether the worker waits for a reply to an update.
         ends: why the hub has ended the stream, once it has.
@@ -270,7 +270,7 @@ class RateLimiter:
         """Counts an update of a worker that has joined.
 
         Args:
-            name: of the worker.
+            name: the worker's name.
             now: seconds.
 
         Raises:

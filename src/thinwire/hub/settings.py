@@ -28,7 +28,7 @@ class HubSettings:
     Args:
         H: the most local steps of a round: a number, a schedule or `RandomGaps`.
         seconds: of computing, after which a round ends, even before H steps; None for H steps.
-        compressor: of the workers' messages.
+        compressor: the operator of the workers' messages.
         exchange: the rules of the hub.
         seed: of the random choices.
     """

@@ -131,7 +131,7 @@ class SharedBuffers:
         """Returns the values that training ends with, after programs have loaded weights.
 
         Args:
-            ctx: of the next round.
+            ctx: the context of the next round.
             at: this rank's address in its site.
             first: whether all ranks take rank 0's weights.
         """
@@ -143,7 +143,7 @@ class SharedBuffers:
         """Returns the values on which the ranks agree, (b,) float32; `write` writes them.
 
         Args:
-            ctx: of this round.
+            ctx: the round's context.
             own: (b,) float32, the model's values when the round began; None for the present ones.
             mend: sends the last agreed value in place of one that is not finite, as after a batch
                 that overflowed, so that it neither spreads nor stays.

@@ -52,7 +52,7 @@ def near_of(machines: Sequence[int], rank: int) -> tuple[int, ...]:
 def of_machine(members: Membership, stats: Stats, round: int) -> CommCoroutine[list[int]]:
     """Returns the sum of `Stats.crossed` over this rank and its counterparts on this machine.
 
-    Price: 2 steps of about a hundred bytes inside the machine, if it has several workers.
+    Cost: 2 steps of about a hundred bytes inside the machine, if it has several workers.
     """
     near, own = stats.shared.near, stats.crossed()
     if not near:

@@ -252,7 +252,7 @@ def fail_together(coroutine: CommCoroutine[R], site: Site, at: Address) -> CommC
     So no rank of a site applies what another could not. The counterparts in the other sites have
     exchanged the same messages, and end in the same way.
 
-    Price: 2 steps of some bytes inside the site.
+    Cost: 2 steps of some bytes inside the site.
 
     Args:
         coroutine: this rank's; each other rank of the site runs the same for its part.

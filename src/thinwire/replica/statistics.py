@@ -297,7 +297,7 @@ class Statistics(SharedBuffers):
         Args:
             exchange: a coroutine of all ranks.
             values: as for `changed`.
-            ctx: of this round.
+            ctx: the round's context.
         """
         if self.shares and self._in_step and ctx.N > 1 and self._site.rank == 0:
             own = self.changed(values)

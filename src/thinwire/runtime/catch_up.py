@@ -185,10 +185,10 @@ def resumed(worker: Worker, saved: RoundState, sent_since: bool, name: str) -> R
     """Returns the group's state, with a saved residual unless a part of it was sent since.
 
     Args:
-        worker: has joined again, and holds the group's state.
+        worker: a worker that has joined again, and holds the group's state.
         saved: the state that it had saved.
         sent_since: whether the group has received an update of this worker since.
-        name: the worker's, for the log.
+        name: the worker's name, for the log.
     """
     now, residual = worker.state, saved.exchange_state.get("residual")
     if residual is None:

@@ -150,7 +150,7 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
 
     Each rank sends only its own rows, so what the others have learned about them would be lost.
     In a site that thinwire has formed it warns instead: DDP, too, lets ranks drift apart.
-    Price: a hash of these tensors, at round 0 and the powers of two.
+    Cost: a hash of these tensors, at round 0 and the powers of two.
 
     Args:
         worker: this worker.

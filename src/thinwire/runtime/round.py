@@ -102,8 +102,8 @@ class Round:
         shared: (b,) float32, the shared buffers then; None if the round may read the model.
 
     Attributes:
-        params: of a late round: copies of the parameters that it reads; at its end, its result.
-        whole: of a late round: the result for each of `tensors`, without the local steps since.
+        params: if it is late, copies of the parameters that it reads; at its end, its result.
+        whole: if it is late, the result for each of `tensors`, without the local steps since.
         earlier: the late rounds that were still on their way when it began.
         taken: local steps since it began.
         came_after: the value of `taken` when the round ended.
@@ -472,6 +472,7 @@ class Round:
             came = [*came, *flat.pieces(self.worker.shared.agreed, self.worker.shared.tensors)]
         self.whole = came
         if site.size > 1:
+            self._views_anchor = False
             self.whole = [torch.empty_like(own, dtype=torch.float32) for own in self.begun]
             for (_, t), own, piece in zip(tensors, self.whole, came, strict=True):
                 site.piece(t, own).copy_(piece)
@@ -483,7 +484,7 @@ class Round:
 
         It also adds up the bytes of the ranks that share a link.
 
-        Price: 2 steps of about a hundred bytes inside the site, and 2 among a machine's workers.
+        Cost: 2 steps of about a hundred bytes inside the site, and 2 among a machine's workers.
         """
         worker = self.worker
         crossed = yield from of_machine(worker.members, worker.stats, report.round)

@@ -60,7 +60,7 @@ class RoundRunner:
     `LocalSGD` has one. The code that steps the inner optimizer calls `local_step_done` after it.
 
     Args:
-        worker: has joined its group.
+        worker: a worker that has joined its group.
         group: that group.
         on_round: called with a `RoundReport` after each round.
 
@@ -512,8 +512,8 @@ class RoundRunner:
         """Sets the reason that the log gives, if only the inner optimizer's state was loaded.
 
         Args:
-            why: as a sentence.
-            origin: of the state whose rest was not loaded, if it is known.
+            why: the reason, as a sentence.
+            origin: the run of the state whose rest was not loaded, if it is known.
         """
         if self.loaded is not None:
             self.loaded = replace(self.loaded, why=why, origin=origin)

@@ -170,7 +170,7 @@ def script_of(
         sizes: of the frames.
         N: workers.
         round: which round.
-        seed: of the run.
+        seed: the run's seed.
         shards: ranks of a worker.
         far: whether frames take the few hops that they do on a long line.
     """

@@ -106,7 +106,7 @@ class Coding:
 
         Args:
             compute: without coding.
-            sizes: of one rank's frames.
+            sizes: the sizes of one rank's frames.
             shards: ranks of a worker, each of which codes its own at the same time.
         """
         decode = self.decode * sizes.d / (shards * sizes.whole)
@@ -121,7 +121,7 @@ class Job:
         params: d.
         step: seconds of a local step without communication, while all workers compute.
         workers: N.
-        link: of each; its loss slows TCP down.
+        link: each worker's link; its loss slows TCP down.
         utilisation: the part of the time that machines shall compute.
         message: seconds that software adds to each latency.
         coding: by a method's name, for those where it is known.

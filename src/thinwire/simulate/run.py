@@ -200,7 +200,7 @@ def check_frames(method: Method, N: int, seed: int, each: int = 1) -> None:
     Args:
         method: what the workers send, and how often.
         N: workers.
-        seed: of the run.
+        seed: the run's seed.
         each: real frames for each frame of the method.
 
     Raises:

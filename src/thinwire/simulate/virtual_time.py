@@ -137,7 +137,7 @@ class Compute(Value):
 
         Args:
             H: of the method.
-            round: its number.
+            round: the round's number.
             rank: of the worker.
             first: the number of its first step.
 

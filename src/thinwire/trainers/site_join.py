@@ -32,7 +32,7 @@ NO_STEP = (
 class SiteJoin:
     """One `with model.join():` block of a site.
 
-    Price: a sum of three numbers in the site before each forward pass and after each step. While
+    Cost: a sum of three numbers in the site before each forward pass and after each step. While
     some rank has run out of inputs, also a broadcast of the model after each step.
 
     Args:

@@ -274,7 +274,7 @@ def value_sections(
     """Returns the bytes of a payload's scales and values.
 
     Args:
-        payload: of one compressor.
+        payload: a payload of a single compressor.
         compressor: the operator that made it.
         rate: as for `in_pieces`.
         fetched: its values or packed codes on the host, if they were copied there already.

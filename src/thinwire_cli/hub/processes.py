@@ -38,7 +38,7 @@ class HubJob:
     """Settings of the hub's process.
 
     Args:
-        settings: of the run, as `HubSettings.as_dict`.
+        settings: the run's settings, as `HubSettings.as_dict`.
         state: its folder.
         listen: "host:port".
         log: a file.
