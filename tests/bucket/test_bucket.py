@@ -53,8 +53,12 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
     try:
         host, port = server.get_host_and_port()
         options = {"key": "a", "secret": "b", "endpoint_url": f"http://{host}:{port}"}
-        s3fs.S3FileSystem(**options).mkdir("runs")
+        system = s3fs.S3FileSystem(**options)
+        system.mkdir("runs")
         yield options
+        # All servers of a process share their buckets.
+        system.invalidate_cache()
+        system.rm("runs", recursive=True)
     finally:
         server.stop()
 

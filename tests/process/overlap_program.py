@@ -78,7 +78,7 @@ def main(folder: Path) -> None:
 
 def interrupted() -> None:
     model = net()
-    optimizer = optimizer_of(model, "server", (H, 1, "float32"))
+    optimizer = optimizer_of(model, "gather", (H, 1, "float32"))
     for step in range(3 * H + 1):
         learn(model, dist.get_rank(), step)
         optimizer.step()
