@@ -213,13 +213,14 @@ def share_inner_in_site(worker: Worker) -> CommCoroutine[None]:
     if site.size == 1:
         return
     params = [p for group in inner.param_groups for p in group["params"] if not is_sharded(p)]
-    own = {number: dict(inner.state[p]) for number, p in enumerate(params) if p in inner.state}
+    # ZeroRedundancyOptimizer holds None for the parameters of other ranks.
+    own = {number: dict(inner.state.get(p) or {}) for number, p in enumerate(params)}
     first = yield from at_site(
         send_state(own, range(site.size), site.rank, worker.members.site_run)
     )
     for number, p in enumerate(params if site.rank else ()):
-        before = inner.state.pop(p, {})
-        for name, value in first.get(number, {}).items():
+        before = inner.state.pop(p, None) or {}
+        for name, value in first[number].items():
             if isinstance(value, Tensor):
                 # Torch keeps a count of steps on the host.
                 like = before.get(name, value if name == "step" else p)
