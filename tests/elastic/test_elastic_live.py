@@ -96,7 +96,11 @@ def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(numbe
 
 
 @pytest.mark.network
-def test_rounds_that_are_late_outlive_a_worker_and_take_it_in_again(tmp_path: Path) -> None:
+def test_rounds_that_are_late_outlive_a_worker_and_take_it_in_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A worker that misses a heartbeat in the last round would be left without a quorum.
+    monkeypatch.setattr("thinwire.elastic.quorum.HEARTBEAT", 5.0)
     files, last = [tmp_path / str(n) for n in range(4)], tmp_path / "last"
     workers: list[subprocess.Popen[bytes]] = []
 
