@@ -13,7 +13,6 @@ workers = [
         torch.optim.SGD(model.parameters(), lr=0.05),
         H=4,
         compressor=tw.TopK(k=4) >> tw.QSGD(bits=4),
-        exchange=tw.Gather(),
         group=tw.Seat(rank, N),
     )
     for rank, model in enumerate(models)

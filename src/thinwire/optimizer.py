@@ -126,7 +126,7 @@ class LocalSGD(torch.optim.Optimizer):
             for each pattern of tensor names, of which the first that fits counts:
             {"*embed*": Identity(), "*": TopK(k=9)}.
         exchange: how workers send updates to each other, and whether with error feedback; None for
-            `Server(NoFeedback())`. With a biased compressor such as `TopK` give `Server()`.
+            `Auto`, with error feedback if the compressor is biased, as `TopK` is.
         outer: how the anchor moves along the mean update; None for the exchange's default.
         group: which workers take part. None for the default process group or, without one, for
             this worker alone; a process group, or a mesh of one dimension such as `mesh["sites"]`;

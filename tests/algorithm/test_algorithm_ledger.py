@@ -116,7 +116,7 @@ def test_books_go_on_in_another_life() -> None:
 def test_books_of_a_hub_s_worker_are_refused() -> None:
     p = torch.nn.Parameter(torch.zeros(3))
     inner = torch.optim.SGD([p], lr=1.0)
-    with pytest.raises(tw.ConfigError, match="a Ledger cannot account"):
+    with pytest.raises(tw.ConfigError, match="a Ledger does not work with"):
         tw.LocalSGD(
             [p], inner, H=tw.RandomGaps(4), exchange=tw.Asynchronous(), ledger=tw.Ledger(),
             compressor=TOP, group=tw.Seat(0, 1),

@@ -308,7 +308,7 @@ def test_snapshots_keep_what_a_worker_has_not_sent(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"exchange": tw.Server()}, "use exchange=Gather"),
+        ({"exchange": tw.Server()}, "exchange=Auto"),
         ({"exchange": tw.Gather(tw.NoFeedback("biased"))}, "error feedback"),
         ({"buffers": "average"}, "buffers='local'"),
         ({"fragments": 2}, "moves the whole model"),

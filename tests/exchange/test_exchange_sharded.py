@@ -91,7 +91,7 @@ def test_the_busiest_link_does_not_grow_with_the_workers() -> None:
     ids=repr,
 )
 def test_what_means_something_else_on_parts_is_refused_or_gathered(C, why: str) -> None:
-    with pytest.raises(tw.ConfigError, match=f"{why}.*Use Gather"):
+    with pytest.raises(tw.ConfigError, match=f"{why}.*Use Auto"):
         tw.Sharded().check(C, SPANS)
     exchange, reason = tw.Auto().choose(C, 64)
     assert exchange == tw.Gather()

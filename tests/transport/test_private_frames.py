@@ -238,7 +238,7 @@ def test_sums_by_the_engine_are_refused_before_the_first_round(tmp_path):
     network = Network()
     for error in together(network, 2, job):
         assert isinstance(error, ConfigError)
-        assert "use exchange=Ring() or Gather()" in str(error)
+        assert "leave out exchange=" in str(error)
 
 
 def test_a_private_group_needs_a_process_group_and_leaves_elastic_ones_their_key(tmp_path):

@@ -13,7 +13,10 @@ from thinwire.bucket.driver import Driver
 from thinwire.bucket.lists import USUAL_WAIT
 from thinwire.bucket.protocol import USUAL_PATIENCE, ListedRounds
 from thinwire.errors import ConfigError
+from thinwire.exchange import Auto
+from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
+from thinwire.runtime.group import Options
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
@@ -24,7 +27,7 @@ class Bucket(ListedRounds):
 
     Each worker writes its update there as one object a round and reads those of the others. No
     worker needs an address, an open port or a server. Workers may be late, die, return and join at
-    any time. The exchange is the default or `Gather()`.
+    any time. Leave out `exchange=`, or give `Auto()` or `Gather()`: in a bucket both gather.
 
     Args:
         where: a folder that all workers see, or a URL of fsspec such as "s3://bucket/run";
@@ -52,10 +55,11 @@ class Bucket(ListedRounds):
         >>> with tempfile.TemporaryDirectory() as folder:
         ...     group = tw.Bucket(folder, rank=0, N=1)
         ...     optimizer = tw.LocalSGD(model, inner, group=group, **tw.sparseloco(H=2))
-        ...     while optimizer.round < 3:
+        ...     while optimizer.position < 6:
         ...         optimizer.zero_grad()
         ...         model(torch.ones(1, 4)).sum().backward()
         ...         optimizer.step()
+        ...     optimizer.finish()
         ...     optimizer.leave()
     """
 
@@ -84,6 +88,12 @@ class Bucket(ListedRounds):
 
     def __repr__(self) -> str:
         return f"Bucket({str(self._driver.store)!r}, rank={self.rank}, N={self.N})"
+
+    def settings_for(self, options: Options) -> Settings:
+        """Returns the settings; without `exchange=` error feedback is on for every compressor."""
+        # The residual keeps an update that comes too late for its round.
+        exchange = Auto() if options["exchange"] is None else options["exchange"]
+        return Settings.of({**options, "exchange": exchange})
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
         """Makes the calls to the store that a coroutine asks for, and returns its result."""

@@ -48,7 +48,7 @@ class AllReduce(Exchange):
         if compressor != Identity():
             raise ConfigError(
                 f"AllReduce sums dense float32 vectors and cannot send {compressor!r}; use "
-                "Server() or Gather(), or compressor=Identity()"
+                "the default exchange, Auto(), or compressor=Identity()"
             )
 
     def init(self, ctx: RoundContext) -> ExchangeState:

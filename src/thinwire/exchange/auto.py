@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
-from thinwire.base.arguments import of_kind
+from thinwire.base.arguments import of_kind, whole
 from thinwire.base.flat import Spans
-from thinwire.compress import Compressor
+from thinwire.compress import Compressor, Identity
 from thinwire.compress.pending import Pending
 from thinwire.exchange.base import (
     ExchangeState,
@@ -24,10 +24,6 @@ from thinwire.exchange.sharded import Sharded, compressors_in, why_not_sharded
 from thinwire.exchange.traffic import Traffic, TrafficContext
 from thinwire.transport.base import CommCoroutine
 
-FEW = 4
-"""Up to so many workers gather. At the default's density a mean takes three times the bytes of an
-update, so that `Sharded` sends less than `Gather` from five workers on."""
-
 
 @dataclass(frozen=True, repr=False)
 class Auto(Streaming):
@@ -37,8 +33,14 @@ class Auto(Streaming):
     when a run resumes with another number of workers. Over a bucket it is always `Gather`, and so
     it is with a compressor that does not work on parts of tensors.
 
+    `LocalSGD` takes it if you give no `exchange=`: with error feedback if the compressor is biased
+    or the group is a bucket, and with `gather_up_to=2` if there is no compressor.
+
     Args:
         feedback: `Feedback()` or `NoFeedback()`.
+        gather_up_to: the most workers that take `Gather`. At the default's density a mean takes
+            three times the bytes of an update, so `Sharded` sends less from five workers on. An
+            uncompressed mean is no longer than an update, so there it sends less from three on.
 
     Example:
         >>> from thinwire import TopK
@@ -48,14 +50,16 @@ class Auto(Streaming):
 
     sits_out: ClassVar[bool] = True
     feedback: Feedback | NoFeedback = field(default_factory=Feedback)
+    gather_up_to: int = 4
 
     def __post_init__(self) -> None:
         of_kind(self, "feedback", self.feedback, Feedback, NoFeedback)
+        whole(self, "gather_up_to", self.gather_up_to, 1, 1 << 16)
 
     def choose(self, compressor: Compressor, N: int) -> tuple[Gather | Sharded, str]:
         """Returns the exchange that N workers take with that compressor, and why."""
-        if N <= FEW:
-            return Gather(self.feedback), f"up to {FEW} workers send least if each sends to all"
+        if (few := self.gather_up_to) >= N:
+            return Gather(self.feedback), f"up to {few} workers send least if each sends to all"
         why = why_not_sharded(compressor) or _why_not_denser(compressor)
         if why is not None:
             return Gather(self.feedback), f"{why}; so the traffic grows with the {N} workers"
@@ -86,6 +90,18 @@ class Auto(Streaming):
         return self.choose(ctx.compressor, ctx.N)[0].receive(u, ctx)
 
 
+UNCOMPRESSED = Auto(NoFeedback(), gather_up_to=2)
+
+
+def default_exchange(compressor: object) -> Auto:
+    """Returns the exchange of a program that has chosen this compressor, and no exchange."""
+    if compressor == Identity():
+        return UNCOMPRESSED
+    # An unbiased compressor needs no residual, and with one it may diverge.
+    unbiased = isinstance(compressor, Compressor) and not compressor.biased
+    return Auto(NoFeedback()) if unbiased else Auto()
+
+
 def _why_not_denser(compressor: Compressor) -> str | None:
     """Returns why feedback might diverge if the way back kept more entries, or None."""
     for C in compressors_in(compressor):
@@ -97,10 +113,12 @@ def _why_not_denser(compressor: Compressor) -> str | None:
 def replaces(saved: Any, own: Any) -> bool:
     """Returns whether a run with `Auto` resumes one that an earlier default has saved.
 
-    That was `Server()`, which keeps the same state and, like `Gather`, takes the exact mean.
+    That was `Server`, which keeps the same state and, like `Gather`, takes the exact mean: with
+    feedback in the default preset, and without it where a program gave no exchange.
 
     Args:
         saved: the JSON of the saved run's exchange.
         own: the JSON of the exchange in the run that resumes.
     """
-    return bool((saved, own) == (Server().to_json(), Auto().to_json()))
+    defaults = (Auto(), Auto(NoFeedback()), UNCOMPRESSED)
+    return any((saved, own) == (Server(new.feedback).to_json(), new.to_json()) for new in defaults)

@@ -74,7 +74,7 @@ class Sharded(Streaming):
 
     def check(self, compressor: Compressor, spans: Spans) -> None:
         if (why := why_not_sharded(compressor)) is not None:
-            raise ConfigError(f"Sharded: {why}. Use Gather(), or TopK(density=...) by tensor")
+            raise ConfigError(f"Sharded: {why}. Use Auto(), or TopK(density=...) by tensor")
         check_feedback(self.feedback, compressor, spans, "Sharded")
         for round in (compressor.changes[0], compressor.changes[-1]):
             back = self.way_back(compressor.in_round(round))

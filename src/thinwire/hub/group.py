@@ -324,8 +324,9 @@ def _chosen(options: Options) -> Description:
         chosen["exchange"] = exchange.to_json()
     elif exchange not in (None, Auto(), Gather()):
         raise ConfigError(
-            f"exchange is {exchange!r}, but a hub has an exchange of its own: leave it out, and "
-            "choose the rules when you start the hub, such as `thinwire hub --bound 1`"
+            f"exchange is {exchange!r}, but a hub has an exchange of its own: leave it out, or the "
+            "preset that sets it, and choose the rules when you start the hub, such as `thinwire "
+            "hub --bound 1`"
         )
     if not isinstance(seed, LeftOut):
         chosen["seed"] = seed

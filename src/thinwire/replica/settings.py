@@ -16,7 +16,8 @@ from thinwire.base.schedules import HSchedule, RandomGaps, Timed, check_schedule
 from thinwire.base.watch import Watch
 from thinwire.compress import Compressor, Identity, compressor_of
 from thinwire.errors import ConfigError
-from thinwire.exchange import Exchange, NoFeedback, Server
+from thinwire.exchange import Exchange
+from thinwire.exchange.auto import default_exchange
 from thinwire.outer import Adopt, Average, Outer
 
 OWNER = "LocalSGD"
@@ -28,7 +29,7 @@ ResidualDtype = Literal["float32", "bfloat16"]
 
 
 class LeftOut(int):
-    """The default of a number, as opposed to an equal one that a program gives."""
+    """Marks the default value of an argument, to tell it from an equal one that a program gives."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,7 @@ class Settings:
         }
         compressor, exchange = own["compressor"], own["exchange"]
         own["compressor"] = Identity() if compressor is None else compressor_of(compressor)
-        own["exchange"] = Server(NoFeedback()) if exchange is None else exchange
+        own["exchange"] = default_exchange(own["compressor"]) if exchange is None else exchange
         handed = isinstance(exchange, Exchange) and exchange.hands_anchor
         own["outer"] = own["outer"] or (Adopt() if handed else Average())
         own["watch"] = Watch() if own["watch"] is None else own["watch"]
@@ -144,16 +145,16 @@ class Settings:
             )
         if self.ledger is not None and exchange.hands_anchor:
             raise ConfigError(
-                f"{exchange!r} returns a model that also contains other workers' updates, so a "
-                "Ledger cannot account for one worker's; use it with exchanges that have rounds"
+                f"a Ledger does not work with {exchange!r}, which mixes other workers' updates "
+                "into the model. Remove ledger=, or use a synchronous exchange such as Auto()"
             )
 
     def to_json(self, N: int, shards: int = 1) -> dict[str, Any]:
         """Returns, as plain data, the settings that all ranks must share.
 
         Args:
-            N: workers in all.
-            shards: ranks of each.
+            N: the number of workers.
+            shards: the number of ranks of each worker.
         """
         return {
             **({} if shards == 1 else {"shards": shards}),
@@ -172,7 +173,7 @@ class Settings:
 
 
 def check_overlap(H: HSchedule, exchange: Exchange, late: int | str, fragments: int) -> None:
-    """Raises a ConfigError if rounds cannot be so late, or have so many fragments."""
+    """Raises a ConfigError if `late` or `fragments` is out of range for this H and exchange."""
     whole(OWNER, "fragments", fragments, 1, 1 << 16)
     if isinstance(late, str):
         one_of(OWNER, "late", late, ("auto",))
@@ -181,7 +182,7 @@ def check_overlap(H: HSchedule, exchange: Exchange, late: int | str, fragments: 
     if (late or fragments > 1) and exchange.sync_mode != "synchronous":
         raise ConfigError(
             f"late={late!r}, fragments={fragments}: {exchange!r} has no rounds in which all "
-            "workers take part; use these with exchanges that have, such as Server() and Ring()"
+            "workers take part; leave out late and fragments, or use the default exchange, Auto()"
         )
     if isinstance(H, Timed):
         _check_timed_overlap(H, late, fragments)
@@ -200,7 +201,7 @@ def check_overlap(H: HSchedule, exchange: Exchange, late: int | str, fragments: 
 
 
 def _check_timed_overlap(H: Timed, late: int | str, fragments: int) -> None:
-    """Raises a ConfigError if rounds by the clock cannot be so late, or have so many fragments."""
+    """Raises a ConfigError if `late` or `fragments` cannot be combined with timed rounds."""
     if isinstance(late, int) and late:
         raise ConfigError(
             f"late={late} with H={H!r}: each worker takes another number of steps while a round is "
@@ -214,7 +215,6 @@ def _check_timed_overlap(H: Timed, late: int | str, fragments: int) -> None:
         )
     if H.as_if is not None and (late or fragments > 1):
         raise ConfigError(
-            f"as_if={H.as_if} with late={late!r}, fragments={fragments}: a round would hold steps "
-            "of several rounds, so their number is not known; leave out as_if, or late and "
-            "fragments"
+            f"Timed(as_if={H.as_if}) cannot be combined with late={late!r}, fragments={fragments}. "
+            "Leave out as_if, or late and fragments"
         )

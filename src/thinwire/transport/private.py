@@ -39,7 +39,7 @@ RECEIVER = 8
 """Bytes for each receiver: its rank in 16 bits above the number of the frame in 48."""
 NO_SUMS = (
     "{} leaves sums to the engine of torch.distributed, which sends the vectors unencrypted; with "
-    "a key use exchange=Ring() or Gather()"
+    "a key leave out exchange=, and the default is taken"
 )
 NO_SESSION = bytes(32)
 HELLO = 16
