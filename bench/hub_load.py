@@ -44,6 +44,7 @@ from thinwire.hub.service import send
 from thinwire.hub.settings import HubSettings
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on
+from thinwire.version import COMPATIBILITY
 from thinwire.wire.body import pack
 from thinwire.wire.frame import Address, Kind, seal
 
@@ -155,7 +156,7 @@ class Client:
 
     async def join(self, description: str) -> None:
         hello = Hello(
-            protocol=protocol.PROTOCOL,
+            protocol=COMPATIBILITY,
             worker=f"w{self.number}",
             weight=1.0,
             description=description,

@@ -6,18 +6,15 @@ and all machines get the same sentence about it.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import socket
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any, TypeVar
 
-import thinwire
 from thinwire.base.network import address_towards, interfaces
-from thinwire.version import __version__
+from thinwire.version import COMPATIBILITY, __version__
 from thinwire_cli.interfaces import (
     default_address,
     interface_of,
@@ -50,7 +47,7 @@ class Machine:
         port: where it answers these tests.
         key: what a caller must send first.
         thinwire: its version.
-        files: a digest of thinwire's source files.
+        compatibility: its `version.COMPATIBILITY`.
         problem: why the others cannot reach it, where it knows that itself.
         shadowed_by: another address of that interface, which Gloo takes if the interface is named.
         nccl: its NCCL_SOCKET_IFNAME, if that leaves out the interface.
@@ -63,7 +60,7 @@ class Machine:
     port: int
     key: str
     thinwire: str
-    files: str
+    compatibility: int
     problem: str | None
     shadowed_by: str | None = None
     nccl: str | None = None
@@ -118,7 +115,7 @@ def _introduced(at: Target, problem: str | None) -> Machine:
     first = interfaces()[interface][0] if interface else at.address
     return Machine(
         socket.gethostname(), at.address, interface, default_address(), at.port, at.key,
-        __version__, digest_of_files(), problem,
+        __version__, COMPATIBILITY, problem,
         shadowed_by=None if first == at.address else first,
         nccl=nccl if nccl and interface and not nccl_takes(nccl, [interface]) else None,
     )  # fmt: skip
@@ -235,29 +232,13 @@ def unreached(machines: Sequence[Machine], failures: Sequence[Sequence[str | Non
 
 
 def other_version(machines: Sequence[Machine]) -> str | None:
-    """Returns which two machines have different versions of thinwire, or None."""
+    """Returns which two machines have versions of thinwire that cannot train together, or None."""
     first = machines[0]
     for other in machines[1:]:
-        if other.thinwire != first.thinwire:
+        if other.compatibility != first.compatibility:
             return (
                 f"{first.name} has thinwire {first.thinwire}, and {other.name} has "
-                f"{other.thinwire}: install the same version on both"
-            )
-        if other.files != first.files:
-            return (
-                f"{first.name} and {other.name} both have thinwire {first.thinwire}, but their "
-                "source files differ: install the same commit on both"
+                f"{other.thinwire}, whose frames or arithmetic differ: install the same version on "
+                "both"
             )
     return None
-
-
-def digest_of_files() -> str:
-    """Returns a digest of thinwire's own source files: commits may share a version's number."""
-    digest = hashlib.sha256()
-    # Not their parent folder: once installed, that holds all other packages, too.
-    for root in (Path(thinwire.__file__).parent, Path(__file__).parent):
-        for file in sorted(root.rglob("*.py")):
-            digest.update(f"{file.relative_to(root.parent).as_posix()}\n".encode())
-            # Git may write other line ends on another system.
-            digest.update(file.read_bytes().replace(b"\r\n", b"\n"))
-    return digest.hexdigest()[:16]

@@ -27,7 +27,8 @@ DEAD = 25
 """Seconds after which a line on which not even the other system answers counts as dead."""
 SEGMENT = 256
 """Bytes of data in a packet here: the meeting must work on a line that drops full packets."""
-HELLO = "thinwire doctor"
+HELLO = "thinwire doctor 2"
+"""Begins a connection. The number changes with what doctors send each other."""
 
 
 class Meeting:

@@ -265,7 +265,7 @@ def test_two_versions_are_told_apart(machines) -> None:
     for package in ("thinwire", "thinwire_cli"):
         source = Path(thinwire.__file__).parents[1] / package
         shutil.copytree(source, other.parent / package, dirs_exist_ok=True)
-    (other / "version.py").write_text('"""Another."""\n\n__version__ = "0.0.1"\n')
+    (other / "version.py").write_text('COMPATIBILITY, __version__ = 1, "0.0.1"\n')
     for result in machines.both("thinwire doctor", PYTHONPATH=str(other.parent)):
         assert result.code == 1
         assert f"attic has thinwire {thinwire.__version__}, and cellar has 0.0.1" in result.text
@@ -303,9 +303,9 @@ def test_a_wrong_command_ends_in_one_line(machines, name, options, words) -> Non
     assert [word for word in words if word not in result.text] == []
 
 
-def machine(name: str, thinwire: str = "1.0", files: str = "a") -> Machine:
+def machine(name: str, thinwire: str = "1.0", compatibility: int = 2) -> Machine:
     address = f"10.0.0.{ord(name)}"
-    return Machine(name, address, "eth0", "127.0.1.1", 1, "key", thinwire, files, None)
+    return Machine(name, address, "eth0", "127.0.1.1", 1, "key", thinwire, compatibility, None)
 
 
 def test_nothing_is_wrong_where_all_reach_each_other() -> None:
@@ -322,10 +322,11 @@ def test_a_firewall_on_both_is_no_one_way_street() -> None:
     assert "sudo ufw allow from 10.0.0.97" in found
 
 
-def test_two_commits_of_one_version_are_told_apart() -> None:
-    found = other_version([machine("a"), machine("b", files="b")])
+def test_versions_are_a_problem_only_if_they_cannot_train_together() -> None:
+    assert other_version([machine("a"), machine("b", "1.1")]) is None
+    found = other_version([machine("a"), machine("b", "1.1", compatibility=3)])
     assert found is not None
-    assert "source files differ" in found
+    assert "a has thinwire 1.0, and b has 1.1" in found
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ YES, REFUSED = "yes", "refused"
 ALL = (YES,) * 4
 
 TABLE: dict[str, tuple[str, str, str, str]] = {
-    "the default preset": ALL,
+    "the default preset": (YES, YES, YES, "its H; the hub's compressor"),
+    "no `exchange=`, with a compressor or without": (YES, YES, YES, "the hub's settings"),
     "`agreed_model()` and `model.state_dict()` between rounds": ALL,
     "export of the agreed model": ALL,
     "the same weights loaded before step 1": (YES, YES, REFUSED, REFUSED),

@@ -11,8 +11,11 @@ from torch import nn
 
 import thinwire as tw
 from tests.groups.ways import H, Me, net
+from thinwire import version
 from thinwire.exchange.consensus import digest
+from thinwire.runtime import handshake
 from thinwire.trainers.site_ddp import SiteDDP
+from thinwire.version import COMPATIBILITY
 
 
 class Loop:
@@ -68,6 +71,33 @@ def trains(me: Me, rounds: int = 20, **settings: Any) -> dict[str, Any]:
         agreed = loop.held()
     residual = loop.optimizer.worker.state.exchange_state["residual"]
     return {"agreed": agreed, "residual": str(residual.dtype)}
+
+
+def names_no_exchange(me: Me, **settings: Any) -> dict[str, Any]:
+    loop = Loop(me, exchange=None, **settings)
+    loop.train(20)
+    with loop.optimizer.agreed_model():
+        return {"agreed": loop.held(), "exchange": type(loop.optimizer.exchange).__name__}
+
+
+def has_another_release(me: Me, release: str, number: int) -> dict[str, Any]:
+    """Trains, with worker 1 as that release. In a bucket, worker 0 creates the run."""
+    if me.rank == 1:
+        version.__version__, version.COMPATIBILITY = release, number
+        if release == "0.1.0":  # Its hello has no such field.
+            whole = handshake.hello
+            handshake.hello = lambda *a: {k: v for k, v in whole(*a).items() if k != "release"}
+        if me.way == "bucket":
+            me.meet("created")
+    loop = Loop(me, together=False)
+    if me.rank == 0 and me.way == "bucket":
+        me.meet("created")
+    if number != COMPATIBILITY and me.way != "elastic":
+        return {}
+    me.meet("joined")
+    loop.train(20)
+    with loop.optimizer.agreed_model():
+        return {"agreed": loop.held()}
 
 
 def has_the_changed_line(me: Me, steps: int) -> dict[str, Any]:

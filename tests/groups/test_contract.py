@@ -47,6 +47,15 @@ def test_the_default_preset_trains(way, promise, tmp_path) -> None:
     assert "identical" not in "".join(run.logs)
 
 
+@cell("no `exchange=`, with a compressor or without")
+@pytest.mark.parametrize("more", [{}, {"compressor": None}], ids=["compressed", "exact"])
+def test_a_program_that_names_no_exchange_trains(way, promise, more, tmp_path) -> None:
+    with run_of(way, tmp_path, N=3) as run:
+        ended = run.values(jobs.names_no_exchange, **more)
+    check_learned(way, [each["agreed"] for each in ended])
+    assert {each["exchange"] for each in ended} == {"Auto" if promise == YES else "Hub"}
+
+
 @cell("`isoloco()`")
 def test_the_isotropic_step_keeps_replicas_equal(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

@@ -35,7 +35,7 @@ LIVE = (
     "process.group", "ddp.ending", "ddp.prefix",
     "runtime.clock",
     "replica.machines",
-    "kernels.meanwhile",
+    "kernels.meanwhile", "version",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from
 this process, keeps the program's own draws, or asks how the program was launched."""

@@ -24,6 +24,7 @@ from thinwire.hub.hub_pb2 import Down, Hello, Up
 from thinwire.hub.server import HubServer, Limits
 from thinwire.hub.settings import HubSettings
 from thinwire.replica.parameters import named_parameters
+from thinwire.version import COMPATIBILITY
 
 SETTINGS = HubSettings(
     H=2,
@@ -136,7 +137,7 @@ class Rude:
 def hello(hub: Live, name: str = "rude", **more: Any) -> Up:
     """The first word of a worker that joins."""
     about = json.dumps(hub.server.description)
-    fields = {"protocol": protocol.PROTOCOL, "worker": name, "weight": 1.0, "description": about}
+    fields = {"protocol": COMPATIBILITY, "worker": name, "weight": 1.0, "description": about}
     return Up(hello=Hello(**{**fields, **more}))
 
 

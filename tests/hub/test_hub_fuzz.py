@@ -20,8 +20,8 @@ import torch
 import thinwire as tw
 from tests.hub.hub_cases import same_state
 from tests.hub.live_hub import SETTINGS, AccessControl, Live, Rude, join, live, train
-from thinwire.hub import protocol
 from thinwire.hub.hub_pb2 import Beat, Hello, Piece, Up
+from thinwire.version import COMPATIBILITY
 from thinwire.wire.body import pack
 from thinwire.wire.frame import Address, Kind, seal
 
@@ -61,7 +61,7 @@ def streams(hub: Live, draw: random.Random) -> Iterator[list[Up | bytes]]:
     run, C = hub.server.core.run, SETTINGS.compressor
     body = pack(C.compress(torch.randn(d), tw.Key(0), hub.server.spans), C)
     text = json.dumps(hub.server.description)
-    back = Up(hello=Hello(protocol=protocol.PROTOCOL, worker="known", weight=1.0, run=run))
+    back = Up(hello=Hello(protocol=COMPATIBILITY, worker="known", weight=1.0, run=run))
     good = Address(run, member.sequence, member.number)
     frame = seal(Kind.UPDATE, good, body)
 
@@ -97,7 +97,7 @@ def streams(hub: Live, draw: random.Random) -> Iterator[list[Up | bytes]]:
                 yield [
                     Up(
                         hello=Hello(
-                            protocol=protocol.PROTOCOL,
+                            protocol=COMPATIBILITY,
                             worker="new",
                             weight=1.0,
                             description=cut or "{",

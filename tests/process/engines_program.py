@@ -125,14 +125,14 @@ def other_inner(group: Any, rank: int) -> Result:
 
 
 def other_version(group: Any, rank: int) -> Result:
-    module = sys.modules["thinwire.runtime.handshake"]
-    true = module.__version__
+    module = sys.modules["thinwire.version"]
+    true = module.__version__, module.COMPATIBILITY
     if rank == 1:
-        module.__version__ = "0.0.of-rank-1"
+        module.__version__, module.COMPATIBILITY = "0.0.of-rank-1", 1
     try:
         shell(net(), group)
     finally:
-        module.__version__ = true
+        module.__version__, module.COMPATIBILITY = true
     return {}
 
 

@@ -166,7 +166,7 @@ REFUSALS = {
         "tensor 3: 2.bias (3,) float32 frozen against 2.bias (3,) float32 parameter",
     ],
     "other version": [
-        "version of thinwire: 0.0.of-rank-1 (frames 4) against",
+        "version of thinwire: 0.0.of-rank-1 against",
         "install one version",
     ],
     "H=0 on rank 0": ["rank 0: H=0: give a whole number"],

@@ -1,4 +1,4 @@
-"""Which run a place holds: finds it, or creates it where there is nothing."""
+"""Finds the run that a bucket holds, or creates one if the bucket is empty."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from thinwire.bucket.layout import (
     numbers,
 )
 from thinwire.errors import ConfigError
-from thinwire.exchange.consensus import difference
+from thinwire.exchange.consensus import difference, note_releases, release_of
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.handshake import handshake
@@ -58,7 +58,7 @@ def find_run(place: str) -> StoreCoroutine[Run | None]:
             "(key=, or --key). Else it is damaged or not written by thinwire: give another folder"
         )
     if run is not None and run.get("format", 1) > FORMAT:
-        raise ConfigError(f"{place} was written by thinwire {run['thinwire']}; install that one")
+        raise ConfigError(f"{place} was written by thinwire {release_of(run)}; install that one")
     if run is not None and "format" in run:
         yield Bind(run["name"], UNBOUND)
     return run
@@ -132,6 +132,7 @@ def compare(run: Run, own: Run, place: str) -> None:
             f"this worker differs from the run in {place} {found}. For a run with other settings, "
             "give another folder"
         )
+    note_releases(ours, {f"the run in {place}": theirs})
 
 
 def await_run(place: str, patience: float) -> StoreCoroutine[Run | None]:

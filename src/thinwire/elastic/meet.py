@@ -11,7 +11,7 @@ from isal.isal_zlib import crc32
 
 from thinwire.elastic.history import TermId
 from thinwire.errors import FrameError, TransportError
-from thinwire.exchange.consensus import HELLO_BOUND, difference
+from thinwire.exchange.consensus import HELLO_BOUND, difference, note_releases
 from thinwire.transport import base
 from thinwire.transport.base import CommStep, Recv, Send, sendrecv
 from thinwire.wire.frame import Address, Kind, seal, unseal
@@ -195,6 +195,7 @@ def quorum_handshake(
         _, body = unseal(frames[other], Address(0, 0, other, MEET_PART), Kind.HELLO)
         hellos.append(_read(body, other))
         fingerprint = crc32(body, fingerprint)
+    note_releases(own, {f"worker {hello['name']!r}": hello for hello in hellos})
     return hellos, fingerprint
 
 

@@ -13,6 +13,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import lru_cache
 from hashlib import sha256
 from itertools import pairwise, zip_longest
 from typing import Any, NamedTuple
@@ -21,10 +22,12 @@ import torch
 from isal.isal_zlib import crc32
 from torch import Tensor
 
-from thinwire import kernels
+from thinwire import kernels, version
 from thinwire.base import host, piecewise
 from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
+from thinwire.base.log import LOG
+from thinwire.base.text import one_line
 from thinwire.compress import goes_on
 from thinwire.errors import ConfigError, DivergedError, FrameError, NonFiniteError
 from thinwire.exchange.auto import replaces
@@ -41,7 +44,6 @@ from thinwire.transport.base import (
 )
 from thinwire.wire.frame import (
     HEADER,
-    VERSION,
     WATCH_PART,
     Address,
     Kind,
@@ -65,7 +67,6 @@ Refused = NonFiniteError | FrameError
 
 
 def hello(
-    version: str,
     settings: dict[str, Any],
     tensors: list[list[str]],
     start: Tensor,
@@ -74,20 +75,53 @@ def hello(
     """Returns the hello of a worker: the description of its run that it sends before round 0.
 
     Args:
-        version: of thinwire.
-        settings: as JSON.
-        tensors: name, shape, dtype and part of each, in order.
-        start: (d,) float32, its parameters.
+        settings: the worker's settings, as JSON.
+        tensors: name, shape, dtype and part of each tensor, in order.
+        start: (d,) float32, the worker's parameters.
         still: name, shape, dtype, part and checksum of each tensor that no local step changes.
     """
+    number = version.COMPATIBILITY
     return {
         **({"still": still} if still else {}),
-        # Two clones of one version of thinwire may write different versions of frames.
-        "thinwire": f"{version} (frames {VERSION})",
+        # This text must be equal on all workers. 0.1.0 knows number 2 only in its own words.
+        "thinwire": "0.1.0 (frames 4)" if number == 2 else f"compatibility {number}",
+        "release": version.__version__,
         "settings": settings,
         "tensors": tensors,
         "start": _hashed(start),
     }
+
+
+def release_of(hello: Info) -> str:
+    """Returns the version of thinwire that wrote a hello, as one short line."""
+    return one_line(str(hello.get("release") or hello.get("thinwire")).partition(" ")[0], 80)
+
+
+def other_version(mine: Info, theirs: Info) -> str | None:
+    """Returns both versions and the fix if the writers of two hellos cannot train together."""
+    if mine.get("thinwire") == theirs.get("thinwire"):
+        return None
+    return (
+        f"the version of thinwire: {release_of(theirs)} against {release_of(mine)}, whose frames "
+        "or arithmetic differ; install one version everywhere"
+    )
+
+
+def note_releases(own: Info, others: dict[str, Info]) -> None:
+    """Logs which of these workers, given by name, have another release that can train with ours."""
+    for name, info in others.items():
+        if "thinwire" in info and other_version(own, info) is None:
+            note_release(name, release_of(info))
+
+
+@lru_cache(maxsize=1024)  # Logs once, though a quorum meets in every round.
+def note_release(name: str, release: str) -> None:
+    """Logs that a worker or a stored run has another release, if it has."""
+    if release != version.__version__:
+        LOG.info(
+            "%s has thinwire %s, and this process has %s. Their frames and arithmetic are the "
+            "same, so they can train together", name, release, version.__version__,
+        )  # fmt: skip
 
 
 def agree(own: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bool, list[int]]]:
@@ -186,7 +220,7 @@ def judge(hellos: list[dict[str, Any]]) -> dict[str, Any]:
     problems = _problems(hellos)
     differences = [difference(hellos[ROOT], h, r) for r, h in enumerate(hellos)]
     error = "; ".join(problems) or next((d for d in differences if d), None)
-    agreed = {k: v for k, v in hellos[ROOT].items() if k not in ("start", "still")}
+    agreed = {k: v for k, v in hellos[ROOT].items() if k not in ("start", "still", "release")}
     sums = zip(*([t[-1] for t in h.get("still", [])] for h in hellos), strict=False)
     apart = [number for number, checksums in enumerate(sums) if len(set(checksums)) > 1]
     return {
@@ -213,10 +247,8 @@ def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | 
     """Returns the first thing in which two hellos differ, both sides named, or None."""
     head = f"rank {rank} differs from rank {ROOT} in "
     tail = "; all ranks must be given the same"
-    if root.get("thinwire") != other.get("thinwire"):
-        return f"{head}the version of thinwire: {other.get('thinwire')} against " + (
-            f"{root.get('thinwire')}; install one version everywhere"
-        )
+    if (versions := other_version(root, other)) is not None:
+        return head + versions
     ours, its = (
         {
             "settings": side.get("settings", {}),
@@ -335,7 +367,9 @@ def _read(frame: Bytes, at: Address) -> Info:
 
 
 def _judged(hellos: list[Info]) -> Info:
-    return judge([_checked(info) for info in hellos])
+    hellos = [_checked(info) for info in hellos]
+    note_releases(hellos[ROOT], {f"rank {rank}": info for rank, info in enumerate(hellos)})
+    return judge(hellos)
 
 
 def _checked(info: Info) -> Info:
@@ -373,8 +407,8 @@ def agreed_mean(own: float | Refused, ctx: RoundContext) -> CommCoroutine[float]
     Cost: 2 steps, 34 bytes each way between every worker and rank 0.
 
     Args:
-        own: this worker's number, or why it has none.
-        ctx: the round's context.
+        own: this worker's number, or the error that kept it from having one.
+        ctx: the context of this round.
 
     Raises:
         NonFiniteError, FrameError: on all workers, if one has no number or sends a broken frame.
@@ -496,7 +530,7 @@ def first_difference(infos: list[Info]) -> Info:
     """Returns the ranks that differ from the majority, the vector's name, and the first such piece.
 
     Args:
-        infos: each rank's digests by name, in rank order.
+        infos: each rank's digests by the name of their vector, in rank order.
 
     Example:
         >>> first_difference([{"held": {"x": d * 16}} for d in "aba"])

@@ -12,6 +12,7 @@ from weakref import ref
 import grpc
 from torch import Tensor
 
+from thinwire import version
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, TransportError
 from thinwire.exchange.hub import HEAD, Head
@@ -197,8 +198,8 @@ class HubTransport:
         """Opens a stream and sends the hello; tries once."""
         call = self._call = self._line.train()
         hello = Hello(
-            protocol=protocol.PROTOCOL, worker=self.worker, weight=self.weight,
-            description=self._description, run=self.run,
+            protocol=version.COMPATIBILITY, release=version.__version__, worker=self.worker,
+            weight=self.weight, description=self._description, run=self.run,
         )  # fmt: skip
         call.send(Up(hello=hello))
         welcome = call.recv().welcome

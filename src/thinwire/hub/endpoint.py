@@ -20,6 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 import grpc
 
+from thinwire import version
 from thinwire.base.arguments import in_range
 from thinwire.base.backoff import doubling
 from thinwire.errors import ConfigError, TransportError
@@ -579,7 +580,8 @@ class Connection:
         Raises:
             HubRefused, TransportError: the hub refuses, or cannot be reached.
         """
-        reply = self._ask("Settings", SettingsRequest(protocol=protocol.PROTOCOL))
+        request = SettingsRequest(protocol=version.COMPATIBILITY, release=version.__version__)
+        reply = self._ask("Settings", request)
         settings: Description = json.loads(reply.settings)
         return settings
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16thinwire/hub/hub.proto\x12\x0fthinwire.hub.v1\"#\n\x0fSettingsRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\"!\n\rSettingsReply\x12\x10\n\x08settings\x18\x01 \x01(\t\"\xae\x01\n\x02Up\x12\'\n\x05hello\x18\x01 \x01(\x0b\x32\x16.thinwire.hub.v1.HelloH\x00\x12\'\n\x05piece\x18\x02 \x01(\x0b\x32\x16.thinwire.hub.v1.PieceH\x00\x12%\n\x04\x62\x65\x61t\x18\x03 \x01(\x0b\x32\x15.thinwire.hub.v1.BeatH\x00\x12\'\n\x05leave\x18\x04 \x01(\x0b\x32\x16.thinwire.hub.v1.LeaveH\x00\x42\x06\n\x04said\"d\n\x04\x44own\x12+\n\x07welcome\x18\x01 \x01(\x0b\x32\x18.thinwire.hub.v1.WelcomeH\x00\x12\'\n\x05piece\x18\x02 \x01(\x0b\x32\x16.thinwire.hub.v1.PieceH\x00\x42\x06\n\x04said\"[\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x0e\n\x06weight\x18\x03 \x01(\x01\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x0b\n\x03run\x18\x05 \x01(\x07\"V\n\x07Welcome\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x0b\n\x03run\x18\x03 \x01(\x07\x12\x0c\n\x04\x62\x65\x61t\x18\x04 \x01(\x01\x12\x0e\n\x06rounds\x18\x05 \x01(\x04\"A\n\x05Piece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x0c\n\x04last\x18\x02 \x01(\x08\x12\x0c\n\x04\x62\x61se\x18\x03 \x01(\x04\x12\x0e\n\x06rounds\x18\x04 \x01(\x04\"\x06\n\x04\x42\x65\x61t\"\x07\n\x05Leave\"\x0f\n\rStatusRequest\"\x1d\n\x0bStatusReply\x12\x0e\n\x06status\x18\x01 \x01(\t2\xd4\x01\n\x03Hub\x12L\n\x08Settings\x12 .thinwire.hub.v1.SettingsRequest\x1a\x1e.thinwire.hub.v1.SettingsReply\x12\x37\n\x05Train\x12\x13.thinwire.hub.v1.Up\x1a\x15.thinwire.hub.v1.Down(\x01\x30\x01\x12\x46\n\x06Status\x12\x1e.thinwire.hub.v1.StatusRequest\x1a\x1c.thinwire.hub.v1.StatusReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16thinwire/hub/hub.proto\x12\x0fthinwire.hub.v1\"4\n\x0fSettingsRequest\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0f\n\x07release\x18\x02 \x01(\t\"!\n\rSettingsReply\x12\x10\n\x08settings\x18\x01 \x01(\t\"\xae\x01\n\x02Up\x12\'\n\x05hello\x18\x01 \x01(\x0b\x32\x16.thinwire.hub.v1.HelloH\x00\x12\'\n\x05piece\x18\x02 \x01(\x0b\x32\x16.thinwire.hub.v1.PieceH\x00\x12%\n\x04\x62\x65\x61t\x18\x03 \x01(\x0b\x32\x15.thinwire.hub.v1.BeatH\x00\x12\'\n\x05leave\x18\x04 \x01(\x0b\x32\x16.thinwire.hub.v1.LeaveH\x00\x42\x06\n\x04said\"d\n\x04\x44own\x12+\n\x07welcome\x18\x01 \x01(\x0b\x32\x18.thinwire.hub.v1.WelcomeH\x00\x12\'\n\x05piece\x18\x02 \x01(\x0b\x32\x16.thinwire.hub.v1.PieceH\x00\x42\x06\n\x04said\"l\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x0e\n\x06worker\x18\x02 \x01(\t\x12\x0e\n\x06weight\x18\x03 \x01(\x01\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x0b\n\x03run\x18\x05 \x01(\x07\x12\x0f\n\x07release\x18\x06 \x01(\t\"V\n\x07Welcome\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x0b\n\x03run\x18\x03 \x01(\x07\x12\x0c\n\x04\x62\x65\x61t\x18\x04 \x01(\x01\x12\x0e\n\x06rounds\x18\x05 \x01(\x04\"A\n\x05Piece\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x0c\n\x04last\x18\x02 \x01(\x08\x12\x0c\n\x04\x62\x61se\x18\x03 \x01(\x04\x12\x0e\n\x06rounds\x18\x04 \x01(\x04\"\x06\n\x04\x42\x65\x61t\"\x07\n\x05Leave\"\x0f\n\rStatusRequest\"\x1d\n\x0bStatusReply\x12\x0e\n\x06status\x18\x01 \x01(\t2\xd4\x01\n\x03Hub\x12L\n\x08Settings\x12 .thinwire.hub.v1.SettingsRequest\x1a\x1e.thinwire.hub.v1.SettingsReply\x12\x37\n\x05Train\x12\x13.thinwire.hub.v1.Up\x1a\x15.thinwire.hub.v1.Down(\x01\x30\x01\x12\x46\n\x06Status\x12\x1e.thinwire.hub.v1.StatusRequest\x1a\x1c.thinwire.hub.v1.StatusReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,27 +32,27 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'thinwire.hub.hub_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SETTINGSREQUEST']._serialized_start=43
-  _globals['_SETTINGSREQUEST']._serialized_end=78
-  _globals['_SETTINGSREPLY']._serialized_start=80
-  _globals['_SETTINGSREPLY']._serialized_end=113
-  _globals['_UP']._serialized_start=116
-  _globals['_UP']._serialized_end=290
-  _globals['_DOWN']._serialized_start=292
-  _globals['_DOWN']._serialized_end=392
-  _globals['_HELLO']._serialized_start=394
-  _globals['_HELLO']._serialized_end=485
-  _globals['_WELCOME']._serialized_start=487
-  _globals['_WELCOME']._serialized_end=573
-  _globals['_PIECE']._serialized_start=575
-  _globals['_PIECE']._serialized_end=640
-  _globals['_BEAT']._serialized_start=642
-  _globals['_BEAT']._serialized_end=648
-  _globals['_LEAVE']._serialized_start=650
-  _globals['_LEAVE']._serialized_end=657
-  _globals['_STATUSREQUEST']._serialized_start=659
-  _globals['_STATUSREQUEST']._serialized_end=674
-  _globals['_STATUSREPLY']._serialized_start=676
-  _globals['_STATUSREPLY']._serialized_end=705
-  _globals['_HUB']._serialized_start=708
-  _globals['_HUB']._serialized_end=920
+  _globals['_SETTINGSREQUEST']._serialized_end=95
+  _globals['_SETTINGSREPLY']._serialized_start=97
+  _globals['_SETTINGSREPLY']._serialized_end=130
+  _globals['_UP']._serialized_start=133
+  _globals['_UP']._serialized_end=307
+  _globals['_DOWN']._serialized_start=309
+  _globals['_DOWN']._serialized_end=409
+  _globals['_HELLO']._serialized_start=411
+  _globals['_HELLO']._serialized_end=519
+  _globals['_WELCOME']._serialized_start=521
+  _globals['_WELCOME']._serialized_end=607
+  _globals['_PIECE']._serialized_start=609
+  _globals['_PIECE']._serialized_end=674
+  _globals['_BEAT']._serialized_start=676
+  _globals['_BEAT']._serialized_end=682
+  _globals['_LEAVE']._serialized_start=684
+  _globals['_LEAVE']._serialized_end=691
+  _globals['_STATUSREQUEST']._serialized_start=693
+  _globals['_STATUSREQUEST']._serialized_end=708
+  _globals['_STATUSREPLY']._serialized_start=710
+  _globals['_STATUSREPLY']._serialized_end=739
+  _globals['_HUB']._serialized_start=742
+  _globals['_HUB']._serialized_end=954
 # @@protoc_insertion_point(module_scope)

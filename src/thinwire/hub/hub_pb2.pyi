@@ -6,10 +6,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class SettingsRequest(_message.Message):
-    __slots__ = ("protocol",)
+    __slots__ = ("protocol", "release")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     protocol: int
-    def __init__(self, protocol: _Optional[int] = ...) -> None: ...
+    release: str
+    def __init__(self, protocol: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class SettingsReply(_message.Message):
     __slots__ = ("settings",)
@@ -38,18 +40,20 @@ class Down(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "worker", "weight", "description", "run")
+    __slots__ = ("protocol", "worker", "weight", "description", "run", "release")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     worker: str
     weight: float
     description: str
     run: int
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., weight: _Optional[float] = ..., description: _Optional[str] = ..., run: _Optional[int] = ...) -> None: ...
+    release: str
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[str] = ..., weight: _Optional[float] = ..., description: _Optional[str] = ..., run: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("number", "sequence", "run", "beat", "rounds")

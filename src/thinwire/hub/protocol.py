@@ -10,8 +10,6 @@ from thinwire.base.host import Bytes
 from thinwire.errors import ThinwireError
 from thinwire.hub.hub_pb2 import Piece
 
-PROTOCOL = 2
-"""Both sides must use this version of hub.proto, and of the frames in it."""
 PIECE_BYTES = 1 << 20
 """A longer reply is sent in several messages."""
 SHORT_BYTES = 1 << 17
@@ -71,7 +69,7 @@ class RejectCode(Enum):
     """Why a hub refuses; each reason has its own gRPC status code."""
 
     VERSION = "UNIMPLEMENTED"
-    """The caller uses another protocol version."""
+    """The caller's release cannot train with the hub's."""
     TOKEN = "UNAUTHENTICATED"
     """No token, or a wrong one."""
     CERTIFICATE = "PERMISSION_DENIED"

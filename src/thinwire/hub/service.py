@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
+from thinwire.exchange.consensus import note_release, release_of
 from thinwire.hub import protocol
 from thinwire.hub.access import AccessControl
 from thinwire.hub.alike import Alike
@@ -39,7 +40,7 @@ from thinwire.hub.protocol import RejectCode, Rejected, one_line
 from thinwire.hub.settings import Description, difference, read_description
 from thinwire.hub.state import MOST_MEMBERS
 from thinwire.hub.statistics import read_layout
-from thinwire.version import __version__
+from thinwire.version import COMPATIBILITY, __version__
 from thinwire.wire.frame import address_of
 from thinwire.wire.statistics import Layers, max_statistics_bytes, split_statistics, unseal_layers
 
@@ -69,27 +70,30 @@ async def handshake(word: Awaitable[Any]) -> Hello:
         raise Rejected(
             RejectCode.ORDER, "a worker's first message must be a hello, and this one was another"
         )
-    check_protocol(first.hello.protocol)
+    check_release(first.hello)
     hello: Hello = first.hello
     return hello
 
 
-def check_protocol(version: int) -> None:
-    """Raises a Rejected unless the caller uses this protocol version."""
-    if version != protocol.PROTOCOL:
-        older = "an older" if version < protocol.PROTOCOL else "a newer"
+def check_release(caller: Hello | SettingsRequest) -> str:
+    """Returns the caller's version of thinwire; raises a Rejected if it cannot train with ours."""
+    release = release_of({"release": caller.release or "0.1.0"})
+    if caller.protocol != COMPATIBILITY:
+        older = "an older" if caller.protocol < COMPATIBILITY else "a newer"
         raise Rejected(
             RejectCode.VERSION,
-            f"the worker has {older} protocol version, {version}; this hub has {protocol.PROTOCOL} "
-            f"(thinwire {__version__}). Install the same version on both sides",
+            f"the worker has {older} protocol version, {caller.protocol}; this hub has "
+            f"{COMPATIBILITY} (thinwire {release} against {__version__}). Install the same version "
+            "on both sides",
         )
+    return release
 
 
 def check_hello(hello: Hello, description: Description) -> None:
     """Raises a Rejected unless name and weight are valid, and settings and tensors the hub's.
 
     Args:
-        hello: the worker's.
+        hello: the worker's first message.
         description: the hub's settings and tensors.
     """
     name = hello.worker
@@ -121,10 +125,10 @@ class Session:
 
     Args:
         name: the worker's name.
-        task: serves the stream.
+        task: the task that serves the stream.
         busy: whether the worker waits for a reply to an update.
         ends: why the hub has ended the stream, once it has.
-        context: of the stream, once the worker has joined.
+        context: the stream's gRPC context, once the worker has joined.
         written: when something was last sent on it, seconds.
         sign: the task that sends a sign of life.
     """
@@ -241,7 +245,7 @@ def _of_task(name: str) -> Session:
 
 @contextmanager
 def _ended(session: Session) -> Iterator[None]:
-    """Turns the end of a session into its refusal."""
+    """If the hub has closed this connection, raises `Rejected` with the reason."""
     try:
         yield
     except (asyncio.CancelledError, Rejected):
@@ -370,7 +374,7 @@ class Service(HubServicer):
     @_refusing
     async def Settings(self, request: SettingsRequest, context: Context) -> SettingsReply:
         """Sends the settings that a worker adopts."""
-        check_protocol(request.protocol)
+        check_release(request)
         return SettingsReply(settings=self._settings)
 
     @_refusing
@@ -413,6 +417,7 @@ class Service(HubServicer):
         if self.closing.is_set():
             raise Rejected(RejectCode.AGAIN, GOING)
         check_hello(hello, self.description)
+        note_release(f"worker {hello.worker!r}", check_release(hello))
         if hello.description:
             about = json.loads(hello.description)
             self._alike.check_frozen(hello.worker, about.get("frozen"))

@@ -35,7 +35,7 @@ from thinwire.errors import (
     ThinwireError,
     TransportError,
 )
-from thinwire.exchange.consensus import Info, decide, first_problem, mismatch
+from thinwire.exchange.consensus import Info, decide, first_problem, mismatch, other_version
 from thinwire.exchange.failure import ModelChanged
 from thinwire.internals.torch import local_shape_and_offset, module_of_dtensor
 from thinwire.transport.base import CommCoroutine, Recv, Send, at_site, sendrecv
@@ -305,6 +305,8 @@ def difference_in_site(infos: list[Info]) -> str | None:
     """
     sound = [(rank, info) for rank, info in enumerate(infos) if "problem" not in info]
     for rank, info in sound:
+        if (versions := other_version(sound[0][1], info)) is not None:
+            return f"in one site, rank {rank} differs from rank {sound[0][0]} in {versions}"
         ours, theirs = (
             {"settings": i["settings"], "tensors": [t[:4] for t in i["tensors"]]}
             for i in (sound[0][1], info)

@@ -20,7 +20,6 @@ from thinwire.replica.worker import Worker
 from thinwire.runtime.resume import MARK
 from thinwire.transport import CommCoroutine
 from thinwire.transport.base import at_site
-from thinwire.version import __version__
 from thinwire.wire.frame import Address
 
 LOG = logging.getLogger("thinwire")
@@ -123,7 +122,7 @@ def handshake(worker: Worker) -> dict[str, Any]:
         return {"problem": str(worker.members.problem)}
     # `watch` may change from one start to the next, but must be equal on all ranks.
     settings = {**worker.agreed_settings, "watch": worker.settings.watch.to_json()}
-    own = hello(__version__, settings, worker.tensors, worker.state.anchor, worker.sums)
+    own = hello(settings, worker.tensors, worker.state.anchor, worker.sums)
     if (statistics := statistics_in(worker.shared)) and worker.settings.in_step:
         # Only here do buffers="auto" and "local" send different frames.
         own["statistics"] = sum(statistics.sizes)
