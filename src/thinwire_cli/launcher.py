@@ -48,6 +48,8 @@ class Launcher:
     """
 
     def __init__(self) -> None:
+        if not hasattr(os, "fork"):
+            raise ThinwireError("this command starts several processes, and needs Linux or macOS")
         self._running: dict[int, Process] = {}
         self._pipes: list[Any] = []
 

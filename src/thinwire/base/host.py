@@ -306,7 +306,7 @@ def keep_freed() -> bool:
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (AttributeError, OSError):
+    except (AttributeError, OSError, TypeError):
         return False
     return bool(mallopt(_TRIM_THRESHOLD, 1 << 28) and mallopt(_MMAP_THRESHOLD, 1 << 25))
 

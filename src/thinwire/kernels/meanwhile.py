@@ -90,6 +90,9 @@ class Compiler:
             if self._process is not None:
                 self._give_up(f"exit code {self._process.returncode}")
                 return
+            if not hasattr(os, "fork"):
+                self._give_up("Windows cannot hand it a lock")
+                return
             try:
                 self._start()
             except BlockingIOError:
@@ -149,7 +152,8 @@ def _forked() -> None:
     vars(_compiler).update(vars(Compiler()) | {"done": _compiler.done})
 
 
-os.register_at_fork(after_in_child=_forked)
+if hasattr(os, "register_at_fork"):  # Windows has no fork.
+    os.register_at_fork(after_in_child=_forked)
 
 
 def _support() -> Any:

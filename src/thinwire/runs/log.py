@@ -15,7 +15,14 @@ from types import TracebackType
 from typing import Any, Protocol, TextIO
 from weakref import WeakSet
 
-from thinwire.base.files import check_writable, encoding_of, read_at_most, write_atomically
+from thinwire.base.files import (
+    NoLocks,
+    check_writable,
+    encoding_of,
+    lock,
+    read_at_most,
+    write_atomically,
+)
 from thinwire.base.text import one_line
 from thinwire.errors import ConfigError
 from thinwire.runs.machine import machine
@@ -393,20 +400,15 @@ def _opened(file: Path) -> TextIO | None:
 
 def _taken(lines: TextIO) -> bool:
     """Whether another process has this file open as a log; if not, locks it for this one."""
-    if sys.platform == "win32" or not stat.S_ISREG(os.fstat(lines.fileno()).st_mode):
-        return False
-    import fcntl
-
+    about = os.fstat(lines.fileno())
     try:
-        fcntl.flock(lines, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        # A notebook may open its log again before it has closed the first.
-        about = os.fstat(lines.fileno())
-        open_ = (ours for ours in list(_OURS) if not ours.closed)
-        return not any(os.path.samestat(os.fstat(ours.fileno()), about) for ours in open_)
-    except OSError:
-        return False  # Some network file systems have no locks.
-    return False
+        if not stat.S_ISREG(about.st_mode) or lock(lines.fileno()):
+            return False
+    except NoLocks:
+        return False
+    # A notebook may open its log again before it has closed the first.
+    open_ = (ours for ours in list(_OURS) if not ours.closed)
+    return not any(os.path.samestat(os.fstat(ours.fileno()), about) for ours in open_)
 
 
 def _lines_up_to(file: Path, step: float) -> tuple[list[Line], bytes]:

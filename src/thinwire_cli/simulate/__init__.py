@@ -1,11 +1,10 @@
-"""`thinwire simulate`: a method on a thousand machines that are not there, in virtual time."""
+"""For research. `thinwire simulate` runs a method on many simulated machines, in virtual time."""
 
 from __future__ import annotations
 
 import importlib.util
 import io
 import math
-import resource
 import sys
 import textwrap
 import time
@@ -407,9 +406,10 @@ def show(result: dict[str, Any], line: Link) -> None:
         f"simulated {result['rounds']} rounds, "
         f"{units.format_seconds(result['virtual_seconds'])} of "
         f"virtual time and {result['frames']:,} frames in "
-        f"{units.format_seconds(result['seconds_here'])}, with {size(result['peak_memory_bytes'])} "
-        "of memory"
+        f"{units.format_seconds(result['seconds_here'])}"
     )
+    if (peak := result["peak_memory_bytes"]) is not None:
+        text += f", with {size(peak)} of memory"
     typer.echo(textwrap.fill(text, 76))
 
 
@@ -467,7 +467,12 @@ def _training(
     return ended, {"frames_are": "real", **learned}
 
 
-def _peak() -> int:
+def _peak() -> int | None:
+    """Returns the most bytes of memory that this process has held; None on Windows."""
+    try:
+        import resource
+    except ImportError:
+        return None
     unit = 1 if sys.platform == "darwin" else 1024
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
 
