@@ -111,7 +111,7 @@ def test_missing_and_broken_files_are_one_sentence(
         (["--preset", "adam"], "no preset 'adam'; choose qsparse_local_sgd"),
         (["--preset", "vanilla", "--H", 8], "vanilla takes one local step a round"),
         (["--preset", "choco_sgd", "--no-feedback"], "cannot run without feedback"),
-        (["--preset", "vanilla", "--k", 3], "takes no k"),
+        (["--preset", "vanilla", "--k", 3], "--k works only with the presets"),
         (["--H", 0], "H is 0"),
         (["--step-size", -1], "step_size is -1.0"),
         (["--target-error", 2], "target error is 2.0"),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 
@@ -11,13 +9,9 @@ import thinwire as tw
 from tests.exchange.talks import RUN, contexts, one_round
 from tests.runtime.runtime_cases import same_bits
 from tests.stage import End, Stage, Tamper
-from thinwire.algorithm.stats import Stats
-from thinwire.base import host
 from thinwire.base.flat import Spans
 from thinwire.errors import FrameError
 from thinwire.exchange import chain
-from thinwire.transport.base import CommStep
-from thinwire.transport.run import run_coroutine
 from thinwire.wire.frame import HEADER, Kind
 
 EACH = 100
@@ -83,21 +77,6 @@ def test_a_vector_of_as_many_pieces_as_ranks_stays_on_the_chain(monkeypatch) -> 
     monkeypatch.setattr(chain, "LONGEST", 2)
     assert most_sent(broadcast(drawn(5, 5 * EACH))) == 4 * 5 * EACH
     assert most_sent(broadcast(drawn(5, 4 * EACH))) == 2 * 4 * 4 * EACH
-
-
-@LENGTHS
-def test_a_worker_of_a_hub_receives_the_pieces_and_sends_nothing(d: int) -> None:
-    model, own = drawn(2, d)
-    frames = chain.frames_of(host.bytes_of(model), RUN)
-
-    def answer(step: CommStep) -> list:
-        assert not step.sends
-        return [next(frames) for _ in step.recvs]
-
-    hub = SimpleNamespace(rank=7, sendrecv=answer, flush=lambda: None)
-    run_coroutine(chain.broadcast(own, RUN, 0, rank=7, N=0), hub, Stats())
-    same_bits(own, model)
-    assert next(frames, None) is None
 
 
 def test_a_broken_piece_is_refused_and_no_rank_waits() -> None:

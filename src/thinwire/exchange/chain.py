@@ -12,7 +12,7 @@ Pieces are frames of the kind VECTOR, with the piece's number in place of the ro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import torch
@@ -53,7 +53,7 @@ def broadcast(
         run: the run's fingerprint.
         part: which conversation.
         rank: this worker.
-        N: workers in all; 0 for a worker of a hub, which receives `frames_of` the hub's model.
+        N: the number of workers.
         root: the rank whose values count; the chain leads from there to the right.
 
     Raises:
@@ -81,12 +81,6 @@ def broadcast(
     if errors:
         raise errors[0]
     return vector
-
-
-def frames_of(vector: memoryview, run: int) -> Iterator[Bytes]:
-    """Yields the frames in which rank 0 broadcasts the first model, given as its bytes."""
-    for number, low in enumerate(range(0, len(vector), PIECE)):
-        yield seal_pooled(Kind.VECTOR, Address(run, number, ROOT), vector[low : low + PIECE])
 
 
 def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
@@ -207,8 +201,6 @@ def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
 
 def _neighbours(rank: int, N: int, root: int, fan: int) -> tuple[int | None, list[int]]:
     """Returns the rank from which this one receives, and the up to `fan` to which it sends."""
-    if N == 0:
-        return root, []
     place = (rank - root) % N
     after = range(fan * place + 1, min(fan * (place + 1) + 1, N))
     return ((place - 1) // fan + root) % N if place else None, [(p + root) % N for p in after]

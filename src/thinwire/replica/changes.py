@@ -148,7 +148,7 @@ class TrackedModel:
         return change
 
     def _note_switches(self, trained: set[int]) -> None:
-        """Keeps tensors in the rounds for good that are switched off and on within one round.
+        """Keeps exchanging a tensor that was frozen and unfrozen within one round.
 
         If adapters take turns, the one that is frozen at the round holds local steps, too.
         """

@@ -543,7 +543,7 @@ class Option:
 
     @property
     def settled(self) -> Preset:
-        """The method in its last rounds, which keep no fewer entries than those before them."""
+        """The preset with its final density."""
         return {**self.preset, "compressor": self.preset["compressor"].settled}
 
     @property

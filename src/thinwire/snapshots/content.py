@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import logging
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,7 +36,6 @@ from thinwire.snapshots.frozen import (
 from thinwire.snapshots.shards import is_part, part_of, spread
 from thinwire.version import __version__
 
-LOG = logging.getLogger("thinwire")
 State = dict[str, Any]
 
 FORMAT = 1

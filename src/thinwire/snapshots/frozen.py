@@ -7,7 +7,6 @@ library can load them, and the program that resumes has done so. Snapshots hold 
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -24,7 +23,6 @@ from thinwire.replica.frozen import is_quantized
 from thinwire.replica.site import is_sharded, local, span_of
 from thinwire.snapshots.folder import Folder
 
-LOG = logging.getLogger("thinwire")
 APART = 1 << 20
 """Frozen weights of more bytes than this get a file of their own."""
 NAME = re.compile(r"frozen-([0-9a-f]{16})-rank-(\d+\.\d+)\.tws")

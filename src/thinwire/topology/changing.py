@@ -15,8 +15,6 @@ from thinwire.topology.base import Matrix, Row, Topology, gap_of
 MATCHING = 1 << 40
 """The part of the key with which matchings are drawn, far from the parts that rounds use."""
 
-_M64 = (1 << 64) - 1
-
 
 @dataclass(frozen=True, repr=False)
 class OnePeerExponential(Topology):

@@ -73,7 +73,7 @@ def check_places(store: Any, across: Sequence[int], within: Sequence[int]) -> Ca
             raise ConfigError(store.get(problem).decode())
 
     def read(ranks: list[int], patience: float) -> dict[int, Place]:
-        """Returns these ranks' places, or nothing if one of them does not write its own in time."""
+        """Reads from the store which ranks each of these communicates with; {} after a timeout."""
 
         def found(entries: dict[str, Any]) -> dict[int, Place] | None:
             if "problem" in entries:

@@ -259,7 +259,7 @@ class Setting:
             )
         if self.k != K and self.preset not in KEEPS_K:
             raise ConfigError(
-                f"{self.preset} takes no k; {', '.join(KEEPS_K)} do, and send k entries"
+                f"--k works only with the presets {', '.join(KEEPS_K)}, and not with {self.preset}"
             )
         for name in ("H", "k", "workers", "batch", "max_steps"):
             if getattr(self, name) < 1:
