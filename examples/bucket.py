@@ -20,13 +20,14 @@ def worker(rank: int, folder: str) -> None:
 
     task = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
     draws, steps = torch.Generator().manual_seed(100 + rank), 0
-    while optimizer.round < 10:
+    while optimizer.round < 10:  # With Timed, workers take different numbers of steps.
         x = torch.randn(32, 32, generator=draws)
         loss = nn.functional.cross_entropy(model(x), (x @ task).argmax(1))
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         steps += 1
+    optimizer.finish()
     optimizer.leave()  # The others need not wait for this worker any more.
     print(f"rank {rank}: loss {loss.item():.3f} after {steps} steps; {optimizer.stats}")
 

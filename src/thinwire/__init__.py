@@ -1,6 +1,7 @@
 """thinwire: training over thin wires. H local steps, then what was learned in few bits.
 
-Start with `LocalSGD` and a preset; read `thinwire.algorithm.one_round` to see how it works.
+Start with `LocalSGD` and a preset. Public are the names that the reference lists (docs/api). The
+folders inside this package are private: their other names may move or change in any release.
 """
 
 from __future__ import annotations

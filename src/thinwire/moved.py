@@ -62,7 +62,8 @@ MOVED: dict[str, tuple[str, ...]] = {
     "units": ("base.units",),
     "worker": ("replica.worker",),
 }
-"""Modules of thinwire that have another name today; several where one was split."""
+"""Modules of 0.1.0 that have another name today; several where one was split. The list is closed:
+inner modules are private, so one that moves gets no entry."""
 COMMANDS = "thinwire.cli"
 """The package that is `thinwire_cli` today, with all its modules."""
 MOVED_COMMANDS = {"thinwire.cli.report_figures": "thinwire_cli.report.figures"}

@@ -1,4 +1,8 @@
-"""The published methods, each a few lines: `LocalSGD(model, optimizer, **preset())`."""
+"""The published methods, each a few lines: `LocalSGD(model, optimizer, **preset())`.
+
+Those whose docstring says "For research" are baselines: they keep their paper's exchange so that
+results can be compared, and do not run over a bucket or a hub.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +78,7 @@ def qsparse_local_sgd(
         H: local steps per round.
         compressor: another compressor; or one for each tensor, as `LocalSGD` takes them.
         exchange: by default `Auto()`: up to four workers send to each other, and of more each
-            averages a part of the model. `Server()` is the paper's master.
+            averages a part of the model. The paper's master, `Server()`, sends far more.
         density: the share of each tensor that every round sends instead, one bit an entry: the
             paper's SignTopK. It needs some 1/density rounds before it learns well.
         outer_momentum: the momentum of the outer step. 0.3 helps most short runs, with the
@@ -140,7 +144,7 @@ def qsparse_async(
 
 @known_names
 def topk_sgd(density: float = 0.01, k: int | None = None) -> Preset:
-    """TopK-SGD: one step, the k largest entries exactly, with feedback.
+    """TopK-SGD: one step, the k largest entries exactly, with feedback. For research.
 
     Args:
         density: the kept fraction of each tensor.
@@ -152,7 +156,7 @@ def topk_sgd(density: float = 0.01, k: int | None = None) -> Preset:
 
 @known_names
 def ef_sign_sgd() -> Preset:
-    """EF-SignSGD: one step, one bit an entry and the mean magnitude, with feedback.
+    """EF-SignSGD: one step, one bit an entry and the mean magnitude, with feedback. For research.
 
     Source: arXiv 1901.09847.
     """
@@ -161,7 +165,7 @@ def ef_sign_sgd() -> Preset:
 
 @known_names
 def local_sgd(H: HSchedule = 8) -> Preset:
-    """Local SGD: H local steps, then the exact mean.
+    """Local SGD: H local steps, then the exact mean. For research.
 
     Args:
         H: local steps per round.
@@ -244,7 +248,7 @@ def sparseloco(
 
 @known_names
 def vanilla(delegate: bool = False) -> Preset:
-    """Vanilla distributed SGD: one step, the exact mean.
+    """Vanilla distributed SGD: one step, the exact mean. For research.
 
     Args:
         delegate: whether to hand the sum to the engine's own all-reduce: faster, but its order
@@ -301,7 +305,7 @@ def choco_sgd(
     topology: Topology | None = None,
     H: HSchedule = 1,
 ) -> Preset:
-    """CHOCO-SGD: gossip by differences with any contraction.
+    """CHOCO-SGD: gossip by differences with any contraction. For research.
 
     Args:
         compressor: by default the largest 10 % of each tensor.
@@ -316,7 +320,7 @@ def choco_sgd(
 
 @known_names
 def deep_squeeze(topology: Topology | None = None, bits: int = 8, H: HSchedule = 1) -> Preset:
-    """DeepSqueeze: gossip of compressed models, with feedback.
+    """DeepSqueeze: gossip of compressed models, with feedback. For research.
 
     Args:
         topology: which workers are neighbours; by default a ring.
@@ -331,7 +335,7 @@ def deep_squeeze(topology: Topology | None = None, bits: int = 8, H: HSchedule =
 
 @known_names
 def d_psgd(topology: Topology | None = None, H: HSchedule = 1) -> Preset:
-    """D-PSGD: neighbours average whole models, uncompressed.
+    """D-PSGD: neighbours average whole models, uncompressed. For research.
 
     Args:
         topology: which workers are neighbours; by default a ring. It may change by round.
@@ -347,7 +351,7 @@ def d_psgd(topology: Topology | None = None, H: HSchedule = 1) -> Preset:
 def squarm_sgd(
     H: HSchedule = 5, trigger: Trigger = 1e-4, topology: Topology | None = None
 ) -> Preset:
-    """SQuARM-SGD: CHOCO every H steps, and only if enough has changed.
+    """SQuARM-SGD: CHOCO every H steps, and only if enough has changed. For research.
 
     Give it an inner optimizer with Nesterov momentum, which is what the method adds to SPARQ-SGD.
 
@@ -365,7 +369,7 @@ def squarm_sgd(
 
 @known_names
 def marsit(K: int = 50, H: HSchedule = 1) -> Preset:
-    """Marsit: a one-bit ring, with a full-precision round every K rounds.
+    """Marsit: a one-bit ring, with a full-precision round every K rounds. For research.
 
     Args:
         K: rounds from one in full precision to the next.

@@ -2,7 +2,7 @@
 
 Each program has a file, or a folder whose `__init__.py` holds its command: a function of that name,
 which imports what is heavy inside itself, so that help answers at once. To add one: write the file,
-and register it below.
+and register it below. The commands and their options are public; the Python names here are private.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ def options(
 
 app.command(context_settings=PARSING)(run)
 app.command()(demo.demo)
-app.add_typer(train.app, name="train")
+app.command()(doctor.doctor)
+app.command()(plan.plan)
 app.command()(report.report)
 app.command()(export)
 app.command()(key)
@@ -60,12 +61,13 @@ app.command()(hub.hub)
 app.command("hub-status")(hub.hub_status)
 app.command("demo-hub")(demo_hub)
 app.command("bucket-status")(bucket_status)
-app.command()(chaos.chaos)
-app.command()(simulate.simulate)
-app.command()(plan.plan)
-app.command()(topology.topology)
-app.add_typer(bench.app, name="bench")
-app.command()(doctor.doctor)
+
+RESEARCH, DEVELOPERS = "For research: compare methods", "For developers of thinwire"
+app.command(rich_help_panel=RESEARCH)(simulate.simulate)
+app.command(rich_help_panel=RESEARCH)(topology.topology)
+app.add_typer(train.app, name="train", rich_help_panel=RESEARCH)
+app.command(rich_help_panel=DEVELOPERS)(chaos.chaos)
+app.add_typer(bench.app, name="bench", rich_help_panel=DEVELOPERS)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -1,4 +1,4 @@
-"""`thinwire topology`: what a graph of workers costs a round, and how fast it agrees."""
+"""For research. `thinwire topology` shows a graph's bytes a round, and how fast workers agree."""
 
 from __future__ import annotations
 

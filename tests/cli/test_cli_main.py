@@ -61,6 +61,15 @@ def test_help_of_every_command_has_lines_as_they_were_written():
         assert max(map(len, lines[1:]), default=0) <= 78, command.callback.__name__
 
 
+def test_help_lists_the_commands_for_research_and_for_developers_last(run):
+    users, research, developers = (
+        set(re.findall(r"^. ([a-z-]+)  ", part, re.MULTILINE))
+        for part in re.split("For research|For developers", run("--help")[1])
+    )
+    assert {"run", "doctor", "plan", "export", "hub"} <= users
+    assert (research, developers) == ({"simulate", "topology", "train"}, {"chaos", "bench"})
+
+
 def test_version_is_the_packages(run):
     assert run("--version") == (0, f"thinwire {__version__}\n", "")
 

@@ -5,6 +5,8 @@ DeepSqueeze   compressed models, with feedback of what was left out; any graph
 Gossip        quantized differences; the graph must not change
 Choco         differences by any contraction, and a consensus step; the graph must not change
 EdgeGossip    differences, with a pair of replicas for each edge; the graph may change
+
+For research: all but `Gossip` are baselines to compare with.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Marsit: a one-bit ring; each rank forwards the bit that it received, or its own instead."""
+"""For research. Marsit is a one-bit ring: a rank forwards the bit that it received, or its own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which workers exchange messages in a round, and with what weights: graphs and mixing matrices."""
+"""For research. Graphs for gossip: which workers are neighbours, and with what weights."""
 
 from thinwire.topology.base import Row, Topology
 from thinwire.topology.changing import OnePeerExponential, RandomMatching

@@ -1,4 +1,4 @@
-"""`thinwire bench`: what a claim of speed or size is measured with."""
+"""For developers. `thinwire bench` measures the speed of the kernels on this machine."""
 
 from __future__ import annotations
 

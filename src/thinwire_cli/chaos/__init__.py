@@ -1,4 +1,4 @@
-"""`thinwire chaos`: plays training runs with faults, and checks what is left of them."""
+"""For developers. `thinwire chaos` injects faults into training runs, and checks their results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`thinwire doctor --gpu`: all tests that need a GPU, in ten minutes, with two files as the result.
+"""For developers. `thinwire doctor --gpu` runs all tests that need a GPU, and writes two reports.
 
 Each part runs in processes of its own. If one fails, hangs or loses the device, only that part
 ends, and the others continue.

@@ -1,4 +1,4 @@
-"""`thinwire train`: complete training runs; so far the convex one of the first paper."""
+"""For research. `thinwire train` repeats the convex experiment of the Qsparse-local-SGD paper."""
 
 from __future__ import annotations
 
