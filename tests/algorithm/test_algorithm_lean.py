@@ -243,6 +243,7 @@ MEASURE = """
         optimizer.step()
         p, optimizer = begin(d, exchange, outer)
         optimizer.inner.step()
+        optimizer.worker.residual.zero_()  # It takes memory when it is first written to.
         before = now()
         open("/proc/self/clear_refs", "w").write("5")
         optimizer.sync()
