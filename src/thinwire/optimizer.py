@@ -303,18 +303,21 @@ class LocalSGD(torch.optim.Optimizer):
         It is on the parameters' CUDA device if they share one, else on the CPU. Rounds overwrite
         the worker's own vector, `worker.anchor`.
         """
-        return self.worker.anchor.clone()
+        with self.worker.lock:  # A late round may be overwriting it.
+            return self.worker.anchor.clone()
 
     @property
     def agreed(self) -> Tensor:
         """A copy of this rank's part of the agreed model: a master's own, else the anchor."""
-        return self.worker.agreed.clone()
+        with self.worker.lock:
+            return self.worker.agreed.clone()
 
     @property
     def residual(self) -> Tensor | None:
         """A copy of what this worker has not sent yet, (d,) float32; None without feedback."""
-        held = self.worker.state.exchange_state.get("residual")
-        return None if held is None else held.to(torch.float32, copy=True)
+        with self.worker.lock:
+            held = self.worker.state.exchange_state.get("residual")
+            return None if held is None else held.to(torch.float32, copy=True)
 
     @property
     def notes(self) -> list[str]:

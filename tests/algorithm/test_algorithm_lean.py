@@ -7,6 +7,7 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -171,6 +172,48 @@ def test_an_exchange_or_outer_step_of_ones_own_gets_whole_vectors(calls: list[in
     assert calls == []
     assert torch.equal(own.workers[0].anchor, before)
     assert own.workers[0].residual.any()
+
+
+class PassesOn(Gather):
+    def round(self, anchor, delta, state, ctx):
+        assert state["residual"].dtype == torch.float32
+        return super().round(anchor, delta, state, ctx)
+
+
+@dataclass(frozen=True, repr=False)
+class HeavyBall(tw.Outer):
+    """Its new state is a view of the old anchor, and one of the old state."""
+
+    copies: bool = False
+
+    def init(self, anchor):
+        return {"last": anchor.clone(), "older": anchor.clone()}
+
+    def step(self, anchor, direction, state):
+        after = anchor - direction + 0.5 * (anchor - state["older"])
+        kept = {"last": anchor, "older": state["last"]}
+        return after, {name: t.clone() if self.copies else t for name, t in kept.items()}
+
+
+@pytest.mark.parametrize(
+    ("own", "same"),
+    [
+        ({"outer": HeavyBall()}, {"outer": HeavyBall(copies=True)}),
+        ({"exchange": PassesOn()}, {"exchange": Gather()}),
+    ],
+    ids=["outer step", "exchange"],
+)
+def test_code_of_ones_own_may_keep_the_vectors_that_it_is_given(own, same, calls) -> None:
+    def trained(**settings: object) -> list[torch.Tensor]:
+        given = {"compressor": TopK(density=0.2), "exchange": Gather(), **settings}
+        cluster = Cluster(H=2, fragments=2, residual="bfloat16", **given)
+        for at in range(4):
+            cluster.round(at)
+        return cluster.held()
+
+    mine = trained(**own)
+    assert calls == []
+    assert equal(mine, trained(**same))
 
 
 @pytest.mark.parametrize(

@@ -77,11 +77,14 @@ def exchange_updates(
     anchor, held = state.anchor, state.exchange_state
     if delta.weight == 1 and (mean := exchange.mean_of_params(anchor, delta.tensors, outer, ctx)):
         return Exchanged(state, delta, ((yield from mean), held), Adopt(), ctx)
-    if not exchange.in_place and "residual" in held:
-        # Only an `Outcome` knows how to read a residual that is kept in bfloat16.
+    if exchange.in_place:
+        outcome = yield from exchange.round(anchor, delta, held, ctx)
+        return Exchanged(state, delta, outcome, outer, ctx)
+    # Other exchanges compute with whole float32 vectors, and may keep those that they are given.
+    if "residual" in held:
         held = with_residual(held, held["residual"].float())
-    result = yield from exchange.round(anchor, delta, held, ctx)
-    return Exchanged(state, delta, result, outer, ctx)
+    direction, held = yield from exchange.round(anchor, delta, held, ctx)
+    return Exchanged(state, delta, (direction, held), outer, ctx)
 
 
 @dataclass(frozen=True, eq=False)
@@ -103,6 +106,11 @@ class Exchanged:
     outer: Outer
     ctx: RoundContext
 
+    @property
+    def in_place(self) -> bool:
+        """Whether `apply` overwrites the vectors of the state; else it makes new ones."""
+        return isinstance(self.result, Outcome) and self.outer.by_pieces
+
     def apply(self, share: float = 1.0, to_params: bool = True) -> RoundState:
         """Applies the round, and returns the new state; the old one may be overwritten.
 
@@ -111,7 +119,8 @@ class Exchanged:
             to_params: whether to set the parameters to the new anchor.
         """
         state, params = self.state, self.delta if to_params else None
-        if isinstance(self.result, Outcome) and self.outer.by_pieces:
+        if self.in_place:
+            assert isinstance(self.result, Outcome)
             in_place.apply(self.result, state.anchor, self.outer, state.outer, params, share)
             return RoundState(state.anchor, self.result.state, state.outer, state.round + 1)
         after = self.as_new_vectors(share)

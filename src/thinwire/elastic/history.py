@@ -148,7 +148,7 @@ class Sent:
         return Sent(entries, Outcome(Pending(host.empty(0)), own, result.ctx))
 
     def subtract_from(self, residual: Tensor) -> None:
-        """Makes a residual that holds u what the round would have left of it, bit for bit."""
+        """Subtracts it from a residual that holds u, with the same bits as the round itself."""
         own = residual[self.entries]
         if isinstance(self.what, Tensor):
             own.sub_(self.what)

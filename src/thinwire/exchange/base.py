@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 import torch
 from torch import Tensor
@@ -66,7 +66,7 @@ class Exchange(Value, ABC):
             of its own that the others can compute; "asynchronous", at any time.
         hands_anchor: whether a round returns the new anchor, not a direction, since a master or hub
             makes the outer step.
-        in_place: whether `round` returns an `Outcome`, and so needs no vector of the model's size.
+        in_place: whether `round` returns an `Outcome` that may overwrite anchor and residual.
         sits_out: whether a round can run without some workers; see `ExcludingRanks`.
         state_fields: how to treat the entries of its state, by name or by prefix up to "/". An
             entry that is not listed has the defaults of `StateField`.
@@ -81,6 +81,12 @@ class Exchange(Value, ABC):
     state_fields: ClassVar[dict[str, StateField]] = {
         "residual": StateField("share_out", pending="own")
     }
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        # A `round` of one's own may keep the anchor or the residual, so it must declare this anew.
+        if "round" in vars(cls) and "in_place" not in vars(cls):
+            cls.in_place = False
 
     @classmethod
     def state_field(cls, name: str) -> StateField:

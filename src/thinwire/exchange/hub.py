@@ -347,6 +347,8 @@ class Hub(Exchange):
             model = replace(model, start=read_values(reader, head.form, anchor))
         elif head.form is Form.RESIDUAL:
             model = replace(model, updates=[self._what_it_lacks(reader, ctx)])
+        elif head.version - head.since > len(reader):
+            reader.fail(f"{len(reader)} bytes cannot hold versions {head.since} to {head.version}")
         elif head.form is Form.STREAM:
             frames = [self._stream_frame(v, len(versions), reader, ctx) for v in versions]
             model = replace(model, updates=frames)
@@ -389,6 +391,8 @@ class Hub(Exchange):
         if not isinstance(self.downlink, Exact) or self.outer != Average():
             reader.fail(f"the reply repeats other workers' messages, which {self!r} does not do")
         divisor, length = ENTRY.unpack(reader.take(ENTRY.size, "divisor and length"))
+        if not host.float_(divisor) > 0:
+            reader.fail(f"an update that is divided by {divisor} is not finite")
         frame = reader.take(length, "message")
         at = address_of(frame)
         message, theirs = _opened(frame, Address(ctx.run, at.round, at.rank), ctx)

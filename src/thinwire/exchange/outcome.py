@@ -8,7 +8,6 @@ So a round that fails leaves the state as it was, and yet needs no vector of the
 
 from __future__ import annotations
 
-import math
 from abc import abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -91,7 +90,7 @@ class Result:
         weights: a factor for each update; empty if all count in full.
         share: the part of the residual that is kept.
         start: the values with which the sum begins; None for zeros.
-        divisors: one for each update, as a hub has divided it; empty for none.
+        divisors: one above 0 for each update, as a hub has divided it; empty for none.
     """
 
     low: int
@@ -297,9 +296,9 @@ def _limits(result: Result) -> Iterator[float | Tensor]:
             runs = [(run.compressor, part) for run, part in C.parts(payload)]
         for own, part in runs:
             known = largest(part, own)
-            by = abs(result.divisors[n]) if result.divisors else 1.0
+            by = result.divisors[n] if result.divisors else 1.0
             for limit in [known] if known < host.LARGEST else _measured(own.values(part)):
-                yield limit / by if by else math.inf
+                yield limit / by
 
 
 def _measured(values: Tensor) -> list[Tensor]:

@@ -145,7 +145,7 @@ def catch_up(
         round: its round, whose local steps nobody has received; None if it has none.
         received: the group's state.
         number: the rounds that this state has done.
-        settle: gets the residual with these local steps, float32, and may change it in place.
+        settle: may correct the residual in place, after the local steps were added to it.
     """
     settings, kept = worker.settings, worker.state.exchange_state.get("residual")
     # A program that catches Ctrl-C and saves must not find its local steps in the residual, too.

@@ -382,7 +382,7 @@ class Round:
         dropped = fraction is not None and self.lr < before and self.lr <= fraction * before
         if not dropped or "residual" not in state.exchange_state:
             return state, False
-        return with_residual(state, torch.zeros_like(state.exchange_state["residual"])), True
+        return _without_residual(state), True
 
     # Its result.
 
@@ -397,6 +397,13 @@ class Round:
             after = replace(pending.began, round=pending.began.round + 1)
         else:
             after = pending.exchanged.apply(share, to_params=not self.is_late)
+            if worker.settings.state_in_parts and not pending.exchanged.in_place:
+                # The new state may hold views of the old one, which `into` is about to overwrite.
+                held, outer = (
+                    {name: value.clone() for name, value in each.items()}
+                    for each in (after.exchange_state, after.outer)
+                )
+                after = replace(after, exchange_state=held, outer=outer)
         if self.is_late or pending.skipped or worker.change is not None:
             self._write(after.anchor)
         else:
@@ -409,7 +416,7 @@ class Round:
             if (statistics := self.statistics) is not None and not pending.skipped:
                 statistics.sent()
         if pending.cleared:
-            before = with_residual(before, torch.zeros_like(before.exchange_state["residual"]))
+            before = _without_residual(before)
         worker.store(self.part.into(before, after), self.lr)
         if worker.settings.ledger is not None and pending.entry is not None:
             worker.settings.ledger.book(pending.entry)
@@ -517,6 +524,7 @@ class Round:
         self.params, self.whole, self.earlier = [], [], []
 
 
-def with_residual(state: RoundState, residual: Tensor) -> RoundState:
-    """Returns a state with this residual in place of its own."""
-    return replace(state, exchange_state={**state.exchange_state, "residual": residual})
+def _without_residual(state: RoundState) -> RoundState:
+    """Returns a state with zeros in place of its residual."""
+    zeros = torch.zeros_like(state.exchange_state["residual"])
+    return replace(state, exchange_state={**state.exchange_state, "residual": zeros})

@@ -168,7 +168,7 @@ def apply_with_momentum(
     pending: PendingUpdate, sent: Entries, updates: Sequence[Entries], count: int, lr: float,
     momentum: torch.Tensor, mu: float,
 ) -> None:  # fmt: skip
-    """Agrees bit for bit with `reference.apply_with_momentum`; none if `momentum` is empty."""
+    """Agrees bit for bit with `reference.apply_with_momentum`."""
     conventions.check_applied(pending, (sent, *updates))
     conventions.check_plain((momentum,))
     if len(momentum) not in (0, len(pending)):

@@ -8,6 +8,7 @@ and nothing is sent for them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -104,14 +105,17 @@ def _reading_agreed(
     """Returns a function that updates an average like `update`, from the agreed parameters."""
 
     def update_parameters(*given: Any, **named: Any) -> Any:
-        agreed = agreed_tensors(all_rounds)
-
         def seen(one: Any) -> Any:
             # SWA also gives the average itself, which does not train.
             trains = isinstance(one, nn.Module) and any(id(p) in agreed for p in one.parameters())
             return AgreedView(one, agreed) if trains else one
 
-        return update(*map(seen, given), **{name: seen(one) for name, one in named.items()})
+        with ExitStack() as locks:
+            for rounds in all_rounds:
+                # A late round must not overwrite the anchor while the average reads it.
+                locks.enter_context(rounds.worker.lock)
+            agreed = agreed_tensors(all_rounds)
+            return update(*map(seen, given), **{name: seen(one) for name, one in named.items()})
 
     return update_parameters
 
