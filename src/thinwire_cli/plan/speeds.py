@@ -97,7 +97,8 @@ def timed_plan(cost: Cost, H: int, job: Job, speeds: tuple[float, ...]) -> Timed
     from thinwire.simulate.run import Method, run_sizes
     from thinwire.simulate.virtual_time import Compute
 
-    seconds = float(f"{H * job.step:.2g}")
+    # With two digits, a machine of speed 1 could end its steps half a step before the others.
+    seconds = float(f"{H * job.step:.3g}")
     at_most = max(512, round(seconds / job.step * max(speeds)))
     timed = Timed(seconds=seconds, at_most=at_most)
     compute = Compute(job.step, speeds=speeds)
