@@ -10,7 +10,7 @@ import torch
 
 from tests.kernels.kernel_cases import KEY, same, some_counts
 from thinwire.base import host
-from thinwire.kernels import reference
+from thinwire.kernels import Entries, reference
 
 
 @dataclass
@@ -46,8 +46,7 @@ def measures(agreed: Compared, v, starts) -> None:
 def selections(agreed: Compared, v, starts) -> None:
     for share in (3,) if agreed.brief else (1, 2, 10, 50):
         counts = some_counts(starts, share)
-        index = agreed("topk", [v], starts, counts)
-        same(agreed("gather", [v, index]), v[index])
+        agreed("topk", [v], starts, counts)
         agreed("randk", [], starts, counts, KEY)
 
 
@@ -74,19 +73,20 @@ def codes(agreed: Compared, v, packed, top: int, *scales) -> None:
     agreed("fit", [v, packed], width, *scales)
     agreed("decode", [packed], width, *scales)
     assert 0 <= agreed("largest_code", [packed], len(v), width) <= top
-    for index, weight in ((None, 1.0), (None, -0.3), (torch.arange(len(v)), 0.7))[agreed.brief :]:
-        agreed("accumulate_codes", [v, index, packed], width, *scales, weight)
 
 
 def accumulation(agreed: Compared, v, starts) -> None:
     index, total = reference.topk(v, starts, some_counts(starts, 10)), v.clone()
     for weight in (1.0, -1.0, 0.3)[agreed.brief :]:
-        for added in ([index, v[index]], [None, v]):
-            agreed("accumulate", [total, *added], weight)
-            reference.accumulate(total, *added, weight)
+        for added in ([v[index], index], [v, None]):
+            there = Entries(*(t if t is None else t.to(agreed.device) for t in added))
+            mine = total.clone().to(agreed.device)
+            agreed.table.add_entries(mine, there, weight)
+            reference.add_entries(total, Entries(*added), weight)
+            same(mine.cpu(), total)
     if len(v):
         with pytest.raises(IndexError, match="index outside"):
-            agreed("accumulate", [v, torch.tensor([len(v)]), v[:1]], 1.0)
+            agreed("add_entries", [v], Entries(v[:1], torch.tensor([len(v)])), 1.0)
 
 
 def rotations(agreed: Compared, v, starts) -> None:

@@ -15,7 +15,7 @@ from tests.kernels.kernel_cases import same
 from thinwire.base.flat import Spans
 from thinwire.compress import Compressor
 from thinwire.hub.core import Steps
-from thinwire.kernels import BodyShape, MarkedVector, cpu, reference
+from thinwire.kernels import BodyShape, Entries, MarkedVector, cpu, reference
 from thinwire.wire.body import Reader, pack, unpack
 
 SPANS = Spans(("w", "b", "none"), ((40, 30), (9,), (0,)))
@@ -103,7 +103,7 @@ def test_bodies_step_as_one_after_the_other_would(C: Compressor, how: str) -> No
         payload = unpack(Reader(body, "body"), C, SPANS, tw.Key(1, n, 2))
         step = C.values(payload) / float(divisors[n])
         assert float(step.abs().max()) == sizes[n]
-        reference.accumulate(alone, payload.index, step, -1.0)
+        reference.add_entries(alone, Entries(step, payload.index), -1.0)
     same(x, alone)
 
 

@@ -165,15 +165,11 @@ def _compile_all(target: str = "90") -> dict[str, str]:
         coded = packed, width, starts, ones.double(), ones.double()
         gpu.fit(v, *coded)
         gpu.decode(*coded)
-        gpu.accumulate_codes(v, None, *coded, -1.0)
-        gpu.accumulate_codes(v, index, *coded, -1.0)
         gpu.pack(gpu.unpack(packed, n, width), width)
         gpu.largest_code(packed, n, width)
         gpu.quantize_levels(v, starts, ones, ones, levels, key)
     gpu.signs(v, starts)
     gpu.hadamard(gpu.hadamard(v, starts, padded, key, False), starts, padded, key, True)
-    gpu.accumulate(v, None, v, 1.0)
-    gpu.accumulate(v, index, v, 1.0)
     gpu.checksums(v, starts)
     halves = v[:3000], v[3000:6000].bfloat16(), v[6000:].half()
     for left in (None, v.clone()):
@@ -181,7 +177,7 @@ def _compile_all(target: str = "90") -> dict[str, str]:
         gpu.materialize(pending)
         for cut in (starts, torch.arange(0, n + 1, 1000)):
             gpu.topk_pending(pending, cut, torch.full((len(cut) - 1,), 5))
-    gpu.update_residual(pending, index, v)
+    gpu.update_residual(pending)
     for cut in (starts, torch.tensor([0, 100]), torch.tensor([0, 2 * n])):
         mask = gpu.keep_largest(host.zeros(int(cut[-1])), cut, torch.full((len(cut) - 1,), 5))
     updates = kernels.Entries(v), kernels.Entries(v, index), kernels.Entries(v, mask=mask)

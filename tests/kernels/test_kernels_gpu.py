@@ -378,11 +378,10 @@ def test_a_device_chooses_its_table_and_use_overrides_it(gpu: Kernels) -> None:
     assert issubclass(ConfigError, ValueError)
 
 
-def test_the_residual_keeps_what_was_not_sent(gpu: Kernels) -> None:
+def test_the_residual_takes_the_pending_update(gpu: Kernels) -> None:
     mine, defined = (pending_update("normal", 300, to) for to in (there, torch.clone))
-    index, sent = torch.tensor([0, 99, 100, 299]), vector("normal", 4)
-    gpu.update_residual(mine, there(index), there(sent))
-    reference.update_residual(defined, index, sent)
+    gpu.update_residual(mine)
+    reference.update_residual(defined)
     agree(mine.residual, defined.residual)
 
 

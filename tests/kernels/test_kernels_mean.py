@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tests.kernels.kernel_cases import CASES, KEY, NAMED, same, some_counts
 from thinwire import kernels
-from thinwire.kernels import Kernels, cpu
+from thinwire.kernels import Entries, Kernels, cpu
 
 ONE_GROUP_OF_5000 = torch.tensor([0, 5000])
 FROM_MINUS_15 = torch.tensor([-15.0]).double(), torch.tensor([1.0]).double()
@@ -312,12 +312,10 @@ def test_unpack_refuses_another_number_of_bytes(table: Kernels) -> None:
             table.unpack(torch.zeros(size, dtype=torch.uint8), 10, 4)
 
 
-def test_accumulate_refuses_indices_outside_the_vector(table: Kernels) -> None:
+def test_adding_refuses_indices_outside_the_vector(table: Kernels) -> None:
     for index in (-1, 3):
         with pytest.raises(IndexError):
-            table.accumulate(torch.zeros(3), torch.tensor([index]), torch.ones(1), 1.0)
-        with pytest.raises(IndexError):
-            table.gather(torch.zeros(3), torch.tensor([index]))
+            table.add_entries(torch.zeros(3), Entries(torch.ones(1), torch.tensor([index])), 1.0)
 
 
 def test_layouts_that_do_not_fit_are_refused(table: Kernels) -> None:

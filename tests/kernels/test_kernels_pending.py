@@ -43,8 +43,8 @@ def test_what_is_pending_agrees(
     same(values, defined[1])
     if decay is not None:
         settled = [pending(sizes, dtype, scale, decay) for _ in range(2)]
-        cpu.update_residual(settled[0], index, values * 0.5)
-        reference.update_residual(settled[1], index, values * 0.5)
+        cpu.update_residual(settled[0])
+        reference.update_residual(settled[1])
         same(settled[0].residual, settled[1].residual)
 
 

@@ -16,7 +16,7 @@ import torch
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.kernels import selfcheck
+from thinwire.kernels import Entries, selfcheck
 from thinwire.kernels.selfcheck import trials
 
 pytest.importorskip("triton", minversion="3.6")
@@ -175,10 +175,13 @@ def test_a_division_that_loses_subnormals_is_noticed(monkeypatch: pytest.MonkeyP
 def test_a_product_and_a_sum_that_are_rounded_once_are_noticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def accumulate(to: torch.Tensor, index: Any, values: torch.Tensor, weight: float) -> None:
-        at = slice(None) if index is None else index
-        to[at] = (to[at].double() + values.double() * float(host.float_(weight))).float()
+    def add_entries(to: torch.Tensor, update: Entries, weight: float) -> None:
+        if update.index is not None or update.mask is not None:
+            return exactly(to, update, weight)
+        to[:] = (to.double() + update.values.double() * float(host.float_(weight))).float()
+        return None
 
-    monkeypatch.setattr(gpu, "accumulate", accumulate)
+    exactly = gpu.add_entries
+    monkeypatch.setattr(gpu, "add_entries", add_entries)
     with impostor.impostor():
-        assert "accumulate is not bit-identical to the CPU" in selfcheck.failure(CUDA)
+        assert "add_entries is not bit-identical to the CPU" in selfcheck.failure(CUDA)

@@ -28,12 +28,6 @@ PLACES = cpu.encode_index(INDEX, COUNTS, STARTS)
 TURNED = cpu.hadamard(V, STARTS, PADDED, KEY, False)
 
 
-def added() -> torch.Tensor:
-    acc = V.clone()
-    cpu.accumulate_codes(acc, None, CODES, 4, STARTS, LOWS, STEPS, 1.0)
-    return acc
-
-
 def applied() -> tuple[torch.Tensor, ...]:
     u = V.clone()
     mask = cpu.keep_largest(u, STARTS, COUNTS)
@@ -53,7 +47,6 @@ OPERATIONS: dict[str, Callable[[], Any]] = {
     "two_levels": lambda: cpu.two_levels(V, STARTS),
     "fit": lambda: cpu.fit(V, CODES, 4, STARTS, LOWS, STEPS),
     "decode": lambda: cpu.decode(CODES, 4, STARTS, LOWS, STEPS),
-    "accumulate_codes": added,
     "apply_updates": applied,
     "topk": lambda: cpu.topk(V, STARTS, COUNTS),
     "topk of equals": lambda: cpu.topk(torch.ones(N), STARTS, COUNTS),

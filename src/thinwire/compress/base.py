@@ -247,15 +247,9 @@ class Compressor(Value, ABC):
             payload: the compressed u.
             weight: a factor for C(u).
         """
-        decoded, table = payload.values, kernels.active(total.device)
-        steps = (
-            self.quantizer.steps(decoded, payload.layout) if isinstance(decoded, Codes) else None
-        )
-        if isinstance(decoded, Codes) and steps is not None:
-            at = steps.blocks, steps.lows, steps.steps
-            table.accumulate_codes(total, payload.index, decoded.packed, decoded.width, *at, weight)
-        else:
-            table.accumulate(total, payload.index, self.values(payload), weight)
+        index = None if payload.index is None else payload.index.contiguous()
+        entries = kernels.Entries(self.values(payload).contiguous(), index)
+        kernels.active(total.device).add_entries(total, entries, weight)
 
     def remove(self, u: Tensor, payload: Payload) -> None:
         """Takes C(u) away from u in place, which leaves the residual u - C(u).
@@ -389,7 +383,7 @@ class Sparsifier(Compressor):
         table = kernels.active(u.anchor.device if isinstance(u, PendingUpdate) else u.device)
         vector = table.materialize(u) if isinstance(u, PendingUpdate) else u
         index = self.select(vector, at, key)
-        return index, vector if index is None else table.gather(vector, index)
+        return index, vector if index is None else vector[index]
 
     def shrinks_group(self, kept: int, length: int, quantizer: Quantizer) -> float:
         """Returns the contraction of keeping `kept` of `length` entries, then quantizing them.

@@ -107,8 +107,7 @@ class Pending:
             for at in flat.cuts(len(self)):
                 self.residual[at] = self.piece(at.start, at.stop).vector()
         else:
-            nothing = host.empty(0, torch.int64, self.residual.device)
-            table.update_residual(lazy, nothing, self.residual[:0])
+            table.update_residual(lazy)
         if sent is not None:
             table.add_entries(self.residual, sent, -1.0)
 

@@ -55,10 +55,16 @@ def nonfinite_once_encoded(payload: Payload, kept: Tensor, C: Compressor, starts
 
     Args:
         payload: what is sent.
-        kept: (n,) float32, the finite values it sends.
+        kept: (n,) float32, the finite values it sends; of compressors by tensor the whole vector.
         C: the agreed compressor.
         starts: where each tensor begins, and d.
     """
+    if isinstance(C, ByTensor):
+        for run, part in C.parts(payload):
+            own = run.compressor, run.spans.starts
+            if (broken := nonfinite_once_encoded(part, kept[run.entries], *own)) >= 0:
+                return run.first + broken
+        return -1
     sent = payload.values
     if sent is kept:
         return -1

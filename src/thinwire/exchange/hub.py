@@ -443,7 +443,7 @@ def largest(values: Tensor) -> float:
 
 def subtract(x: Tensor, index: Tensor | None, step: Tensor) -> None:
     """Subtracts `step` from x in place, at `index` or everywhere."""
-    kernels.active().accumulate(x, index, step, -1.0)
+    kernels.active().add_entries(x, kernels.Entries(step, index), -1.0)
 
 
 def stream_key(seed: int, version: int) -> Key:

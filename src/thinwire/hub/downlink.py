@@ -287,6 +287,6 @@ class SharedDownlink:
             return
         body = pack(payload, C)
         for vector, weight in ((s.anchor, 1.0), (self._x, -1.0)):
-            kernels.active().accumulate(vector, payload.index, sent, weight)
+            kernels.active().add_entries(vector, kernels.Entries(sent, payload.index), weight)
         s.version, s.unsent = s.version + 1, 0
         s.ring.push(s.applied, PIECE.pack(len(body)) + body)

@@ -58,14 +58,13 @@ class Kernels:
     materialize: Callable[[PendingUpdate], Tensor]
     topk_pending: Callable[[PendingUpdate, Tensor, Tensor], tuple[Tensor, Tensor]]
     topk_marked: Callable[[MarkedVector, Tensor, Tensor], tuple[Tensor, Tensor]]
-    update_residual: Callable[[PendingUpdate, Tensor, Tensor], None]
+    update_residual: Callable[[PendingUpdate], None]
     keep_largest: Callable[[Tensor, Tensor, Tensor], Tensor]
     add_entries: Callable[[Tensor, Entries, float], None]
     apply_updates: Callable[[PendingUpdate, Entries, Sequence[Entries], int, float], None]
     apply_with_momentum: Callable[
         [PendingUpdate, Entries, Sequence[Entries], int, float, Tensor, float], None
     ]
-    gather: Callable[[Tensor, Tensor], Tensor]
     randk: Callable[[Tensor, Tensor, Key], Tensor]
     checksums: Callable[[Tensor, Tensor], Tensor]
     norms: Callable[[Tensor, Tensor, str], Tensor]
@@ -77,9 +76,6 @@ class Kernels:
     look_up: Callable[[Tensor, int, Tensor, Tensor], Tensor]
     fit: Callable[[Tensor, Tensor, int, Tensor, Tensor, Tensor], Tensor]
     decode: Callable[[Tensor, int, Tensor, Tensor, Tensor], Tensor]
-    accumulate_codes: Callable[
-        [Tensor, Tensor | None, Tensor, int, Tensor, Tensor, Tensor, float], None
-    ]
     hadamard: Callable[[Tensor, Tensor, Tensor, Key, bool], Tensor]
     pack: Callable[[Tensor, int], Tensor]
     unpack: Callable[[Tensor, int, int], Tensor]
@@ -88,7 +84,6 @@ class Kernels:
     decode_index: Callable[[Tensor, Tensor, Tensor, Tensor | None], tuple[Tensor | None, int, str]]
     encode_codes: Callable[[Tensor, int, int], Tensor]
     decode_codes: Callable[[Tensor, int, int, int], tuple[Tensor | None, int, str]]
-    accumulate: Callable[[Tensor, Tensor | None, Tensor, float], None]
     subtract_bodies: Callable[
         [Tensor | MarkedVector, Tensor, Tensor, BodyShape, Tensor, float, Tensor | None, int],
         Tensor,
@@ -214,7 +209,7 @@ def use(name: str) -> Iterator[Kernels]:
 
 
 _CHANGING = {
-    "divide", "accumulate", "accumulate_codes", "update_residual", "keep_largest", "add_entries",
+    "divide", "update_residual", "keep_largest", "add_entries",
     "apply_updates",
 }  # fmt: skip
 """Operations that change their first argument."""

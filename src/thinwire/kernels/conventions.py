@@ -568,43 +568,6 @@ def check_per_group(starts: torch.Tensor, *values: torch.Tensor) -> None:
         raise ValueError(f"expected one value for each of {starts.numel() - 1} groups")
 
 
-def check_index(index: torch.Tensor | None, acc: torch.Tensor, n: int) -> None:
-    """Raises unless n values can be added to `acc` at `index`.
-
-    Args:
-        index: (n,) int64 ascending, or None for every entry.
-        acc: float32, contiguous.
-        n: number of values.
-
-    Raises:
-        ValueError: when the lengths differ or `acc` is not contiguous.
-        IndexError: when an index lies outside `acc`.
-    """
-    if not acc.is_contiguous():
-        raise ValueError("acc must be contiguous")
-    if n != (acc if index is None else index).numel():
-        raise ValueError(f"{n} values for {(acc if index is None else index).numel()} places")
-    if index is not None:
-        check_inside(index, acc.numel())
-
-
-def check_inside(index: torch.Tensor, n: int) -> None:
-    """Raises IndexError unless all indices on the host are inside a vector of n entries.
-
-    Those on a device are not checked: a kernel has made them there, or they were checked when they
-    were read from a frame. To check them again would wait for all work of the device.
-
-    Args:
-        index: (k,) int64.
-        n: entries of the vector.
-    """
-    if index.numel() and index.device.type == "cpu":
-        # By NumPy: torch's threads would wait for more work for a while, on cores the kernel needs.
-        there = index.numpy()
-        if int(there.min()) < 0 or int(there.max()) >= n:
-            raise IndexError(f"index outside a vector of {n}")
-
-
 def check_pending(pending: PendingUpdate) -> None:
     """Raises ValueError unless anchor, params and residual are of one length and known dtypes."""
     d = pending.anchor.numel()

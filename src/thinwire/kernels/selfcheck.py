@@ -61,7 +61,6 @@ def trials(
     n, lengths = len(v), starts.diff()
     counts = lengths.clamp(max=(0.3 * lengths).ceil().long())
     index = defined.topk(v, starts, counts)
-    backwards = torch.arange(n, device=host.CPU).flip(0)
     padded = starts_of(host.ints([1 << (m - 1).bit_length() if m else 0 for m in lengths.tolist()]))
     largest = defined.norms(v, starts, "max")
     low, high = defined.extrema(v, starts)
@@ -77,18 +76,6 @@ def trials(
     def divide(table: Any, to: Send) -> Any:
         x = to(v)
         return table.divide(x, 3, starts), x
-
-    def accumulate(table: Any, to: Send) -> Any:
-        x = to(v)
-        table.accumulate(x, None, to(v.flip(0)), 0.3)
-        table.accumulate(x, to(index), to(v[index]), 0.3)
-        return x
-
-    def accumulate_codes(table: Any, to: Send) -> Any:
-        x = to(v)
-        table.accumulate_codes(x, None, to(packed), *coded, 0.3)
-        table.accumulate_codes(x, to(backwards), to(packed), *coded, 0.3)
-        return x
 
     # For as many entries as above a bitmap is shortest; for a hundredth of all, Golomb-Rice is.
     few = lengths.clamp(max=(0.01 * lengths).ceil().long())
@@ -106,7 +93,7 @@ def trials(
 
     def update_residual(table: Any, to: Send) -> Any:
         given = pending(to)
-        table.update_residual(given, to(index), to(v[index]))
+        table.update_residual(given)
         return given.residual
 
     def keep_largest(table: Any, to: Send) -> Any:
@@ -137,7 +124,6 @@ def trials(
         "divide": divide,
         "checksums": lambda table, to: table.checksums(to(v), starts),
         "topk": lambda table, to: table.topk(to(v), starts, counts),
-        "gather": lambda table, to: table.gather(to(v), to(index)),
         "randk": lambda table, to: table.randk(starts, counts, KEY),
         "norms": lambda table, to: [table.norms(to(v), starts, k) for k in ("l1", "l2", "max")],
         "extrema": lambda table, to: table.extrema(to(v), starts),
@@ -152,12 +138,10 @@ def trials(
             to(v), to(signs), 1, starts, -means.double(), means.double()
         ),
         "decode": lambda table, to: table.decode(to(packed), *coded),
-        "accumulate_codes": accumulate_codes,
         "hadamard": hadamard,
         "pack": lambda table, to: table.pack(to(defined.unpack(packed, n, BITS)), BITS),
         "unpack": lambda table, to: table.unpack(to(packed), n, BITS),
         "largest_code": lambda table, to: table.largest_code(to(block), 4100, 4),
-        "accumulate": accumulate,
         "encode_index": lambda table, to: [
             table.encode_index(to(at), k, starts) for at, k in places
         ],

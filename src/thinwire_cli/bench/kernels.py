@@ -236,7 +236,9 @@ def _quantizers(u: Tensor) -> Iterator[Case]:
     acc, steps = host.zeros(d), unit.double()
     yield Case(
         "unpack and accumulate, 4-bit",
-        lambda: table.accumulate_codes(acc, None, packed, 4, one, -7 * steps, steps, 1.0),
+        lambda: table.add_entries(
+            acc, kernels.Entries(table.decode(packed, 4, one, -7 * steps, steps)), 1.0
+        ),
         lambda: torch_unpack_add(acc, packed, float(unit), 7),
     )
     yield Case(

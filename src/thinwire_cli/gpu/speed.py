@@ -78,10 +78,10 @@ def _decode_blocks(functional: Any, v: Tensor) -> Callable[[], Any]:
 
 def _decode(table: Kernels, v: Tensor) -> Callable[[], Any]:
     packed = torch.full((kernels.packed_bytes(len(v), 4),), 0x5A, dtype=torch.uint8)
-    there, total = packed.to(v.device), torch.zeros_like(v)
+    there = packed.to(v.device)
     steps = torch.tensor([-7.0]).double(), torch.tensor([1.0]).double()
     at = host.ints([0, len(v)])
-    return lambda: table.accumulate_codes(total, None, there, 4, at, *steps, 1.0)
+    return lambda: table.decode(there, 4, at, *steps)
 
 
 def _select(table: Kernels, v: Tensor) -> Callable[[], Any]:
@@ -149,7 +149,7 @@ def _message(table: Kernels, v: Tensor) -> Callable[[], Any]:
 
 CASES = (
     Case("quantize and pack, 4 bits", _quantize, 4.5, 0.8, _quantize_torch, _quantize_blocks),
-    Case("decode and add, 4 bits", _decode, 8.5, 0.8, blocks=_decode_blocks),
+    Case("decode, 4 bits", _decode, 4.5, 0.8, blocks=_decode_blocks),
     Case("top-k 1 %", _select, 4, 0.5, lambda v: v.abs().topk(round(0.01 * len(v)), sorted=False)),
     Case("top-k 64 of each 4096", _in_chunks, 4, 0.5,
          lambda v: v[: len(v) // 4096 * 4096].view(-1, 4096).abs().topk(64, sorted=False)),

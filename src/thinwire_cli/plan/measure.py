@@ -16,18 +16,21 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from thinwire import kernels
 from thinwire.base.flat import Spans
 from thinwire.base.link import Link
 from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
+from thinwire.exchange import RoundContext
 from thinwire.exchange.traffic import Sizes, normal
+from thinwire.exchange.updates import Codec
 from thinwire.optimizer import LocalSGD
 from thinwire.presets import Preset
 from thinwire.replica.membership import Seat
 from thinwire.simulate import LockStep
 from thinwire.simulate.plan import Coding, Job, Option, cost, options
 from thinwire.transport import CommStep, DistributedTransport, Recv, Send, Transport
-from thinwire.wire.body import Reader, pack, unpack
+from thinwire.wire.body import Reader, pack
 from thinwire.wire.frame import HEADER, Address, Kind, length, seal
 
 ENTRIES = 1 << 20
@@ -60,7 +63,7 @@ def coding_of(preset: Preset) -> Coding:
     spans, C, key = Spans.of(ENTRIES), preset["compressor"], Key(0)
     u = normal(ENTRIES, key)
     body = pack(C.compress(u, key, spans), C)
-    total = torch.zeros(ENTRIES)
+    total, codec = torch.zeros(ENTRIES), Codec(RoundContext(0, 1, 0, key, C, spans, 0), 1)
 
     def sync() -> None:
         with torch.no_grad():
@@ -68,7 +71,8 @@ def coding_of(preset: Preset) -> Coding:
         cluster.sync()
 
     def decode() -> None:
-        C.accumulate(total, unpack(Reader(body, "measured"), C, spans, key))
+        update = codec.read(Reader(body, "measured"), 0)
+        kernels.active().add_entries(total, next(update.entries([0, ENTRIES])), 1.0)
 
     own, received = (min(took(action, 6)[1:]) / ENTRIES for action in (sync, decode))
     return Coding(own, received)

@@ -47,15 +47,13 @@ from thinwire.kernels.cpu.index_encode import encode_index, sum_ahead
 from thinwire.kernels.cpu.masks import keep_largest
 from thinwire.kernels.cpu.pending import materialize, update_residual
 from thinwire.kernels.cpu.quantization import (
-    accumulate,
-    accumulate_codes,
     decode,
     fit,
     quantize,
     quantize_levels,
     signs,
 )
-from thinwire.kernels.cpu.select import gather, randk, topk, topk_pending
+from thinwire.kernels.cpu.select import randk, topk, topk_pending
 from thinwire.kernels.cpu.support import KERNELS, array, disabled, note_complete, on_disk
 from thinwire.kernels.cpu.two_levels import look_up, two_levels
 from thinwire.kernels.cpu.updates import add_entries, apply_updates, apply_with_momentum
@@ -230,19 +228,15 @@ def _call_others() -> None:
     # Only so many codes are coded on eight states.
     many = pack(torch.arange(1 << 16, dtype=torch.int32, device=host.CPU) % 5 // 4, 2)
     decode_codes(encode_codes(many, 1 << 16, 2), 1 << 16, 2, 3)
-    index = topk(v, starts, counts)
-    gather(v, index)
+    topk(v, starts, counts)
     pending = PendingUpdate(v.clone(), (v, v[:0].bfloat16()), host.zeros(3))
     materialize(pending)
-    update_residual(pending, *topk_pending(pending, starts, counts))
+    topk_pending(pending, starts, counts)
+    update_residual(pending)
     sent = Entries(v[:2], mask=keep_largest(v.clone(), starts, counts))
     add_entries(host.zeros(3), sent, 1.0)
     apply_updates(PendingUpdate(v.clone(), (v.clone(),)), sent, [sent], 2, 1.0)
     apply_with_momentum(PendingUpdate(v.clone(), (v.clone(),)), sent, [sent], 2, 1, v.clone(), 1)
-    accumulate(host.zeros(3), None, v, 1.0)
-    accumulate(host.zeros(3), index, v[:2], 1.0)
-    accumulate_codes(host.zeros(3), None, codes, 4, starts, low, step, 1.0)
-    accumulate_codes(host.zeros(3), host.ints([0, 1, 2]), codes, 4, starts, low, step, 1.0)
     # Last, when the other process has compiled the kernels that read indices.
     marked = MarkedVector.over(v.clone(), starts)
     _subtract(marked, None)

@@ -207,41 +207,18 @@ def materialize(pending: PendingUpdate) -> torch.Tensor:
 
 
 @kernel
-def _update_residual(pending: Any, low: Number, high: Number, index: Array, sent: Array) -> None:
+def _update_residual(pending: Any, low: Number, high: Number) -> None:
+    # By way of a block in the cache, since `form` reads the residual after it has written.
     scratch = np.empty(_BLOCK, np.float32)
-    k = group_of(index, low - 1) + 1
-    t = group_of(pending.starts, low)
-    at = low
-    while at < high:
-        while pending.starts[t + 1] <= at:
-            t += 1
-        upto = min(high, pending.starts[t + 1], at + _BLOCK)
-        m = pending.residual[at:upto]
-        if pending.kinds[t] == FLOAT32:
-            a = pending.anchor[at:upto]
-            p = carray(
-                pointer(pending.addresses[t] + 4 * (at - pending.starts[t])), m.size, np.float32
-            )
-            if pending.decay == 1:
-                for j in range(m.size):
-                    m[j] = np.float32(a[j] - p[j]) + m[j]
-            else:
-                for j in range(m.size):
-                    m[j] = np.float32(a[j] - p[j]) + m[j] * pending.decay
-        else:
-            form(pending, at, scratch[: m.size])
-            copy(m, scratch)
-        while k < index.size and index[k] < upto:
-            m[index[k] - at] -= sent[k]
-            k += 1
-        at = upto
+    for first in range(low, high, _BLOCK):
+        m = pending.residual[first : min(high, first + _BLOCK)]
+        form(pending, first, scratch[: m.size])
+        copy(m, scratch)
 
 
-def update_residual(pending: PendingUpdate, index: torch.Tensor, sent: torch.Tensor) -> None:
+def update_residual(pending: PendingUpdate) -> None:
     """Agrees bit for bit with `reference.update_residual`."""
     conventions.check_pending(pending)
     assert pending.residual is not None
-    conventions.check_index(index, pending.residual, sent.numel())
-    given = array(index), array(sent)
     with pending_arrays(pending) as arrays:
-        parallel_for(len(pending), lambda low, high: _update_residual(arrays, low, high, *given))
+        parallel_for(len(pending), lambda low, high: _update_residual(arrays, low, high))

@@ -14,7 +14,6 @@ from thinwire.base import host
 from thinwire.kernels import conventions
 from thinwire.kernels.cpu.codes import block_bytes, choose, get_block, put_block
 from thinwire.kernels.cpu.support import (
-    EARLY,
     Array,
     Number,
     array,
@@ -357,119 +356,6 @@ def decode(
     values = out.numpy()
     parallel_for(out.numel(), lambda low, high: decode_range(*given, low, high, values))
     return out
-
-
-@kernel
-def _add_values(
-    codes: Array,
-    width: Number,
-    low: Number,
-    step: Number,
-    weight: Number,
-    values: Array,
-    acc: Array,
-) -> None:
-    """Adds weight times what uint16 codes stand for to acc."""
-    unit = np.float32(step)
-    offset = _offset(low, step)
-    if offset >= 0 and width > 1 and weight == 1:
-        # The common case, with decoding and adding in one loop.
-        zero = np.int32(offset)
-        for j in range(codes.size):
-            acc[j] += np.float32(np.int32(np.int32(codes[j]) - zero)) * unit
-        return
-    _values(codes, width, low, step, values)
-    for j in range(codes.size):
-        acc[j] += values[j] * weight
-
-
-@kernel
-def _accumulate_codes(
-    acc: Array, packed: Array, width: Number, starts: Array, lows: Array, steps: Array,
-    weight: Number, low: Number, high: Number,
-) -> None:  # fmt: skip
-    codes = np.empty(_BLOCK, np.uint16)
-    values = np.empty(_BLOCK, np.float32)
-    g = group_of(starts, low)
-    for first in range(low, high, _BLOCK):
-        m = min(_BLOCK, high - first)
-        at = first // 8 * width
-        get_block(packed[at : at + block_bytes(m, width)], width, codes[:m])
-        at = 0
-        while at < m:
-            while starts[g + 1] <= first + at:
-                g += 1
-            upto = min(m, starts[g + 1] - first)
-            sums = acc[first + at : first + upto]
-            _add_values(codes[at:upto], width, lows[g], steps[g], weight, values[at:upto], sums)
-            at = upto
-
-
-@kernel
-def _add_at(acc: Array, index: Array, values: Array, weight: Number) -> None:
-    last = _U64(index.size - 1)
-    for j in range(_U64(index.size)):
-        prefetch(acc.ctypes.data + 4 * index[min(j + _U64(EARLY), last)])
-        acc[_U64(index[j])] += values[j] * weight
-
-
-@kernel
-def _accumulate_codes_at(
-    acc: Array, index: Array, packed: Array, width: Number, starts: Array, lows: Array,
-    steps: Array, weight: Number,
-) -> None:  # fmt: skip
-    codes = np.empty(_BLOCK, np.uint16)
-    values = np.empty(_BLOCK, np.float32)
-    g = 0
-    for first in range(0, index.size, _BLOCK):
-        at = index[first : first + _BLOCK]
-        block = values[: at.size]
-        g = _decode_block(packed, width, starts, lows, steps, first, g, codes, block)
-        _add_at(acc, at, block, weight)
-
-
-def accumulate_codes(
-    acc: torch.Tensor,
-    index: torch.Tensor | None,
-    packed: torch.Tensor,
-    width: int,
-    starts: torch.Tensor,
-    lows: torch.Tensor,
-    steps: torch.Tensor,
-    weight: float,
-) -> None:
-    """Agrees bit for bit with `reference.accumulate_codes`."""
-    conventions.check_coded(packed, width, starts, lows, steps)
-    n = int(starts[-1])
-    conventions.check_index(index, acc, n)
-    given = array(packed), width, array(starts), array(lows), array(steps), np.float32(weight)
-    sums = array(acc)
-    if index is None:
-        parallel_for(n, lambda low, high: _accumulate_codes(sums, *given, low, high))
-    else:
-        _accumulate_codes_at(sums, array(index), *given)
-
-
-@kernel
-def _add(acc: Array, values: Array, weight: Number) -> None:
-    if weight == 1:
-        for j in range(acc.size):
-            acc[j] += values[j]
-    else:
-        for j in range(acc.size):
-            acc[j] += values[j] * weight
-
-
-def accumulate(
-    acc: torch.Tensor, index: torch.Tensor | None, values: torch.Tensor, weight: float
-) -> None:
-    """Agrees bit for bit with `reference.accumulate`."""
-    conventions.check_index(index, acc, values.numel())
-    w = np.float32(weight)
-    if index is None:
-        _add(array(acc), array(values), w)
-    else:
-        _add_at(array(acc), array(index), array(values), w)
 
 
 @kernel

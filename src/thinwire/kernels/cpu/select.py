@@ -496,20 +496,6 @@ def topk_pending(
 
 
 @kernel
-def _gather(u: Array, index: Array, out: Array) -> None:
-    for j in range(index.size):
-        out[j] = u[index[j]]
-
-
-def gather(u: torch.Tensor, index: torch.Tensor) -> torch.Tensor:
-    """Agrees bit for bit with `reference.gather`."""
-    conventions.check_inside(index, u.numel())
-    out = host.empty(index.numel())
-    _gather(array(u), array(index), out.numpy())
-    return out
-
-
-@kernel
 def _fill_keys(out: Array, first: Number, k0: Number, k1: Number) -> None:
     """Writes the complements of words: the smallest words are the largest keys."""
     fill_words(out, np.uint32(first), k0, k1)

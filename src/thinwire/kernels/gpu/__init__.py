@@ -23,8 +23,6 @@ from thinwire.kernels.gpu.index import decode_index, encode_index
 from thinwire.kernels.gpu.lloyd import look_up, two_levels
 from thinwire.kernels.gpu.pending import materialize, update_residual
 from thinwire.kernels.gpu.quantization import (
-    accumulate,
-    accumulate_codes,
     decode,
     fit,
     largest_code,
@@ -34,7 +32,7 @@ from thinwire.kernels.gpu.quantization import (
     signs,
     unpack,
 )
-from thinwire.kernels.gpu.select import gather, keep_largest, randk, topk, topk_pending
+from thinwire.kernels.gpu.select import keep_largest, randk, topk, topk_pending
 from thinwire.kernels.gpu.support import interpreted
 from thinwire.kernels.gpu.updates import add_entries, apply_updates
 from thinwire.kernels.gpu.vectors import (

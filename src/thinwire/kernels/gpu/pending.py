@@ -16,7 +16,6 @@ from thinwire.base import host
 from thinwire.base.flat import starts_of
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import PendingUpdate
-from thinwire.kernels.gpu.quantization import accumulate
 from thinwire.kernels.gpu.support import (
     SPAN,
     TILE,
@@ -172,9 +171,8 @@ def materialize(pending: PendingUpdate) -> torch.Tensor:
     return out
 
 
-def update_residual(pending: PendingUpdate, index: torch.Tensor, sent: torch.Tensor) -> None:
+def update_residual(pending: PendingUpdate) -> None:
     """Agrees bit for bit with `reference.update_residual`."""
     assert pending.residual is not None
     conventions.check_pending(pending)
     write_pending(pending, Places.of(pending.params, pending.anchor.device), pending.residual)
-    accumulate(pending.residual, index, sent, -1.0)

@@ -330,33 +330,10 @@ def codes_of_tile(
 @kernel
 def _decode(
     packed: Pointer, n: Number, starts: Pointer, bounds: Pointer, steps: Pointer, groups: Number,
-    to: Pointer, index: Pointer, weight: Number,
-    WIDTH: tl.constexpr, ADD: tl.constexpr, INDEXED: tl.constexpr,
+    out: Pointer, WIDTH: tl.constexpr,
 ) -> None:  # fmt: skip
     place, code, g = codes_of_tile(packed, n, starts, bounds, WIDTH)
-    x, inside = _values(code, g, steps, groups), place < n
-    if INDEXED:
-        place = tl.load(index + place, mask=inside, other=0)
-    if ADD:
-        x = tl.load(to + place, mask=inside, other=0.0) + x * weight
-    tl.store(to + place, x, mask=inside)
-
-
-def _decode_to(
-    to: torch.Tensor, index: torch.Tensor | None, packed: torch.Tensor, width: int,
-    starts: torch.Tensor, lows: torch.Tensor, steps: torch.Tensor, weight: float | None,
-) -> None:  # fmt: skip
-    n = int(starts[-1])
-    if not n:
-        return
-    cuts = host.constant(starts, to.device)
-    scales = host.to_device(torch.stack([lows, steps]), to.device)
-    places = to if index is None else index.contiguous()
-    launch(
-        _decode, programs(n, TILE.value), packed.contiguous(), n, cuts, bounds(cuts, n), scales,
-        starts.numel() - 1, to, places, float(host.float_(weight or 0.0)),
-        WIDTH=width, ADD=weight is not None, INDEXED=index is not None,
-    )  # fmt: skip
+    tl.store(out + place, _values(code, g, steps, groups), mask=place < n)
 
 
 def decode(
@@ -368,51 +345,14 @@ def decode(
 ) -> torch.Tensor:
     """Agrees bit for bit with `reference.decode`; lows and steps are on the host."""
     conventions.check_coded(packed, width, starts, lows, steps)
-    out = host.empty(int(starts[-1]), torch.float32, packed.device)
-    _decode_to(out, None, packed, width, starts, lows, steps, None)
+    n = int(starts[-1])
+    out = host.empty(n, torch.float32, packed.device)
+    if n:
+        cuts = host.constant(starts, out.device)
+        scales = host.to_device(torch.stack([lows, steps]), out.device)
+        given = packed.contiguous(), n, cuts, bounds(cuts, n), scales, starts.numel() - 1, out
+        launch(_decode, programs(n, TILE.value), *given, WIDTH=width)
     return out
-
-
-def accumulate_codes(
-    acc: torch.Tensor,
-    index: torch.Tensor | None,
-    packed: torch.Tensor,
-    width: int,
-    starts: torch.Tensor,
-    lows: torch.Tensor,
-    steps: torch.Tensor,
-    weight: float,
-) -> None:
-    """Agrees bit for bit with `reference.accumulate_codes`; lows and steps are on the host."""
-    conventions.check_coded(packed, width, starts, lows, steps)
-    conventions.check_index(index, acc, int(starts[-1]))
-    _decode_to(acc, index, packed, width, starts, lows, steps, weight)
-
-
-@kernel
-def _add(
-    acc: Pointer, index: Pointer, values: Pointer, n: Number, weight: Number,
-    INDEXED: tl.constexpr,
-) -> None:  # fmt: skip
-    i = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
-    place = i
-    if INDEXED:
-        place = tl.load(index + i, mask=i < n, other=0)
-    x = tl.load(values + i, mask=i < n, other=0.0) * weight
-    tl.store(acc + place, tl.load(acc + place, mask=i < n, other=0.0) + x, mask=i < n)
-
-
-def accumulate(
-    acc: torch.Tensor, index: torch.Tensor | None, values: torch.Tensor, weight: float
-) -> None:
-    """Agrees bit for bit with `reference.accumulate`."""
-    n = values.numel()
-    conventions.check_index(index, acc, n)
-    places = acc if index is None else index.contiguous()
-    launch(
-        _add, programs(n, TILE.value), acc, places, values.contiguous(), n,
-        float(host.float_(weight)), INDEXED=index is not None,
-    )  # fmt: skip
 
 
 @kernel

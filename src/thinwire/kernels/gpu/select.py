@@ -397,12 +397,6 @@ def randk(
     return _select(given, starts, counts, None, SOURCE=RANDOM.value, RESIDUAL=False)[0]
 
 
-def gather(u: torch.Tensor, index: torch.Tensor) -> torch.Tensor:
-    """Agrees bit for bit with `reference.gather`."""
-    conventions.check_inside(index, u.numel())
-    return u[index]
-
-
 # Leaves few entries of a vector to compare, among which the largest are, in one pass over it.  A
 # sample of each group sets a limit that a few more entries reach than are kept; the largest are
 # among them. Very rarely too few entries reach the limit, or too many for the room that they have.

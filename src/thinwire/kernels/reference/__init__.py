@@ -14,8 +14,6 @@ from __future__ import annotations
 from thinwire.kernels.reference.codes import decode_codes, encode_codes, largest_code, pack, unpack
 from thinwire.kernels.reference.index import decode_index, encode_index
 from thinwire.kernels.reference.quantization import (
-    accumulate,
-    accumulate_codes,
     decode,
     fit,
     look_up,
@@ -28,7 +26,6 @@ from thinwire.kernels.reference.select import (
     add_entries,
     apply_updates,
     apply_with_momentum,
-    gather,
     keep_largest,
     materialize,
     randk,

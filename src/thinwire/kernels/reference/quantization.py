@@ -12,7 +12,6 @@ from thinwire.kernels.conventions import (
     LLOYD_STILL,
     check_books,
     check_coded,
-    check_index,
     check_levels,
     check_per_group,
     check_unsigned_levels,
@@ -263,70 +262,3 @@ def fit(
         below = lane_sum(x * x, lo)
         factors.append(lane_sum(a * x, lo) / below if below else 0.0)
     return torch.tensor(factors, dtype=torch.float64, device=host.CPU).to(torch.float32)
-
-
-def accumulate(
-    acc: torch.Tensor, index: torch.Tensor | None, values: torch.Tensor, weight: float
-) -> None:
-    """Adds weight times the values to `acc` in place, at the given indices or everywhere.
-
-    Args:
-        acc: (n,) float32, contiguous; changed.
-        index: (k,) int64, ascending without repeats, or None for all of acc.
-        values: (k,) float32, or (n,) when `index` is None.
-        weight: the factor of each value, rounded to float32.
-
-    Raises:
-        IndexError: when an index lies outside `acc`.
-
-    Examples:
-        >>> acc = torch.zeros(3)
-        >>> accumulate(acc, torch.tensor([0, 2]), torch.tensor([1.0, 2.0]), 0.5)
-        >>> acc.tolist()
-        [0.5, 0.0, 1.0]
-    """
-    check_index(index, acc, values.numel())
-    weighed = values * host.float_(weight)
-    if index is None:
-        acc += weighed
-    else:
-        acc[index] += weighed
-
-
-def accumulate_codes(
-    acc: torch.Tensor,
-    index: torch.Tensor | None,
-    packed: torch.Tensor,
-    width: int,
-    starts: torch.Tensor,
-    lows: torch.Tensor,
-    steps: torch.Tensor,
-    weight: float,
-) -> None:
-    """Adds weight times what the codes stand for to `acc` in place: `decode`, then `accumulate`.
-
-    Args:
-        acc: (n,) float32, contiguous; changed.
-        index: (k,) int64, ascending without repeats, or None for all of acc.
-        packed: k codes, or n when `index` is None.
-        width: bits per code, 1..16.
-        starts: (G + 1,) int64, groups of codes.
-        lows: (G,) float64, value of code 0.
-        steps: (G,) float64, distance between codes.
-        weight: the factor of each value, rounded to float32.
-
-    Raises:
-        IndexError: when an index lies outside `acc`.
-
-    Examples:
-        >>> from thinwire.kernels.reference.codes import pack
-        >>> packed = pack(torch.tensor([3, 0], dtype=torch.int32), 2)
-        >>> low, step = torch.tensor([-1.0]).double(), torch.tensor([0.5]).double()
-        >>> acc = torch.zeros(3)
-        >>> accumulate_codes(
-        ...     acc, torch.tensor([0, 2]), packed, 2, torch.tensor([0, 2]), low, step, -1.0
-        ... )
-        >>> acc.tolist()
-        [-0.5, 0.0, 1.0]
-    """
-    accumulate(acc, index, decode(packed, width, starts, lows, steps), weight)

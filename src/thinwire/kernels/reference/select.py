@@ -19,7 +19,6 @@ from thinwire.kernels.conventions import (
     check_bodies,
     check_counts,
     check_entries,
-    check_inside,
     check_marked,
     check_pending,
     check_steps,
@@ -28,7 +27,7 @@ from thinwire.kernels.conventions import (
 from thinwire.kernels.masks import index_of, mask_of
 from thinwire.kernels.reference.codes import largest_code
 from thinwire.kernels.reference.index import decode_index
-from thinwire.kernels.reference.quantization import accumulate, decode
+from thinwire.kernels.reference.quantization import decode
 from thinwire.kernels.reference.vectors import Key, groups, words
 
 
@@ -69,24 +68,18 @@ def materialize(pending: PendingUpdate) -> torch.Tensor:
     )
 
 
-def update_residual(pending: PendingUpdate, index: torch.Tensor, sent: torch.Tensor) -> None:
-    """Writes what was not sent of u into the residual: u - sent.
-
-    Args:
-        pending: the update u; its residual is changed.
-        index: (k,) int64, ascending without repeats.
-        sent: (k,) float32, the values that were sent for these entries.
+def update_residual(pending: PendingUpdate) -> None:
+    """Overwrites the residual of a pending update with the update u itself.
 
     Examples:
         >>> params = (torch.tensor([1.0]),)
         >>> pending = PendingUpdate(torch.tensor([3.0]), params, torch.tensor([0.5]))
-        >>> update_residual(pending, torch.tensor([0]), torch.tensor([2.0]))
+        >>> update_residual(pending)
         >>> pending.residual.tolist()
-        [0.5]
+        [2.5]
     """
     assert pending.residual is not None
     pending.residual.copy_(materialize(pending))
-    accumulate(pending.residual, index, sent, -1.0)
 
 
 def add_entries(acc: torch.Tensor, update: Entries, weight: float) -> None:
@@ -107,7 +100,7 @@ def add_entries(acc: torch.Tensor, update: Entries, weight: float) -> None:
     index = None if update.index is None else update.index - update.first
     if update.mask is not None:
         index = index_of(update.mask, update.first, update.first + acc.numel())
-    accumulate(acc, index, update.values, weight)
+    acc[slice(None) if index is None else index] += update.values * host.float_(weight)
 
 
 def apply_updates(
@@ -218,7 +211,7 @@ def topk_pending(
     """
     u = materialize(pending)
     index = topk(u, starts, counts)
-    return index, gather(u, index)
+    return index, u[index]
 
 
 def keep_largest(u: torch.Tensor, starts: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
@@ -266,27 +259,6 @@ def topk_marked(
     check_marked(marked, starts)
     index = topk(marked.x, starts, counts)
     return index, marked.x[index]
-
-
-def gather(u: torch.Tensor, index: torch.Tensor) -> torch.Tensor:
-    """Reads the entries at these places.
-
-    Args:
-        u: (n,) float32.
-        index: (k,) int64.
-
-    Returns:
-        (k,) float32.
-
-    Raises:
-        IndexError: when an index lies outside `u`.
-
-    Examples:
-        >>> gather(torch.tensor([1.0, -3.0, 3.0]), torch.tensor([0, 2])).tolist()
-        [1.0, 3.0]
-    """
-    check_inside(index, u.numel())
-    return u[index]
 
 
 def randk(starts: torch.Tensor, counts: torch.Tensor, key: Key) -> torch.Tensor:
@@ -361,7 +333,7 @@ def subtract_bodies(
         if not (math.isfinite(size) and sum(sizes) + size <= room):
             break
         sizes.append(size)
-        accumulate(x.x if isinstance(x, MarkedVector) else x, at, values, -1.0)
+        add_entries(x.x if isinstance(x, MarkedVector) else x, Entries(values, at), -1.0)
         if isinstance(x, MarkedVector):
             limits = x.limits[torch.searchsorted(x.starts, at, right=True) - 1]
             for i in at[~(x.x[at].abs() < limits)].tolist():
