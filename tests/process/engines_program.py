@@ -446,7 +446,9 @@ CASES: dict[str, Callable[[Any, int], Result]] = {
     "other version": other_version,
     "H=0 on rank 0": broken_on(0, H=0),
     "H=0 on rank 1": broken_on(1, H=0),
-    "no contraction on rank 2": broken_on(2, compressor=tw.TopK(k=1)),
+    "no contraction on rank 2": broken_on(
+        2, compressor=tw.TopK(k=1), exchange=tw.Auto(tw.NoFeedback())
+    ),
     "root beyond N on rank 1": broken_on(1, exchange=tw.Server(root=9)),
     "late zero H on rank 1": broken_on(1, H=late_zero),
     "no setting on rank 1": broken_on(1, compressor=0.01),
