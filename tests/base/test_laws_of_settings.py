@@ -13,6 +13,7 @@ from tests.exchange.law_cases import (
     COMPRESSORS,
     EXCHANGES,
     ISOTROPIC,
+    LISTED,
     NAMES,
     OTHER_SETTINGS,
     OUTERS,
@@ -31,7 +32,7 @@ settings = pytest.mark.parametrize("setting", SETTINGS, ids=repr)
     ("base", "listed"),
     [
         (Compressor, COMPRESSORS),
-        (tw.Exchange, (*EXCHANGES, *PEERS, WITHOUT)),
+        (tw.Exchange, (*EXCHANGES, *PEERS, WITHOUT, LISTED)),
         (tw.Outer, (*OUTERS, tw.Adopt(), ISOTROPIC)),
         (Value, SETTINGS),
     ],

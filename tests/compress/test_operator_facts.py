@@ -264,6 +264,7 @@ WRONG_SETTINGS = [
     (lambda: tw.Feedback(decay=1.1), "decay is 1.1"),
     (lambda: tw.Feedback(permit="all"), "'contraction', 'any'"),
     (lambda: tw.NoFeedback(permit="any"), "'unbiased', 'biased'"),
+    (lambda: TopK(k=0.05), r"write TopK\(density=0.05\)"),
     (lambda: tw.Server(root=-1), "root is -1"),
 ]
 

@@ -16,6 +16,7 @@ from thinwire.base.value import Value
 from thinwire.compress import ByTensor, Chain, Compressor
 from thinwire.compress.base import Everything, Float32
 from thinwire.exchange.base import ExcludingRanks
+from thinwire.exchange.partial_gather import GatherListed
 from thinwire.simulate.virtual_time import Compute
 
 DEFAULT: Compressor = tw.qsparse_local_sgd()["compressor"]
@@ -191,16 +192,19 @@ HUB_OUTERS: tuple[tw.Outer, ...] = (tw.Adopt(), tw.DelayedNesterov(every=3))
 ISOTROPIC = tw.Isotropic(2.0, plain=("*head*",))
 """It needs the shapes of tensors, and has its own laws in test_algorithm_isotropic.py."""
 
-WITHOUT = ExcludingRanks(tw.Server(), (0, 2))
+WITHOUT = ExcludingRanks(tw.Auto(), (0, 2))
 """A round of another exchange, no exchange of its own."""
+LISTED = GatherListed(N=3)
+"""A round of `Gather` over a bucket; tests/bucket holds its laws."""
 
 SETTINGS: tuple[Value, ...] = (
-    *COMPRESSORS, *EXCHANGES, *PEERS, WITHOUT, *OUTERS, *HUB_OUTERS, ISOTROPIC, *OTHER_SETTINGS,
+    *COMPRESSORS, *EXCHANGES, *PEERS, WITHOUT, LISTED, *OUTERS, *HUB_OUTERS, ISOTROPIC,
+    *OTHER_SETTINGS,
 )  # fmt: skip
 
 NAMES = {
     **{name: getattr(tw, name) for name in tw.__all__},
-    **{c.__name__: c for c in (Chain, Compute, Everything, Float32, ExcludingRanks)},
+    **{c.__name__: c for c in (Chain, Compute, Everything, Float32, ExcludingRanks, GatherListed)},
 }
 """What a repr may name: the public door, and the halves it completes a lone half with."""
 

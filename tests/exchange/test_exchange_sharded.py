@@ -30,7 +30,7 @@ OPERATORS = (
 )
 
 
-@pytest.mark.parametrize("N", [1, 2, 3, 5, 8])
+@pytest.mark.parametrize("N", [2, 8])  # The laws of exchanges have other sizes, on a smaller model.
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 def test_replicas_are_bit_identical_and_the_books_balance(C: tw.Compressor, N: int) -> None:
     exchange = tw.Sharded()

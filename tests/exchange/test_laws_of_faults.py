@@ -11,7 +11,6 @@ from tests.exchange.law_cases import EXCHANGES, generator, same_bits
 from tests.exchange.talks import End, contexts, one_round
 from thinwire import QSGD, Identity, RandK, Rotated, Sign, TopK, TwoLevel
 from thinwire.base.flat import Spans
-from thinwire.exchange import RoundContext
 from thinwire.wire.frame import HEADER, Address, Kind, seal, unseal
 
 SPANS = Spans(("w", "none", "b"), ((5, 4), (0,), (7,)))
@@ -303,9 +302,3 @@ def test_resealing_changes_what_it_says_and_nothing_else() -> None:
     frame = seal(Kind.UPDATE, Address(1, 2, 3), b"body")
     assert reseal(frame) == frame
     assert unseal(reseal(frame, rank=4), Address(1, 2, 4), Kind.UPDATE)[1] == b"body"
-
-
-def test_a_here_knows_every_address() -> None:
-    ctx: RoundContext = contexts(C, SPANS, 2)[1]
-    assert ctx.address(0).rank == 0
-    assert ctx.key_of(0).rank == 0

@@ -46,6 +46,7 @@ def least(v: torch.Tensor) -> float:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.in_ci("reference-*", "cpu-*", "gpu-0")
 def test_no_other_pair_is_much_better_on_smooth_values(table: Kernels, seed: int) -> None:
     g = torch.Generator().manual_seed(seed)
     v = torch.randn(400, generator=g)

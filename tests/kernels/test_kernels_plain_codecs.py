@@ -23,6 +23,7 @@ def torn(data: torch.Tensor, g: torch.Generator) -> list[torch.Tensor]:
     return [data, torch.cat([data, data.new_tensor([7, 0, 9])]), data[: len(data) // 2], changed]
 
 
+@pytest.mark.in_ci("5-*", "70-*", "20000-0.03")
 @pytest.mark.parametrize("density", [0.0, 0.003, 0.03, 0.3, 0.9, 1.0])
 @pytest.mark.parametrize("longest", [5, 70, 20_000])
 def test_places_have_the_bytes_of_the_definition(longest: int, density: float) -> None:

@@ -79,6 +79,12 @@ def test_message_classes_add_up_to_the_framed_uplink(name: str) -> None:
         assert measured.classes["header"] % 26 == 0
 
 
+def test_the_default_of_five_workers_logs_the_classes_of_its_parts() -> None:
+    for measured in trained(tw.qsparse_local_sgd(H=2, density=0.1), N=5):
+        assert sum(measured.classes[c] for c in CLASSES) == measured._optimizer.stats.uplink
+        assert min(measured.classes[c] for c in ("header", "index", "scale", "value")) > 0
+
+
 def test_classes_are_those_of_the_format() -> None:
     (first, *_) = trained(tw.topk_sgd(k=40), steps=1)
     # weight (800) keeps 40 of 800 entries, bias (20) all: 60 float32, no scale, two tag bytes.

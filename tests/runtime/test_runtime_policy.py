@@ -256,3 +256,17 @@ def test_processes_do_the_same_as_the_simulation_to_the_last_bit(policy) -> None
             poison(run, *((1,) if step in (3, 4) else ()))
         for rank in range(3):
             assert said[name, rank] == run.shells[0].anchor.tolist(), name
+
+
+@pytest.mark.parametrize("N", [3, 5])
+def test_a_round_is_skipped_if_the_sum_of_the_others_overflows(N: int, caplog) -> None:
+    run = make("default", "drop", N, H=1, inner=lambda p: torch.optim.SGD(p, lr=1.0))
+    before = held(run)
+    run.gradients()
+    for model in run.nets:
+        model[2].bias.grad.fill_(3e38)
+    run.nets[0][0].weight.grad[0, 0] = float("nan")
+    run.cluster.step()
+    assert "The round is skipped" in caplog.text
+    same_bits(held(run), before)
+    replicas_agree(run.nets)

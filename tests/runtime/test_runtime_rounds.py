@@ -479,3 +479,9 @@ def test_an_argument_that_is_no_setting_is_refused_by_name(wrong) -> None:
     model = net()
     with pytest.raises(tw.ConfigError, match=name):
         tw.LocalSGD(model, sgd(model.parameters()), **wrong)
+
+
+def test_a_worker_on_a_seat_cannot_run_a_round_without_its_lock_step() -> None:
+    run = Run(2, sgd, H=4).steps(1)
+    with pytest.raises(tw.ConfigError, match="LockStep"):
+        run.shells[0].sync()

@@ -138,11 +138,11 @@ def test_nothing_is_copied_in_the_middle_of_a_step(tmp_path: Path) -> None:
 def test_nothing_is_copied_while_a_round_is_committed(tmp_path: Path, monkeypatch) -> None:
     program, store = Program(tmp_path).train(7), tw.runtime.round.Round._commit
 
-    def slow(round, pending):
+    def slow(round, *given):
         program.snapshots.stop()
         time.sleep(0.2)
         assert files_of(tmp_path) == []
-        return store(round, pending)
+        return store(round, *given)
 
     monkeypatch.setattr(tw.runtime.round.Round, "_commit", slow)
     backward(program.model, 0, 0)
