@@ -54,11 +54,13 @@ def run_with(exchange, place, change) -> list[End]:
 
 
 def check_refused(exchange, place: tuple[int, int], outcomes: list[End], what: str) -> None:
-    """Asserts a FrameError where the frame was heard, and on all where the master heard it."""
+    """Asserts a FrameError on the receiver, and on all ranks if it averages for the others."""
     deltas, mems, at = start(exchange)
     whole = one_round(exchange, deltas, mems, at)
     receiver = place[0]
-    struck = range(N) if getattr(exchange, "root", None) == receiver else [receiver]
+    is_update = whole[receiver].received[place[1]][1][3] == Kind.UPDATE
+    is_owner = isinstance(exchange, tw.Sharded) and is_update
+    struck = range(N) if is_owner or getattr(exchange, "root", None) == receiver else [receiver]
     for rank, outcome in enumerate(outcomes):
         if rank in struck:
             assert type(outcome.error) is tw.FrameError, (what, rank, outcome.error)
