@@ -45,7 +45,7 @@ def test_the_default_preset_has_its_released_keys() -> None:
     assert (default["H"], default["exchange"], default["outer"]) == (8, tw.Auto(), tw.Average())
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
 def test_every_sample_in_the_archive_of_releases_opens() -> None:
     done = subprocess.run(
