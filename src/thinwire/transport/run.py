@@ -46,9 +46,12 @@ def run_coroutine(
         observer: sees each of them but the `SiteOp`s, which never use the slow network.
         site: carries out `SiteOp`s; None if each rank holds a whole replica.
     """
-    everywhere = [transport] if site is None else [transport, site]
+    # A coroutine that asks for nothing, as that of most local steps, flushes nothing: it would wait
+    # for the frames that a late round is sending in another thread.
+    everywhere: list[Transport] = []
     try:
         ask = next(coroutine)
+        everywhere = [transport] if site is None else [transport, site]
         while True:
             if isinstance(ask, SiteOp):
                 assert site is not None
