@@ -39,7 +39,7 @@ from thinwire_cli.signals import run_program
 LINES = (
     "2,50mbit,20ms,0,4", "2,50mbit,300ms,0,4", "2,200mbit,150ms,0,8", "2,1gbit,20ms,0,35",
     "2,1gbit,150ms,0,35", "2,1gbit,300ms,0,12", "2,100mbit,100ms,0.001,4",
-    "4,50mbit,20ms,0,2", "4,100mbit,2ms,0,4", "4,200mbit,150ms,0,4", "6,100mbit,100ms,0,4",
+    "4,50mbit,20ms,0,2", "4,100mbit,2ms,0,4", "4,200mbit,150ms,0,4",
 )  # fmt: skip
 TRIP = 0.4
 """Seconds of a round trip where trips are counted: long beside what the ranks compute."""
