@@ -183,6 +183,7 @@ def test_a_file_goes_to_s3_in_parts_of_one_size(s3: dict[str, Any], monkeypatch)
     assert b"".join(bytes([n]) * n * MiB for n in (6, 7, 3)) in (store.get("file.tws") or b"")
 
 
+@pytest.mark.slow
 def test_a_store_that_is_away_is_waited_for(caplog: pytest.LogCaptureFixture) -> None:
     away = [0]
 

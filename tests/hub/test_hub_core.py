@@ -62,6 +62,7 @@ def order(n: int, seed: int = 0) -> list[int]:
 
 
 @hubs
+@pytest.mark.slow
 def test_a_worker_ends_with_the_bits_that_the_hub_tells_of(exchange: tw.Hub) -> None:
     hub = core(exchange)
     workers = [Worker(hub, f"w{n}", weight=n + 1.0) for n in range(3)]
@@ -72,6 +73,7 @@ def test_a_worker_ends_with_the_bits_that_the_hub_tells_of(exchange: tw.Hub) -> 
 
 
 @hubs
+@pytest.mark.slow
 def test_the_same_records_end_in_the_same_bits(exchange: tw.Hub) -> None:
     hub = core(exchange, SIGNTOPK)
     workers = [Worker(hub, f"w{n}", weight=n + 1.0) for n in range(3)]
@@ -205,6 +207,7 @@ def test_one_worker_in_turn_is_lock_step_algorithm_2_to_the_last_bit() -> None:
             same_bits(w.state.exchange_state["residual"], residuals[who])
 
 
+@pytest.mark.slow
 def test_the_streams_downlink_does_not_grow_with_the_workers() -> None:
     def down(N: int, downlink: tw.Exact | tw.Stream) -> float:
         hub = core(tw.Hub(downlink=downlink))

@@ -27,6 +27,7 @@ def buffers(state) -> dict[str, list]:
     return {name: t.tolist() for name, t in state.items() if "running" in name or "num_" in name}
 
 
+@pytest.mark.slow
 def test_statistics_reach_other_workers_and_outlast_a_stop_and_a_crash(tmp_path) -> None:
     with live(tmp_path / "hub", model=normed()) as hub:
         (first, one), (second, other) = (join(hub, model=normed()) for _ in range(2))

@@ -55,6 +55,7 @@ def test_no_other_pair_is_much_better_on_smooth_values(table: Kernels, seed: int
         assert least(x) * 0.999999 <= lost(x, table) <= 1.03 * least(x)
 
 
+@pytest.mark.slow
 def test_a_pair_is_never_worse_than_one_magnitude(table: Kernels) -> None:
     # Triton's interpreter takes a second for each case; other tests compare its bits with these.
     for v, starts in (p.values[:2] for p in CASES[:: 8 if table.name == "gpu" else 1]):

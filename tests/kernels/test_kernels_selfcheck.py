@@ -48,6 +48,7 @@ def failing(error: Exception) -> Any:
     return fail
 
 
+@pytest.mark.slow
 def test_a_device_whose_kernels_agree_is_used(caplog: pytest.LogCaptureFixture) -> None:
     with impostor.impostor():
         assert selfcheck.usable(CUDA) == CUDA

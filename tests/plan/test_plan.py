@@ -304,6 +304,7 @@ WIDEST = [
 
 @pytest.mark.in_ci("7000000000", "7850")
 @pytest.mark.parametrize("job", WIDEST, ids=lambda j: f"{j.params}")
+@pytest.mark.slow
 def test_the_table_has_seconds_of_a_round_and_is_whole_in_80_columns(
     job, capsys, monkeypatch
 ) -> None:

@@ -126,6 +126,7 @@ def test_a_model_on_a_device_ends_in_the_bits_of_one_on_the_host(settings: dict)
     [{"late": 1}, {"late": 2, "fragments": 2, "residual": "bfloat16"}, {"outer_on": "cpu"}],
     ids=str,
 )
+@pytest.mark.slow
 def test_late_rounds_of_a_model_on_a_device_end_in_the_bits_of_the_host(overlap: dict) -> None:
     settings = {**SETTINGS["topk_qsgd_gather"], "H": 2, **overlap}
     with impostor():
@@ -163,6 +164,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 @pytest.mark.usefixtures("second_device_fails")
 @pytest.mark.in_ci(*QUICK, "qsparse_local_sgd")
+@pytest.mark.slow
 def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
     settings: dict,
 ) -> None:
@@ -239,6 +241,7 @@ def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     ],
     ids=repr,
 )
+@pytest.mark.slow
 def test_a_round_waits_for_the_device_four_times_at_most(
     C: tw.Compressor, most: dict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -359,6 +362,7 @@ def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
         assert peak - cached < 3.3 * vector  # Parameters, anchor, residual.
 
 
+@pytest.mark.slow
 def test_a_refused_round_has_written_nothing_on_a_device() -> None:
     with impostor():
         cluster, params = workers(2, True, SETTINGS["topk_qsgd_gather"])
@@ -373,6 +377,7 @@ def test_a_refused_round_has_written_nothing_on_a_device() -> None:
 
 @pytest.mark.in_ci("torch.bfloat16")
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.slow
 def test_half_precision_rounds_in_place_are_those_of_the_host(dtype: torch.dtype) -> None:
     ended = []
     for far in (True, False):
@@ -418,6 +423,7 @@ QUANTIZERS = [
 @pytest.mark.quick("TwoLevel()")
 @pytest.mark.in_ci("QSGD(bits=4)", "Sign()")
 @pytest.mark.parametrize("Q", QUANTIZERS, ids=repr)
+@pytest.mark.slow
 def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> None:
     spans = Spans(("a", "b"), ((40,), (30,)))
     with impostor():

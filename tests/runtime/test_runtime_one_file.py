@@ -38,6 +38,7 @@ def loaded(N: int, files: list[tuple[dict, dict]], **method) -> Run:
 
 @pytest.mark.parametrize("N", [1, 3, 4])
 @pytest.mark.parametrize("name", METHODS)
+@pytest.mark.slow
 def test_rank_0s_file_resumes_any_number_of_ranks(name: str, N: int, caplog) -> None:
     method = METHODS[name]
     before = Run(3, adam, **method).steps(STEPS)

@@ -287,6 +287,7 @@ def test_a_picture_changes_no_time() -> None:
     assert run_sizes(method, [LINK] * 6, 4, compute, timeline=Timeline()) == plain
 
 
+@pytest.mark.slow
 def test_bytes_of_a_worker_are_flat_in_N_for_ring_and_gossip() -> None:
     def busiest(exchange, C, N, d):
         return max(run_sizes(Method(exchange, Sizes(C, d), 1), [LINK] * N, 1, Compute(0.1)).sent)

@@ -23,6 +23,7 @@ def disks(top: Path, names: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("method", [METHOD, tw.choco_sgd(), tw.qsparse_async(H=2)], ids=range(3))
+@pytest.mark.slow
 def test_swapped_ranks_resume_bit_identically(tmp_path: Path, monkeypatch, caplog, method) -> None:
     monkeypatch.setattr("thinwire.exchange.chain.PIECE", 1000)
     calm = Kept(in_memory(), 3, **method).steps(9)
