@@ -46,7 +46,7 @@ from thinwire.kernels.gpu.vectors import (
 )
 
 CPU_FALLBACK = ("subtract_bodies", "topk_marked", "apply_with_momentum")
-"""Operations that only a hub calls, which runs on the host."""
+"""Operations that are called only with tensors on the host, and so have no kernel here."""
 
 
 def bound(operation: str, device: torch.device) -> Callable[..., Any]:
