@@ -62,7 +62,7 @@ from thinwire.exchange import (
 from thinwire.hub.group import HubGroup
 from thinwire.hub.join import join
 from thinwire.optimizer import LocalSGD
-from thinwire.outer import Adopt, Average, DelayedNesterov, Isotropic, Nesterov, Outer
+from thinwire.outer import Adopt, Average, DelayedNesterov, Evened, Isotropic, Nesterov, Outer
 from thinwire.presets import (
     PRESETS,
     Preset,
@@ -133,6 +133,7 @@ __all__ = [
     "Draws",
     "DropAbove",
     "EdgeGossip",
+    "Evened",
     "Exact",
     "Exchange",
     "Exponential",

@@ -113,7 +113,77 @@ class Average(Outer):
 
 
 NARROWEST, LONGEST = 32, 16
-"""`Isotropic` evens out matrices whose sides are at least so long, and at most so unequal."""
+"""Matrices are evened out if their sides are at least so long, and at most so unequal."""
+TILE = 1024
+"""They are evened out in tiles of at most so many rows, and four times as many columns."""
+RAMP = 4
+"""The rounds in which the gains of `Evened` rise from 1: at first workers' updates agree."""
+
+
+@dataclass(frozen=True, repr=False)
+class Evened(Outer):
+    """Each worker evens out and lengthens its own update before it compresses it; no rate to tune.
+
+    A worker's batch is smaller than DDP's, so the mean of N updates is too short, and most of all
+    in its weak directions. So a worker gives all singular values of each hidden matrix's update one
+    size, and multiplies it by a gain. Decoupled weight decay is left as it is. The anchor then
+    moves by the plain mean. Use the learning rate that you use with DDP.
+
+    The gain is 2 N^(1/4) with an optimizer that normalizes its steps, such as AdamW or Muon, and
+    N^(1/4) for vectors, embeddings and narrow matrices, which are not evened out. With SGD the two
+    are 1.5 N^(1/4) and 1. A single worker sends its update as it is. Tensors count as in
+    `Isotropic`. A rank that holds only a shard of a matrix, as with FSDP2, evens out that shard.
+
+    Memory: 2 bytes a parameter during a round.
+
+    Args:
+        plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
+            adds the embeddings of a module; of bare parameters it cannot know them.
+
+    Example:
+        >>> Evened().gains(N=16, adaptive=True, turn=100)
+        (4.0, 2.0)
+
+    Source: IsoLoCo (arXiv 2607.03011).
+    Differs: it evens out the mean, which would amplify the noise of compression, and tunes a rate.
+    """
+
+    plain: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        _check_patterns(self, self.plain)
+
+    def for_model(self, model: nn.Module) -> Outer:
+        return replace(self, plain=_with_tables(self.plain, model))
+
+    def is_hidden(self, spans: Spans, t: int) -> bool:
+        """Returns whether this tensor is evened out."""
+        return bool(spans.sizes[t]) and not (
+            _is_plain(spans, t, self.plain) or _is_narrow(spans, t)
+        )
+
+    def gains(self, N: int, adaptive: bool, turn: int) -> tuple[float, float]:
+        """Returns the factor on the updates of hidden matrices, and on all others.
+
+        Args:
+            N: workers.
+            adaptive: whether the inner optimizer normalizes its steps.
+            turn: how many rounds these tensors have had.
+        """
+        root, risen = float(N**0.25), min(1.0, (turn + 1) / RAMP)
+        hidden, others = (2 * root, root) if adaptive else (1.5 * root, 1.0)
+        return 1 + (hidden - 1) * risen, 1 + (others - 1) * risen
+
+    def init(self, anchor: Tensor) -> OuterState:
+        return {}
+
+    def step(
+        self, anchor: Tensor, direction: Tensor, state: OuterState
+    ) -> tuple[Tensor, OuterState]:
+        return torch.sub(anchor, direction, out=host.like(anchor)), state
+
+    def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
+        anchor.sub_(direction)
 
 
 @dataclass(frozen=True, repr=False)
@@ -122,6 +192,7 @@ class Isotropic(Outer):
 
     Averaging after local steps shrinks the directions in which workers disagree; this restores
     them. It sends no byte more, keeps no state, and replicas stay bit-identical on all devices.
+    `Evened` needs no tuned rate, and is much cheaper on a GPU.
 
     A convolution counts as a matrix with one row for each output channel. Vectors, embeddings and
     an output layer of their shape are not evened out, and step by `plain_lr`. A matrix with a side
@@ -150,7 +221,7 @@ class Isotropic(Outer):
 
     lr: float = 2.5
     plain_lr: float | None = None
-    tile: int = 1024
+    tile: int = TILE
     plain: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -158,37 +229,22 @@ class Isotropic(Outer):
         if self.plain_lr is not None:
             in_range(self, "plain_lr", self.plain_lr, 0.0, 1e6)
         whole(self, "tile", self.tile, NARROWEST, 1 << 14)
-        of_kind(self, "plain", self.plain, tuple)
-        for pattern in self.plain:
-            of_kind(self, "each of plain", pattern, str)
+        _check_patterns(self, self.plain)
 
     def for_model(self, model: nn.Module) -> Outer:
-        tables = [
-            m.weight for m in model.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag)
-        ]
-        last = [p for p in model.parameters() if p.dim() == 2][-1:]
-        tables += [p for p in last if any(p.shape == table.shape for table in tables)]
-        ids = {id(p) for p in tables if p.requires_grad}
-        names = [escape(unwrapped_name(n)) for n, p in model.named_parameters() if id(p) in ids]
-        return replace(self, plain=tuple(dict.fromkeys((*self.plain, *names))))
+        return replace(self, plain=_with_tables(self.plain, model))
 
     def init(self, anchor: Tensor) -> OuterState:
         return {}
 
     def shape_direction(self, direction: Tensor, spans: Spans) -> None:
         for t, piece in enumerate(torch.split(direction, list(spans.sizes))):
-            name, shape = unwrapped_name(spans.names[t]), spans.shapes[t]
-            if len(shape) < 2 or any(fnmatchcase(name, pattern) for pattern in self.plain):
+            if _is_plain(spans, t, self.plain):
                 piece.mul_(host.float_(self.lr if self.plain_lr is None else self.plain_lr))
             elif len(piece) and not _is_narrow(spans, t):
-                for tile in self._tiles(piece.view(shape[0], -1)):
+                for tile in tiles_of(piece.view(spans.shapes[t][0], -1), self.tile):
                     flatten_spectrum(tile)
                 piece.mul_(host.float_(self.lr))
-
-    def _tiles(self, matrix: Tensor) -> list[Tensor]:
-        wide = matrix if len(matrix) <= matrix.shape[1] else matrix.T
-        down, across = -(-len(wide) // self.tile), -(-wide.shape[1] // (4 * self.tile))
-        return [tile for rows in wide.tensor_split(down) for tile in rows.tensor_split(across, 1)]
 
     def step(
         self, anchor: Tensor, direction: Tensor, state: OuterState
@@ -198,6 +254,49 @@ class Isotropic(Outer):
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
         anchor.sub_(direction)
+
+
+def tiles_of(matrices: Tensor, tile: int = TILE) -> list[Tensor]:
+    """Returns views of at most `tile` by 4 `tile` entries of (..., r, c), the short side first."""
+    wide = matrices if matrices.shape[-2] <= matrices.shape[-1] else matrices.mT
+    down, across = -(-wide.shape[-2] // tile), -(-wide.shape[-1] // (4 * tile))
+    return [each for rows in wide.tensor_split(down, -2) for each in rows.tensor_split(across, -1)]
+
+
+def _check_patterns(owner: Outer, plain: tuple[str, ...]) -> None:
+    of_kind(owner, "plain", plain, tuple)
+    for pattern in plain:
+        of_kind(owner, "each of plain", pattern, str)
+
+
+def _with_tables(plain: tuple[str, ...], model: nn.Module) -> tuple[str, ...]:
+    """Returns these patterns with a model's embeddings, and an output layer of their shape."""
+    tables = [m.weight for m in model.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag)]
+    last = [p for p in model.parameters() if p.dim() == 2][-1:]
+    tables += [p for p in last if any(p.shape == table.shape for table in tables)]
+    ids = {id(p) for p in tables if p.requires_grad}
+    names = [escape(unwrapped_name(n)) for n, p in model.named_parameters() if id(p) in ids]
+    return tuple(dict.fromkeys((*plain, *names)))
+
+
+def _is_plain(spans: Spans, t: int, plain: tuple[str, ...]) -> bool:
+    name = unwrapped_name(spans.names[t])
+    return len(spans.shapes[t]) < 2 or any(fnmatchcase(name, pattern) for pattern in plain)
+
+
+def former_default(saved: Any) -> Outer | None:
+    """Returns the outer step of this JSON if a release had it where `Evened` is now; else None.
+
+    Example:
+        >>> former_default(Isotropic().to_json()), former_default(Isotropic(lr=3.0).to_json())
+        (Isotropic(), None)
+    """
+    if saved == Average().to_json():
+        return Average()
+    chosen = saved.get("Isotropic") if isinstance(saved, dict) else None
+    if isinstance(chosen, dict) and chosen.keys() <= {"plain"}:
+        return Isotropic(plain=tuple(chosen.get("plain", ())))
+    return None
 
 
 def _is_narrow(spans: Spans, t: int) -> bool:
@@ -210,7 +309,7 @@ def _is_narrow(spans: Spans, t: int) -> bool:
 def check_on_master(owner: object, outer: Outer) -> None:
     """Raises a ConfigError unless a master or a hub can take this step at every update."""
     of_kind(owner, "outer", outer, Outer)
-    if outer.shapes:
+    if outer.shapes or isinstance(outer, Evened):
         raise ConfigError(
             f"{type(owner).__name__} steps at each update of a single worker, and {outer!r} needs "
             "the mean of all: use it in a process group, an elastic group or a bucket"

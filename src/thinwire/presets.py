@@ -41,7 +41,7 @@ from thinwire.exchange import (
 )
 from thinwire.exchange.gossip import Trigger
 from thinwire.exchange.ring import Form
-from thinwire.outer import Adopt, Average, Isotropic, Nesterov, Outer
+from thinwire.outer import Adopt, Average, Evened, Isotropic, Nesterov, Outer
 from thinwire.topology import RingGraph, Topology
 
 
@@ -96,19 +96,21 @@ def qsparse_local_sgd(
 
 
 @known_names
-def isoloco(H: HSchedule = 8, lr: float = 2.5) -> Preset:
-    """IsoLoCo with the default's compression: its bytes, and an isotropic outer step.
+def isoloco(H: HSchedule = 8, lr: float | None = None) -> Preset:
+    """Qsparse-local-SGD's compression of evened updates: DDP's loss with DDP's learning rate.
 
-    For transformers that train from scratch with AdamW. Not for a hub.
+    With `H="auto"` it is the default of `thinwire run`. Not for a hub.
 
     Args:
-        H: local steps per round.
-        lr: the outer learning rate; see `Isotropic`.
+        H: local steps per round, or "auto".
+        lr: None for `Evened`, which needs no rate. A number gives the paper's step with that outer
+            learning rate; see `Isotropic`.
 
-    Source: arXiv 2607.03011.
-    Differs: its authors' code does not compress.
+    Source: IsoLoCo (arXiv 2607.03011).
+    Differs: its authors' code does not compress, and evens out the mean.
     """
-    return Preset(H=H, compressor=SPARSE, exchange=Auto(), outer=Isotropic(lr))
+    outer = Evened() if lr is None else Isotropic(lr)
+    return Preset(H=H, compressor=SPARSE, exchange=Auto(), outer=outer)
 
 
 def _sparse(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import json
 import os
@@ -15,7 +16,8 @@ from thinwire.base.text import brief
 from thinwire.ddp import prefix
 from thinwire.errors import ConfigError
 
-DEFAULT = "qsparse_local_sgd"
+PAPERS = "qsparse_local_sgd"
+"""The preset of a command that names none, but gives one of its arguments, such as a density."""
 SETTINGS = (
     "late",
     "fragments",
@@ -36,11 +38,16 @@ def run(
         typer.Argument(metavar="COMMAND", help="What you run for DDP, with its arguments."),
     ],
     preset: Annotated[
-        str, typer.Option(help="The method. isoloco suits transformers trained from scratch.")
-    ] = DEFAULT,
+        str | None,
+        typer.Option(help='The method, with its own H. By default isoloco with H="auto".'),
+    ] = None,
     H: Annotated[
-        int | None,
-        typer.Option("--H", min=1, help="Local steps in a round. By default the preset's: 8."),
+        str | None,
+        typer.Option(
+            "--H",
+            metavar="STEPS",
+            help="Local steps in a round: a number, auto, or the schedule that a run has logged.",
+        ),
     ] = None,
     values: Annotated[
         list[str] | None,
@@ -73,15 +80,40 @@ def run(
     trainers of Hugging Face and Lightning get their plug-in. Exit code,
     signals and output are the command's own.
     """
-    given = dict(map(_named_value, values or ())) | ({} if H is None else {"H": H})
+    given = dict(map(_named_value, values or ())) | ({} if H is None else {"H": _steps(H)})
     settings = {name: given.pop(name) for name in SETTINGS if name in given}
     settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
+    preset = preset or (PAPERS if given.keys() - {"H"} else None)
     file = None if key is None else str(key.resolve())
     chosen = {"preset": preset, "arguments": given, "settings": settings, "key": file}
     # The check imports torch, which takes seconds.
-    if preset != DEFAULT or values or key:
+    if preset or values or key or isinstance(given.get("H"), tuple):
         _check(chosen)
     _start(command, chosen)
+
+
+def _steps(text: str) -> Any:
+    """Returns the value of `--H`.
+
+    Example:
+        >>> _steps("16"), _steps("auto"), _steps("((0, 8, 0, 0), (3, 8, 8, 1))")[1]
+        (16, 'auto', (3, 8, 8, 1))
+    """
+    if text == "auto":
+        return text
+    try:
+        H = int(text) if text.isdecimal() else ast.literal_eval(text)
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        H = None
+    rows = isinstance(H, tuple) and all(
+        isinstance(row, tuple) and all(type(n) is int for n in row) for row in H
+    )
+    if not (rows or (type(H) is int and H >= 1)):
+        raise ConfigError(
+            f"--H {brief(text)}: give a whole number of at least 1, auto, or in quotes a schedule "
+            "that a run has logged"
+        )
+    return H
 
 
 def _named_value(text: str) -> tuple[str, Any]:
@@ -105,12 +137,13 @@ def _check(chosen: dict[str, Any]) -> None:
     from thinwire.ddp.options import check_options
     from thinwire.presets import PRESETS
 
-    if chosen["preset"] not in PRESETS:
-        raise ConfigError(f"--preset {brief(chosen['preset'])}: choose from {', '.join(PRESETS)}")
-    takes = inspect.signature(PRESETS[chosen["preset"]]).parameters
+    preset = chosen["preset"] or "isoloco"
+    if preset not in PRESETS:
+        raise ConfigError(f"--preset {brief(preset)}: choose from {', '.join(PRESETS)}")
+    takes = inspect.signature(PRESETS[preset]).parameters
     if unknown := sorted(chosen["arguments"].keys() - takes.keys()):
         raise ConfigError(
-            f"the preset {chosen['preset']} has no argument {brief(unknown[0])}; --set takes "
+            f"the preset {preset} has no argument {brief(unknown[0])}; --set takes "
             f"{', '.join(dict.fromkeys((*takes, *SETTINGS)))}"
         )
     check_options(prefix.options(chosen))

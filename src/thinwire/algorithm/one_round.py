@@ -75,7 +75,7 @@ def exchange_updates(
         NonFiniteError, FrameError: the round failed; `state` can be used again.
     """
     anchor, held = state.anchor, state.exchange_state
-    if delta.weight == 1 and (mean := exchange.mean_of_params(anchor, delta.tensors, outer, ctx)):
+    if delta.is_plain and (mean := exchange.mean_of_params(anchor, delta.tensors, outer, ctx)):
         return Exchanged(state, delta, ((yield from mean), held), Adopt(), ctx)
     if exchange.in_place:
         outcome = yield from exchange.round(anchor, delta, held, ctx)

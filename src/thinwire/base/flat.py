@@ -258,6 +258,7 @@ class Difference:
         anchor: (d,) float32.
         tensors: d entries in all, one after another.
         weight: a factor on the difference; see `Timed`.
+        evened: (d,) bfloat16, what the worker sends in place of the difference; see `Evened`.
 
     Example:
         >>> Difference(torch.tensor([3.0, 1.0]), [torch.tensor([2.5]), torch.tensor([1.0])])[:1]
@@ -267,13 +268,22 @@ class Difference:
     anchor: Tensor
     tensors: Sequence[Tensor]
     weight: float = 1.0
+    evened: Tensor | None = None
 
     def __len__(self) -> int:
         return len(self.anchor)
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether it is anchor - tensors and nothing else."""
+        return self.weight == 1 and self.evened is None
+
     def __getitem__(self, at: slice) -> Tensor:
         own = self.piece(*at.indices(len(self))[:2])
-        vector = difference(own.anchor, own.tensors)
+        if own.evened is None:
+            vector = difference(own.anchor, own.tensors)
+        else:
+            vector = host.like(own.anchor).copy_(own.evened)
         return vector if self.weight == 1 else vector.mul_(host.float_(self.weight))
 
     @cached_property
@@ -286,7 +296,8 @@ class Difference:
         if high - low == len(self):
             return self
         parts = [_entries(tensor, a, b) for tensor, _, a, b in self._within(low, high)]
-        return Difference(self.anchor[low:high], parts, self.weight)
+        evened = None if self.evened is None else self.evened[low:high]
+        return Difference(self.anchor[low:high], parts, self.weight, evened)
 
     def write_anchor(self, low: int, high: int) -> None:
         """Copies the anchor's entries low:high into the tensors; call it for all pieces in order.

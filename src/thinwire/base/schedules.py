@@ -1,10 +1,11 @@
-"""How many local steps a round has: a number, a schedule, random gaps, or as many as fit a time."""
+"""How many local steps a round has: a number, a schedule, random gaps, a time, or "auto"."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from thinwire.base.arguments import in_range, whole
 from thinwire.base.rng import Key
@@ -92,17 +93,95 @@ class Timed(Value):
         return passed + passed / steps / 2 >= self.seconds / turns
 
 
-HSchedule = int | tuple[tuple[int, int], ...] | Callable[[int], int] | RandomGaps | Timed
+class Stage(NamedTuple):
+    """How rounds run from one of them on.
+
+    Args:
+        first: that round.
+        H: local steps per round.
+        late: local steps that a worker takes while a round is exchanged.
+        hurry: 1 if the dense first rounds end sooner: round r is as sparse as round r (r + 2).
+    """
+
+    first: int
+    H: int
+    late: int
+    hurry: int = 0
+
+
+@dataclass(frozen=True, repr=False)
+class Stages:
+    """The schedule that `H="auto"` has chosen so far, or one that a program gives to replay it.
+
+    Args:
+        chosen: the stages, from round 0 upwards.
+        auto: whether the run adds further ones.
+    """
+
+    chosen: tuple[Stage, ...] = (Stage(0, 8, 0),)
+    auto: bool = True
+
+    def __repr__(self) -> str:
+        return repr("auto") if self.auto else self.text
+
+    @property
+    def text(self) -> str:
+        """The stages as a program gives them."""
+        return repr(tuple(map(tuple, self.chosen)))
+
+    def at(self, round: int) -> Stage:
+        """Returns the stage of a round."""
+        return self.chosen[bisect_right(self.chosen, round, key=lambda stage: stage.first) - 1]
+
+    def since(self, round: int) -> list[list[int]]:
+        """Returns as plain data the stage of a round, and all later ones."""
+        return [list(stage) for stage in self.chosen if stage.first >= self.at(round).first]
+
+    def then(self, later: Sequence[Sequence[int]]) -> Stages:
+        """Returns this schedule with other stages from the first of these on."""
+        earlier = (stage for stage in self.chosen if stage.first < later[0][0])
+        return replace(self, chosen=(*earlier, *(Stage(*stage) for stage in later)))
+
+
+HSchedule = (
+    int
+    | Literal["auto"]
+    | tuple[tuple[int, ...], ...]
+    | Callable[[int], int]
+    | RandomGaps
+    | Timed
+    | Stages
+)
 PROBES = (0, *(2**i for i in range(21)))
 """Rounds at which two functions are compared between ranks."""
+
+
+def staged(H: Any) -> Any:
+    """Returns "auto" and a schedule of (first round, H, late, hurry) as `Stages`; else H itself.
+
+    Example:
+        >>> staged(((0, 8, 0, 0), (3, 8, 6, 1))).at(5)
+        Stage(first=3, H=8, late=6, hurry=1)
+    """
+    if isinstance(H, str) and H == "auto":
+        return Stages()
+    rows = H if isinstance(H, tuple) else ()
+    if rows and all(isinstance(row, tuple) and len(row) == len(Stage._fields) for row in rows):
+        return Stages(tuple(Stage(*row) for row in rows), auto=False)
+    return H
+
+
+def density_turn(H: HSchedule, turn: int) -> int:
+    """Returns the round whose density a compressor takes, when its tensors have had so many."""
+    return turn * (turn + 2) if isinstance(H, Stages) and H.at(turn).hurry else turn
 
 
 def H_at(H: HSchedule, round: int, key: Key | None = None) -> int:
     """Returns the local steps of that round.
 
     Args:
-        H: a number; ((first round, H), ...); a function of the round number; `RandomGaps`; or
-            `Timed`, of which this is the most.
+        H: a number; ((first round, H), ...); `Stages`; a function of the round number;
+            `RandomGaps`; or `Timed`, of which this is the most.
         round: from 0.
         key: of that worker in that round; random gaps alone need it.
 
@@ -119,8 +198,10 @@ def H_at(H: HSchedule, round: int, key: Key | None = None) -> int:
         return H.most if key is None else H.gap(key)
     if isinstance(H, Timed):
         return H.at_most
+    if isinstance(H, (str, Stages)):
+        return (H if isinstance(H, Stages) else Stages()).at(round).H
     if isinstance(H, tuple):
-        return [steps for first, steps in H if first <= round][-1]
+        return [row[1] for row in H if row[0] <= round][-1]
     try:
         steps = H(round)
     except Exception as error:
@@ -138,6 +219,11 @@ def check_schedule(H: Any) -> None:
         H_at(H, 0)
         return
     pairs = ((0, H),) if not isinstance(H, tuple) else H
+    if isinstance(H, Stages):
+        for stage in H.chosen:
+            whole("a stage of H", "late", stage.late, 0, 1 << 20)
+            whole("a stage of H", "hurry", stage.hurry, 0, 1)
+        pairs = tuple(stage[:2] for stage in H.chosen)
     try:
         firsts = [first for first, _ in pairs]
         sound = firsts[0] == 0 and sorted(set(firsts)) == firsts
@@ -147,14 +233,17 @@ def check_schedule(H: Any) -> None:
     if not sound:
         raise ConfigError(
             f"H={H!r}: give a whole number of at least 1, a schedule from round 0 upwards such as "
-            "((0, 1), (100, 8)), a function of the round number, or Timed(seconds=60)"
+            "((0, 1), (100, 8)), a function of the round number, or Timed(seconds=60); or "
+            "'auto', when LocalSGD is made"
         )
 
 
 def schedule_json(H: HSchedule) -> Any:
     """Returns H as plain data that two ranks can compare; a function by its values at `PROBES`."""
-    if isinstance(H, int):
+    if isinstance(H, (int, str)):
         return H
     if isinstance(H, (RandomGaps, Timed)):
         return H.to_json()
+    if isinstance(H, Stages):
+        return "auto" if H.auto else H.since(0)
     return [list(pair) for pair in H] if isinstance(H, tuple) else [H_at(H, r) for r in PROBES]

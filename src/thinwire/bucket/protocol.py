@@ -171,8 +171,10 @@ class ListedRounds(Group):
         worker.run_coroutine(join_site(worker))
         if isinstance(worker.settings.exchange, Auto) and self.rank == 0:
             LOG.info("the exchange is Gather: in a bucket each worker reads the updates of all")
+        if (run := (yield from run_or_nothing(self._terms.place))) is not None:
+            worker.resume_as(run["settings"])
         own = proposal(worker, self.N)
-        run = yield from self._open(own)
+        run = yield from self._open(own, run)
         terms, created = self._terms, run["name"] == own["name"]
         self._statistics = PostedStatistics(worker, self.rank, terms.run)
         self._life = Life(self.rank, terms.place, run)
@@ -236,10 +238,10 @@ class ListedRounds(Group):
 
     # The start of a run.
 
-    def _open(self, own: Run) -> StoreCoroutine[Run]:
-        """Returns the run in the store, after creating it if there is none."""
+    def _open(self, own: Run, run: Run | None) -> StoreCoroutine[Run]:
+        """Returns the run that was found in the store, after creating it if there was none."""
         place, patience = self._terms.place, self._terms.patience
-        if (run := (yield from run_or_nothing(place))) is not None:
+        if run is not None:
             compare(run, own, place)
         exclusive = (yield Probe(f"tried/{self.rank}")) and (run or {}).get("exclusive", True)
         if not exclusive and self.N > 1:

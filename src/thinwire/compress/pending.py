@@ -67,7 +67,7 @@ class Pending:
     def for_kernels(self) -> PendingUpdate | None:
         """Returns u in the form that kernels read in place; None if they cannot."""
         delta = self.delta
-        if not isinstance(delta, Difference) or delta.weight != 1:
+        if not isinstance(delta, Difference) or not delta.is_plain:
             return None
         device = delta.anchor.device
         if not all(p.dtype in PARAM_DTYPES and p.device == device for p in delta.tensors):

@@ -12,8 +12,9 @@ from thinwire.base.arguments import close_to
 from thinwire.base.watch import Watch
 from thinwire.ddp import prefix
 from thinwire.errors import ConfigError
+from thinwire.hub.group import HubGroup
 from thinwire.optimizer import LocalSGD
-from thinwire.presets import qsparse_local_sgd
+from thinwire.presets import Preset, isoloco, qsparse_local_sgd
 from thinwire.process.group import as_group
 from thinwire.runtime.group import Group
 from thinwire.trainers.sites import ARGUMENT, check_size
@@ -35,7 +36,7 @@ def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) 
         )
     # A teacher inside the model follows local weights. A script cannot choose, so it is only told.
     options = {
-        **(prefix.options(group=process_group) or qsparse_local_sgd()),
+        **(prefix.options(group=process_group, own=given) or default_for(given)),
         "watch": Watch(frozen="warn"),
         **given,
     }
@@ -53,6 +54,21 @@ def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) 
             )
         check_options(options)
     return options
+
+
+def default_for(given: Mapping[str, Any]) -> Preset:
+    """Returns the method of a script that has chosen these arguments of `LocalSGD`, and no preset.
+
+    Example:
+        >>> default_for({})["H"], default_for({"late": 2})["H"]
+        ('auto', 8)
+    """
+    group = given.get("group")
+    if isinstance(group, HubGroup) or given.keys() & {"compressor", "exchange", "outer", "ledger"}:
+        # The gains of `Evened` are known only for the default's compression and a mean of all.
+        return qsparse_local_sgd()
+    chosen = isinstance(group, Group) or given.keys() & {"late", "fragments"}
+    return isoloco(8 if chosen else "auto")
 
 
 def check_options(options: Mapping[str, Any]) -> None:

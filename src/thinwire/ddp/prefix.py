@@ -38,12 +38,15 @@ NOTHING = (
 _undo: list[Callable[[], None]] = []
 
 
-def options(given: Mapping[str, Any] | None = None, group: Any = None) -> dict[str, Any]:
+def options(
+    given: Mapping[str, Any] | None = None, group: Any = None, own: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
     """Returns the arguments of `LocalSGD` that `thinwire run` has chosen; {} without it.
 
     Args:
         given: its options; None for those in the environment.
         group: the process group whose frames a key encrypts; None for the default one.
+        own: the arguments that the script gives itself; the default method must fit them.
 
     Raises:
         ConfigError: the preset does not take these arguments.
@@ -51,10 +54,17 @@ def options(given: Mapping[str, Any] | None = None, group: Any = None) -> dict[s
     given = json.loads(os.environ.get(VARIABLE, "{}")) if given is None else given
     if not given:
         return {}
+    from thinwire.ddp.options import default_for
     from thinwire.presets import PRESETS
     from thinwire.transport.private import Private
 
-    chosen = {**PRESETS[given["preset"]](**given["arguments"]), **given["settings"]}
+    arguments, settings = dict(given["arguments"]), given["settings"]
+    if isinstance(arguments.get("H"), list):
+        arguments["H"] = tuple(map(tuple, arguments["H"]))
+    if given["preset"] is None:
+        chosen = {**default_for({**settings, **(own or {})}), **arguments, **settings}
+    else:
+        chosen = {**PRESETS[given["preset"]](**arguments), **settings}
     return chosen | ({"group": Private(group, key=given["key"])} if given["key"] else {})
 
 

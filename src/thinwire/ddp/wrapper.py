@@ -35,8 +35,10 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         module: the model.
         args: DDP's other arguments. Those that tune its all-reduce count inside a machine.
         kwargs: DDP's arguments, and those of `LocalSGD` except `site`: a preset, `H`, `late`,
-            `group`, ... What is left out is as in `qsparse_local_sgd()`. And `ranks_per_worker`,
-            for workers of so many ranks in place of machines; 1 makes each rank a worker.
+            `group`, ... What is left out is as in `isoloco(H="auto")`. H is 8 with `late`,
+            `fragments`, a bucket or a quorum; with a hub, or a compressor, exchange or outer step
+            of your own, the rest is as in `qsparse_local_sgd()`. And `ranks_per_worker`, for
+            workers of so many ranks in place of machines; 1 makes each rank a worker.
 
     Raises:
         ConfigError: a setting is wrong, or the ranks wrap different models.

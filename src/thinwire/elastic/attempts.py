@@ -484,6 +484,8 @@ class Elastic(Group):
             all_of_site = all_in_site(decision.to_json(), worker.site, worker.at_site)
             decision = merged((yield from on_subgroup(all_of_site, everyone)))
         if place.rank in decision.problems:
+            if worker.resume_as(hellos[decision.leader].get("settings", {})):
+                raise TransportError("it joins again, with the method of the others")
             raise ConfigError(decision.problems[place.rank])
         for rank, why in decision.problems.items():
             LOG.warning("%s: %s is left out: %s", self.name, decision.names[rank], why)

@@ -17,14 +17,14 @@ from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.arguments import of_kind
 from thinwire.base.log import show_log, warn
-from thinwire.base.schedules import Timed, check_schedule, schedule_json
+from thinwire.base.schedules import Stages, Timed, check_schedule, schedule_json, staged
 from thinwire.compress import SPARSE, Compressor, compressor_of
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto, Gather, Hub
 from thinwire.exchange.hub import HUB, check_weight
 from thinwire.hub import needs_grpc
 from thinwire.hub.settings import Description, HubSettings
-from thinwire.outer import Adopt, Average
+from thinwire.outer import Adopt, Average, Evened
 from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup, ranks_within
 from thinwire.replica.frozen import quantized_sums
@@ -171,6 +171,11 @@ class HubGroup(Group):
         show_log()  # The next line may wait for the hub, and the log says why.
         theirs = self._line.settings()
         hub = HubSettings.from_dict(theirs)
+        if isinstance(options["outer"], Evened):
+            raise ConfigError(
+                "isoloco lengthens updates for a mean of all workers, but a hub steps at each "
+                "update: leave out the preset, or use qsparse_local_sgd"
+            )
         if (outer := options["outer"]) not in (None, Adopt(), Average(), hub.exchange.outer):
             raise ConfigError(
                 f"outer is {outer!r} here and {hub.exchange.outer!r} on the hub, which takes the "
@@ -313,6 +318,11 @@ def _chosen(options: Options) -> Description:
     """
     H, compressor, exchange, seed = (options[n] for n in ("H", "compressor", "exchange", "seed"))
     chosen: Description = {}
+    if isinstance(staged(H), Stages):
+        raise ConfigError(
+            f"H={H!r} needs a process group. A hub has its own H, so leave it out; for rounds by "
+            "the clock give H=tw.Timed(seconds=...)"
+        )
     if not isinstance(H, (LeftOut, Timed)):
         check_schedule(H)
         chosen["H"] = schedule_json(H)

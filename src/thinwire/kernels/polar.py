@@ -1,5 +1,6 @@
-"""Evens out the singular values of a matrix, bit-identically on every CPU and device.
+"""Evens out the singular values of matrices: fast, or bit-identically on every CPU and device.
 
+`orthogonalized` is the fast way. `flatten_spectrum` is for a result that replicas must share.
 An SVD, or a product of float matrices, depends on the order of its sums, and so on the processor
 and the number of threads. Here each factor is first rounded to whole numbers up to 128, times a
 power of two for each row. Sums of 1024 such products stay within 2^24, so they are exact in float32
@@ -23,6 +24,28 @@ TINY = 2.0**-50
 """Rows of a smaller magnitude round to zero, so that no product is subnormal."""
 EXPONENT, ONE = 0x7F800000, 0x3F800000
 """The bits of a float32 that hold its exponent, and the bits of 1.0."""
+
+
+def orthogonalized(X: Tensor) -> Tensor:
+    """Returns matrices with the same singular vectors, and singular values near 1.
+
+    Cost: 15 batched products, in bfloat16 on a device; 5 (4 r + 2 r^2 / c) operations an entry.
+
+    Args:
+        X: (b, r, c) float32, each of norm 1 at most; it is fastest for r <= c.
+
+    Example:
+        >>> X = orthogonalized(torch.diag(torch.tensor([0.9, 0.3, 0.03]))[None])
+        >>> bool(X[0].diagonal().min() > 0.6)
+        True
+    """
+    # Most processors would emulate bfloat16, ten times as slowly.
+    X = X if X.device.type == "cpu" else X.bfloat16()
+    with torch.autocast(X.device.type, enabled=False):
+        for a, b, c in STEPS:
+            A = X @ X.mT
+            X = torch.baddbmm(X, torch.baddbmm(A, A, A, beta=b, alpha=c), X, beta=a)
+    return X.float()
 
 
 def flatten_spectrum(M: Tensor) -> None:

@@ -230,7 +230,8 @@ class ProcessGroup(Group):
                 f"{what} since LocalSGD was made, but its Ledger covers only the tensors it "
                 "started with: make a new LocalSGD on all ranks"
             )
-        if settings.state_in_parts and worker.ahead and not alone:
+        # With H="auto" the runner has applied the round that was on its way.
+        if settings.state_in_parts and not settings.stages and worker.ahead and not alone:
             raise ConfigError(
                 f"{what} while rounds were on their way or fragments took turns: call "
                 "optimizer.sync() on all ranks first"

@@ -6,19 +6,28 @@ All ranks compare what `Settings.to_json` returns before the first round.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from thinwire.algorithm.ledger import Ledger
 from thinwire.algorithm.nonfinite import check_policy
 from thinwire.base.arguments import in_range, of_kind, one_of, whole
-from thinwire.base.schedules import HSchedule, RandomGaps, Timed, check_schedule, schedule_json
+from thinwire.base.schedules import (
+    H_at,
+    HSchedule,
+    RandomGaps,
+    Stages,
+    Timed,
+    check_schedule,
+    schedule_json,
+    staged,
+)
 from thinwire.base.watch import Watch
 from thinwire.compress import Compressor, Identity, compressor_of
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.auto import default_exchange
-from thinwire.outer import Adopt, Average, Outer
+from thinwire.outer import Adopt, Average, Evened, Outer, former_default
 
 OWNER = "LocalSGD"
 """The class that errors name, since a user gives these settings to it."""
@@ -59,6 +68,7 @@ class Settings:
         own: dict[str, Any] = {
             n: int(v) if isinstance(v, LeftOut) else v for n, v in options.items()
         }
+        own["H"] = staged(own["H"])
         compressor, exchange = own["compressor"], own["exchange"]
         own["compressor"] = Identity() if compressor is None else compressor_of(compressor)
         own["exchange"] = default_exchange(own["compressor"]) if exchange is None else exchange
@@ -75,9 +85,41 @@ class Settings:
         return None if self.seconds is None else Timed(self.seconds)
 
     @property
+    def stages(self) -> Stages | None:
+        """The schedule of H and lateness, if H is "auto" or replays it."""
+        return self.H if isinstance(self.H, Stages) else None
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether a round may be exchanged beside local steps."""
+        return bool(self.late or self.stages)
+
+    def late_at(self, round: int) -> int:
+        """Returns how late a round is applied; 0 with late="auto", where it is not known before."""
+        late = self.stages.at(round).late if self.stages else self.late
+        if not late or isinstance(late, str):
+            return 0
+        # The next round of these tensors starts from this one's result.
+        return min(late, H_at(self.H, round // self.fragments + 1))
+
+    @property
     def state_in_parts(self) -> bool:
-        """True if `late`, `fragments` or a bfloat16 residual is set."""
-        return (self.late, self.fragments, self.residual) != (0, 1, "float32")
+        """True if rounds may overlap, or `fragments` or a bfloat16 residual is set."""
+        return self.overlaps or (self.fragments, self.residual) != (1, "float32")
+
+    def as_stored(self, saved: Mapping[str, Any]) -> Settings:
+        """Returns these settings with the defaults that an earlier release had in their place.
+
+        A stored run resumes as it was: its learning rate may have been tuned for that method.
+
+        Args:
+            saved: the JSON of a stored run's settings.
+        """
+        former = former_default(saved.get("outer")) if isinstance(self.outer, Evened) else None
+        if former is None:
+            return self
+        auto = self.stages is not None and self.stages.auto
+        return replace(self, outer=former, H=8 if auto and saved.get("H") == 8 else self.H)
 
     @property
     def in_step(self) -> bool:
@@ -106,6 +148,7 @@ class Settings:
             of_kind(OWNER, name, getattr(self, name), kind)
         self._check_exchange()
         check_overlap(self.H, self.exchange, self.late, self.fragments)
+        self._check_stages()
         of_kind(OWNER, "watch", self.watch, Watch)
         check_policy(self.watch, self.exchange)
         if isinstance(self.H, Timed) and self.late and shards > 1:
@@ -113,6 +156,18 @@ class Settings:
                 f"late={self.late!r} with H={self.H!r}: {shards} ranks hold one replica together, "
                 "and would apply a round after different steps; leave out late, or give a number "
                 "for H"
+            )
+
+    def _check_stages(self) -> None:
+        if self.stages and (self.late or self.fragments > 1):
+            raise ConfigError(
+                f"H={self.H!r} chooses the overlap, too: leave out late={self.late!r} and "
+                f"fragments={self.fragments}, or give a number for H"
+            )
+        if self.stages and not self.in_step:
+            raise ConfigError(
+                f"H={self.H!r} needs rounds that all workers end together with one model, which "
+                f"{self.exchange!r} does not have: give a number for H"
             )
 
     def _check_exchange(self) -> None:

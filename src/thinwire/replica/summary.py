@@ -13,9 +13,10 @@ from torch import Tensor
 
 from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans
-from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Timed
+from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Stages, Timed
 from thinwire.base.units import format_size
 from thinwire.compress import ByTensor, Compressor, TwoLevel
+from thinwire.outer import Evened
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import Named, Site
 from thinwire.wire.frame import HEADER
@@ -59,8 +60,9 @@ def announce(run: Summarized, workers: str) -> Summary:
     about = "up to" if _may_shrink_much(C, run.spans) else "about"
     LOG.info(
         "%s train %s parameters. After every %s each sends an update of %s %s; "
-        "uncompressed it would have %s. Method: %r, %r",
+        "uncompressed it would have %s. Method: %r, %r%s",
         workers, f"{d:,}", when, about, size, format_size(4 * d), C, settings.exchange,
+        ", with evened updates" * isinstance(settings.outer, Evened),
     )  # fmt: skip
     summary = Summary(run)
     finalize(run, summary.ended, run.stats, os.getpid())
@@ -82,6 +84,8 @@ def round_length(H: HSchedule) -> str:
     steps = "local step" if first == 1 else f"{first} local steps"
     if isinstance(H, RandomGaps):
         return steps if first == 1 else f"1 to {steps}"
+    if isinstance(H, Stages) and H.auto:
+        return f"{steps} (until the line is measured)"
     return steps if isinstance(H, int) else f"{steps} (at first)"
 
 
@@ -126,11 +130,15 @@ class Summary:
 
     Args:
         run: of this worker, before its first round.
+
+    Attributes:
+        stages: what `H="auto"` has chosen, if anything.
     """
 
     def __init__(self, run: Summarized) -> None:
         self._start: Tensor | None = sampled(run.anchor)
         self._problem: str | None = None
+        self.stages: Stages | None = None
 
     def forget_start(self) -> None:
         """Stops judging: after a checkpoint was loaded, how far the model has moved is unknown."""
@@ -148,6 +156,8 @@ class Summary:
         if not stats.rounds or process != os.getpid():
             return
         LOG.info("training ended after %r", stats)
+        if self.stages is not None:
+            LOG.info("to repeat this run bit for bit, give this as H: %s", self.stages.text)
         if self._problem is not None:
             LOG.warning(self._problem)
 

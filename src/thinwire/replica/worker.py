@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -17,8 +18,9 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
 from thinwire.base.flat import Spans, unwrapped_name
-from thinwire.base.log import warn
+from thinwire.base.log import LOG, warn
 from thinwire.base.rng import Key
+from thinwire.base.schedules import Stages
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import ExchangeState, RoundContext
@@ -75,6 +77,8 @@ class Worker:
         change: what the program has changed in the model since the last round.
         lr: the learning rate when the last round began.
         refused: rounds that have failed one after another because of a NaN or an infinity.
+        present: the number of workers in the last round; before the first, the most there can be.
+        has_former_method: whether it has taken the defaults of a stored run; see `resume_as`.
         stats: bytes so far, by kind of frame.
         agreed_settings, tensors: as plain data, what all ranks must share.
         frozen: the tensors that no round moves, and `sums` their checksums.
@@ -95,14 +99,14 @@ class Worker:
         self.change: Change | None = None
         self.ahead, self.refused, self.reads_own = False, 0, False
         self.state = RoundState(host.empty(0), {}, {}, 0)
-        self._named_frozen, self._widest = False, 4
+        self._named_frozen, self._widest, self.has_former_method = False, 4, False
         self._sparse: dict[int, int] = {}
         self.start(members)
 
     def start(self, members: Membership) -> None:
         """Checks settings and model, and starts at round 0 from its parameters, in that place."""
         given, settings, site = self.given, self.settings, members.site
-        self.members = members
+        self.members, self.present = members, members.size
         of_kind(OWNER, "optimizer", self.inner, torch.optim.Optimizer)
         settings.check(site.size)
         if isinstance(given, nn.Module):
@@ -143,6 +147,36 @@ class Worker:
         settings.check(self.site.size)
         settings.exchange.check(settings.compressor, self.spans)
         self.settings = settings
+
+    def follow(self, stages: Stages) -> None:
+        """Takes this schedule for `H="auto"`."""
+        self.settings = replace(self.settings, H=stages)
+        if self.summary is not None:
+            self.summary.stages = stages
+
+    def resume_as(self, saved: Mapping[str, Any]) -> bool:
+        """Takes the earlier defaults of a stored run, given as JSON; returns whether it has any."""
+        settings = self.settings.as_stored(saved)
+        if settings is self.settings:
+            return False
+        self.take_settings(settings)
+        self.has_former_method = True
+        if self.members.is_first:
+            LOG.warning(
+                "this run began with outer=%r and H=%r, and continues with them. For today's "
+                "method, start a new run from its model", settings.outer, settings.H,
+            )  # fmt: skip
+        return True
+
+    def take_settings(self, settings: Settings) -> None:
+        """Replaces the settings that all ranks share by others that keep the same state."""
+        self.settings, self.has_former_method = settings, False
+        self.agreed_settings = settings.to_json(self.members.N, self.site.size)
+        self.lay_out(self.named)
+
+    def count_workers(self, n: int) -> None:
+        """Notes how many workers a round has."""
+        self.present = n
 
     def announce(self, workers: str) -> None:
         """Logs what these workers, such as "4 workers", will send; and at the end what they did."""

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from thinwire.algorithm.stats import KEYS, UP, RoundReport, category_of
 from thinwire.base.host import Bytes
+from thinwire.base.schedules import density_turn
 from thinwire.exchange.hub import Head
 from thinwire.optimizer import LocalSGD
 from thinwire.runs.log import RunLog
@@ -96,7 +97,7 @@ class Measured:
     def _sections(self, frame: Bytes, kind: str) -> dict[str, int]:
         o, part = self._optimizer, part_of(frame)
         parts, round, covered = o.worker.parts, address_of(frame).round, None
-        C = o.compressor.in_round(round // len(parts))
+        C = o.compressor.in_round(density_turn(o.H, round // len(parts)))
         if kind in PAYLOADS and part != BUFFER_PART:
             spans = parts[round % len(parts)].spans
             covered = o.exchange.payload_spans(C, spans, o.worker.place[1], part)

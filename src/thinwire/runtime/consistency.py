@@ -187,8 +187,11 @@ def checksum_of(tensors: Sequence[Tensor], device: torch.device) -> int:
 # What the program has changed in the model.
 
 
-def follow_changes(worker: Worker) -> CommCoroutine[None]:
+def follow_changes(worker: Worker) -> CommCoroutine[bool]:
     """Takes over what programs have changed in their models; all ranks call it after such a round.
+
+    Returns:
+        Whether the ranks have written different weights, which now count as learned.
 
     Raises:
         ConfigError: the ranks' changes differ; on every rank, naming rank and tensor.
@@ -203,10 +206,11 @@ def follow_changes(worker: Worker) -> CommCoroutine[None]:
                 "are sent as compressed updates, so the model takes many rounds to reach their mean"
             )
         worker.forget_change()
-        return
+        return True
     left = [tensor for _, tensor in change.left(old)]
     worker.take_change(change)
     yield from worker.site.broadcast_in_site(left, worker.at_site)
+    return False
 
 
 def _compare_changes(worker: Worker, change: Change) -> CommCoroutine[bool]:

@@ -172,6 +172,7 @@ class Group(ABC):
             members.check()
             worker = Worker(given, inner, settings, members)
             self.check(worker)
+            _check_stages(settings, members)
         self._join_or_refuse(members, None if members.problem else worker)
         if isinstance(given, nn.Module) and not members.is_simulated:
             # Programs save a wrapper, or the module in it. The method of a scripted module refuses.
@@ -225,7 +226,8 @@ class Group(ABC):
         return checksum_of(round.read, round.worker.device)
 
     def note_workers(self, worker: Worker, n: int) -> None:
-        """Warns once if a round has n workers, and these are too few for the exchange's bound."""
+        """Notes that a round has n workers; warns once if these are too few for a bound."""
+        worker.count_workers(n)
         bounded = getattr(worker.settings.exchange, "bound", None) is not None
         if bounded and 1 < n < FEWEST and not self._warned_of_bound and worker.members.is_first:
             self._warned_of_bound = True
@@ -233,6 +235,20 @@ class Group(ABC):
                 "round %d has %d workers, too few to tell whose update is too long: the bound does "
                 "nothing in rounds of fewer than %d", worker.round, n, FEWEST,
             )  # fmt: skip
+
+
+def _check_stages(settings: Settings, members: Membership) -> None:
+    """Raises a ConfigError unless the ranks of this group can measure and choose H together."""
+    if settings.stages is not None and not members.fixed:
+        raise ConfigError(
+            f"H={settings.H!r} needs a process group, whose workers all take part in every round. "
+            "Give a number for H, or H=tw.Timed(seconds=...), and late='auto' to overlap rounds"
+        )
+    if settings.stages is not None and settings.stages.auto and members.is_simulated:
+        raise ConfigError(
+            "H='auto' measures a line, and a simulation has none: give a number for H, or the "
+            "schedule that a real run has logged"
+        )
 
 
 def listed(given: Given) -> tuple[Given, ConfigError | None]:

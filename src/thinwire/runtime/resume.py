@@ -58,7 +58,7 @@ def versions_of(worker: Worker) -> int:
 
 
 def compare_loaded(
-    worker: Worker, loaded: Loaded | None, round: int, local: int, lacks: bool = False
+    worker: Worker, loaded: Loaded | None, round: int, local: int, steps: int, lacks: bool = False
 ) -> CommCoroutine[Info]:
     """Returns what `judge_loaded` finds, and logs what is lost; all ranks must run it.
 
@@ -69,6 +69,7 @@ def compare_loaded(
         loaded: what it has loaded; None for nothing.
         round: the rounds that it has begun.
         local: its local steps since.
+        steps: the local steps of its rounds.
         lacks: whether it was to load a state, and found none.
 
     Raises:
@@ -83,15 +84,35 @@ def compare_loaded(
         if worker.change is None:
             held = [worker.agreed, *(v for _, v in sorted(worker.state.outer.items()))]
             own["model"] = [shard, checksum_of(held, worker.device)]
+        own |= _method_of(worker, round, steps)
     elif lacks:
         own["at"] = [0, 0]
-    judge = strict(lambda infos: judge_loaded(infos, settings.in_step, worker.site.size))
+    shards = worker.site.size
+    judge = strict(lambda infos: judge_loaded(infos, settings.in_step, shards) | _method(infos))
     verdict = yield from decide_together(worker, own, judge, 0, long=worker.place[1] > 256)
     if "error" in verdict:
         raise ConfigError(verdict["error"])
     if "lost" in verdict and worker.members.is_first:
         LOG.warning("%s", verdict["lost"])
     return verdict
+
+
+def _method_of(worker: Worker, round: int, steps: int) -> Info:
+    """Returns what a loaded state may have changed in the settings; another rank's may lack it."""
+    stages, agreed = worker.settings.stages, worker.agreed_settings
+    if stages is not None and stages.auto:
+        return {"method": {"stages": stages.since(max(0, round - 1)), "steps": steps}}
+    if worker.has_former_method:
+        return {"method": {"H": agreed["H"], "outer": agreed["outer"]}}
+    return {}
+
+
+def _method(infos: list[Info]) -> Info:
+    """Returns the method of the rank that has loaded most: an earlier default, or later stages."""
+    known = [info["method"] for info in infos if "method" in info]
+    if not known:
+        return {}
+    return {"method": max(known, key=lambda m: ("outer" in m, m.get("stages", [[0]])[-1][0]))}
 
 
 def judge_loaded(infos: list[Info], in_step: bool, shards: int = 1) -> Info:

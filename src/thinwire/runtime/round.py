@@ -23,18 +23,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from thinwire.algorithm import in_place
+from thinwire.algorithm.evening import LocalSteps, WholeTensor, evened
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.ledger import Entry, recorded
 from thinwire.algorithm.nonfinite import apply_policy, reset_nonfinite_state
 from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
 from thinwire.algorithm.stats import HeldBack, RoundReport
 from thinwire.base import flat
-from thinwire.base.flat import ALL, Difference
+from thinwire.base.flat import ALL, Difference, Spans
 from thinwire.base.schedules import Timed
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
@@ -42,6 +44,7 @@ from thinwire.exchange.base import ExcludingRanks
 from thinwire.exchange.beside import largest_of, note_beside
 from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
+from thinwire.outer import Evened
 from thinwire.replica.membership import Place
 from thinwire.replica.shared_link import added, of_machine
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
@@ -109,7 +112,9 @@ class Round:
         came_after: the value of `taken` when the round ended.
         next_late: how late the next round may be, as all ranks have agreed.
         place: this worker's place in the last attempt.
+        steps: what the inner optimizer has done, if this worker evens out its update.
         note: numbers that this rank sends to all others with its update; None for none.
+        has_times: whether the note begins with the times of a `Pacer`.
         noted: the largest of all ranks' numbers, once the round has ended.
         report: the round's report; None if the others ran the round without this worker.
         work: its communication, which may run beside local steps.
@@ -130,7 +135,9 @@ class Round:
     came_after: int = 0
     next_late: int = 0
     place: Place | None = None
+    steps: LocalSteps | None = None
     note: list[int] | None = None
+    has_times: bool = False
     noted: list[int] | None = None
     report: RoundReport | None = None
     work: Work[RoundReport | None] = field(init=False)
@@ -140,6 +147,8 @@ class Round:
     def of(worker: Worker, number: int, local_steps: int, late: int, called: bool) -> Round:
         """Begins a round: keeps copies of what it reads, if local steps continue meanwhile."""
         round = Round(worker, number, local_steps, called, late, worker.learning_rate())
+        if isinstance(worker.settings.outer, Evened):
+            round.steps = LocalSteps.of(worker.inner, local_steps * len(worker.parts))
         if isinstance(shared := worker.shared, Statistics):
             round.shared = shared.read()
             if worker.has_others and worker.change is None:
@@ -225,7 +234,24 @@ class Round:
     def learned(self) -> Difference:
         """Returns what local steps had changed in all parameters when the round began."""
         params = self.params if self.is_late else self.worker.params
-        return Difference(self.worker.anchor, params, self.weight)
+        delta = Difference(self.worker.anchor, params, self.weight)
+        return self._evened(delta, self.worker.spans, self.worker.named)
+
+    def _evened(self, delta: Difference, spans: Spans, named: Named) -> Difference:
+        """Returns the update that this worker sends for a pseudo-gradient of these tensors."""
+        worker, steps, outer = self.worker, self.steps, self.worker.settings.outer
+        if steps is None or worker.present < 2 or not isinstance(outer, Evened):
+            return delta
+        then = {id(p): held for (_, p), held in zip(self.trained, self.begun, strict=False)}
+        wholes = [
+            None
+            if (start := worker.copies.of(p)) is None
+            else WholeTensor(start, then.get(id(p), local(p)), partial(worker.site.piece, p))
+            for _, p in named
+        ]
+        gains = outer.gains(worker.present, steps.adaptive, worker.round // len(worker.parts))
+        decays = [steps.decays.get(id(p), 0.0) for _, p in named]
+        return evened(delta, spans, outer, gains, decays, wholes)
 
     # Its communication, which may run in another thread than the local steps.
 
@@ -285,7 +311,9 @@ class Round:
                 shared = yield from statistics.in_site(pending.shared, worker.at_site)
             worker.count_round(refused=False)
         except ModelChanged:
-            yield from follow_changes(worker)
+            if (yield from follow_changes(worker)):
+                # The update is the way to other weights, and must arrive as it is.
+                self.steps = None
             return None
         except NonFiniteError as error:
             unsent = None if settings.ledger is None else self._delta(began)[:]
@@ -328,7 +356,8 @@ class Round:
         return replace(pending, noted=noted)
 
     def _delta(self, began: RoundState) -> Difference:
-        return Difference(began.anchor, self.read, self.weight)
+        delta, part = Difference(began.anchor, self.read, self.weight), self.part
+        return self._evened(delta, part.spans, self.worker.named[part.tensors])
 
     def _updates(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
         settings, ctx = self.worker.settings, self.ctx()

@@ -29,6 +29,7 @@ from thinwire.runtime.clock import RoundClock
 from thinwire.runtime.consistency import decide_together
 from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.group import Group
+from thinwire.runtime.pacer import NUMBERS, Pacer
 from thinwire.runtime.position import Position, steps_of
 from thinwire.runtime.resume import MARK, Loaded, compare_loaded, keep_what_fits
 from thinwire.runtime.round import Round
@@ -73,6 +74,7 @@ class RoundRunner:
         noted: the largest of all ranks' numbers in the last round that was applied with any.
         local: local steps since the last round began.
         clock: measures the time since then, for `Timed`.
+        pacer: measures steps and rounds, for `H="auto"`.
         loaded: what this rank has loaded, until the ranks have compared that.
     """
 
@@ -85,7 +87,7 @@ class RoundRunner:
         self.on_peer_lost: list[Callable[[Exception], None]] = []
         self.note: Callable[[int], list[int] | None] | None = None
         self.noted: list[int] | None = None
-        self.local, self.clock = 0, RoundClock()
+        self.local, self.clock, self.pacer = 0, RoundClock(), Pacer(worker)
         self._on_way: deque[Round] = deque()
         self._position = Position()
         # For late="auto": the local steps this rank's last rounds needed, and what all agreed on.
@@ -126,6 +128,12 @@ class RoundRunner:
         change = worker.tracked.look(worker.state.anchor, not worker.ahead, worker.change)
         if change is None or change is worker.change:
             return
+        if self._on_way and worker.settings.stages:
+            # The program has not asked for overlap, and cannot know that a round is on its way.
+            worker.tracked.look_again()
+            self._run(self._apply_oldest())
+            self.notice_changes()
+            return
         try:
             self.group.model_changed(worker, change, fresh)
         except ConfigError:
@@ -153,15 +161,14 @@ class RoundRunner:
     def compare_coroutine(self) -> CommCoroutine[None]:
         """Like `compare_start`, as a coroutine; it always compares."""
         worker = self.worker
-        verdict = yield from compare_loaded(
-            worker, self.loaded, self.begun, self.local, self._lacks
-        )
+        verdict = yield from self._compare(self._lacks)
         if "chain" in verdict:
             save = partial(self.state_dict, copies=False)
             yield from take_from_peer(worker, verdict["chain"], save, self.load_state_dict)
             if not self._trainer_counts:
                 name_counters(worker, verdict, self.begun, self.position)
-            verdict = yield from compare_loaded(worker, self.loaded, self.begun, self.local)
+            verdict = yield from self._compare(False)
+        self._take_method(verdict.get("method", {}))
         loaded, self.loaded, self._compared, self._lacks = self.loaded, None, True, False
         if "lost" not in verdict:
             return
@@ -175,6 +182,17 @@ class RoundRunner:
         keep_what_fits(worker)
         if not worker.settings.in_step:
             self.local, self._position = 0, Position(0, self.position)
+
+    def _compare(self, lacks: bool) -> CommCoroutine[Info]:
+        steps = self.position - self.local
+        return compare_loaded(self.worker, self.loaded, self.begun, self.local, steps, lacks)
+
+    def _take_method(self, method: Info) -> None:
+        """Continues with the settings and the schedule that the ranks have loaded."""
+        self.worker.resume_as(method)
+        if "stages" in method and (stages := self.worker.settings.stages) and stages.auto:
+            self.worker.follow(stages.then(method["stages"]))
+            self.count_from(self.begun, method["steps"])
 
     def trainer_resumes(self, lacks: bool) -> None:
         """Notes that a trainer resumes, with its own step, schedule and place in the data.
@@ -205,7 +223,9 @@ class RoundRunner:
 
     def local_step_done(self) -> None:
         """Counts a local step, applies rounds that are over, and begins those that are due."""
+        self.pacer.step_ends()
         self._run(self.steps_beside(self.count_local_step()))
+        self.pacer.step_begins()
 
     def step_coroutine(self, over: bool) -> CommCoroutine[None]:
         """Like `steps_beside`, for callers that cannot run a round beside local steps."""
@@ -336,13 +356,16 @@ class RoundRunner:
         if isinstance(H, Timed) and late:
             # A late round needs two steps: one that begins it, and one that applies it.
             return H.at_most if H.at_most >= 2 * self.worker.settings.fragments else 0
-        return self._agreed_late if isinstance(late, str) else late
+        return (
+            self._agreed_late if isinstance(late, str) else self.worker.settings.late_at(self.begun)
+        )
 
     def _begin(self, late: int, called: bool = False) -> WorkCoroutine[None]:
         """Begins a round; if `late` is 0, also finishes and applies it."""
         self.worker.check_frozen(agreed=not self.worker.ahead)
         round = Round.of(self.worker, self.begun, self.local, late, called)
-        round.note = self.note and self.note(round.number)
+        times, others = self.pacer.note(round.number), self.note and self.note(round.number)
+        round.note, round.has_times = [*times, *(others or ())] or None, bool(times)
         round.work = Work(self._communicate(round))
         self._position.reach(self.run_rounds, self.worker)
         self._position.count(self.local, called)
@@ -409,8 +432,14 @@ class RoundRunner:
         self._on_way.popleft()
         if self._agrees_on_late:
             self._agreed_late = round.next_late
-        round.report, self.noted = report, round.noted or self.noted
+        noted, times = round.noted or [], NUMBERS * round.has_times
+        round.report, self.noted = report, noted[times:] or self.noted
         round.apply()
+        if report is not None:
+            self.pacer.round_ended(report)
+        if noted[:times]:
+            # The local steps of the next round have begun, unless they have waited for this one.
+            self.pacer.decide(noted[:times], self.begun + round.is_late, self.position)
         if round.is_late:
             # If local steps had to wait for the round, it needed more than it got; how many is not
             # known.
@@ -447,7 +476,7 @@ class RoundRunner:
         if counted.steps != steps_of(range(counted.rounds), self.worker):
             # As after `sync()`, or by the clock. Else the number of rounds says as much.
             saved["position"] = [counted.rounds, counted.steps, counted.pace]
-        if not self.worker.settings.state_in_parts:
+        if not (self.worker.settings.state_in_parts or self._on_way):
             return saved
         on_way = [
             {
@@ -476,6 +505,17 @@ class RoundRunner:
             ConfigError: it was saved under other settings or for other tensors; nothing is changed.
         """
         self._thread.finish()
+        worker, before = self.worker, self.worker.settings
+        saved = state_dict.get("settings") if isinstance(state_dict, dict) else None
+        former = isinstance(saved, dict) and worker.resume_as(saved)
+        try:
+            return self._load(state_dict)
+        except ConfigError:
+            if former:
+                worker.take_settings(before)
+            raise
+
+    def _load(self, state_dict: dict[str, Any]) -> Loaded | None:
         worker = self.worker
         if is_of_another_shard(worker, state_dict):
             state_dict = cut_for_site(worker, state_dict) or state_dict

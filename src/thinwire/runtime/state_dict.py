@@ -25,7 +25,16 @@ from thinwire.runtime.resume import MARK, Loaded, versions_of
 
 LOG = logging.getLogger("thinwire")
 FORMAT = 1
-OPTIONAL = {"buffers", "layout", "learned", "param_groups", "state", "statistics", "stats"}
+OPTIONAL = {
+    "buffers",
+    "layout",
+    "learned",
+    "param_groups",
+    "stages",
+    "state",
+    "statistics",
+    "stats",
+}
 """Keys that a state may lack. Without "buffers" the model's own values count; "state" and
 "param_groups" are in "inner", too. States of older versions count bytes from 0, and lack what was
 learned since the last round, which the model's own state holds."""
@@ -63,6 +72,7 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         "stats": worker.stats.state_dict(),
         **({} if names == _first_names(worker) else {"layout": names}),
         **({} if (place := group.save()) is None else {GROUP: place}),
+        **({} if (stages := worker.settings.stages) is None else {"stages": stages.since(0)}),
         **worker.shared.state_dict(copies),
     }
     # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
@@ -131,6 +141,8 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     # If the others go on without a worker, its local steps since the last round are out of date.
     steps: int = saved["local"] if fixed else 0
     worker.store(state, saved["lr"], fixed and saved.get("ahead", steps > 0))
+    if "stages" in saved and (stages := worker.settings.stages) and stages.auto:
+        worker.follow(stages.then(saved["stages"]))
     if "stats" in saved:
         worker.stats.load_state_dict(saved["stats"])
     worker.shared.load_state_dict(saved if state.anchor is kept.anchor else None)

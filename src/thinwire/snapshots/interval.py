@@ -96,12 +96,11 @@ class Interval:
             optimizer: its H gives the length of rounds.
 
         Returns:
-            The step, or None: rounds are as late as they need to be (`late="auto"`) or end by the
-            clock (`Timed`), the program's own H fails for a later round, or the step is more than
-            `FARTHEST` rounds away.
+            The step, or None: H or `late` is "auto", rounds end by the clock (`Timed`), the
+            program's own H fails for a later round, or the step is over `FARTHEST` rounds away.
         """
         settings = optimizer.worker.settings
-        if settings.late == "auto" or isinstance(settings.H, Timed):
+        if settings.late == "auto" or settings.stages or isinstance(settings.H, Timed):
             return None
         for _ in range(FARTHEST):
             try:
@@ -128,8 +127,7 @@ def last_end(optimizer: LocalSGD, step: int, local: int) -> RoundEnd:
     runner = optimizer.runner
     ended, count = step - local, optimizer.round
     # With `late`, a round ends that many steps after it began, and more rounds may be on their way.
-    late = optimizer.worker.settings.late
-    ended += late if isinstance(late, int) else 0
+    ended += optimizer.worker.settings.late_at(max(0, count - 1))
     for round in range(count, runner.begun):
         ended -= steps_of_round(optimizer, round)
     return RoundEnd(count, ended)

@@ -106,7 +106,7 @@ class Regrouping:
     def drops_local_steps(self, optimizer: LocalSGD) -> bool:
         """Returns whether all ranks start from the anchor, without the steps since its round."""
         settings = optimizer.worker.settings
-        on_way = self.old_shards != self.shards and bool(settings.late)
+        on_way = self.old_shards != self.shards and settings.overlaps
         return not self.exact or on_way or not (self.keeps_workers or settings.in_step)
 
     def losses(self, optimizer: LocalSGD) -> list[str]:
@@ -181,6 +181,8 @@ def read_state(run: RunState, files: RankFiles, plan: Regrouping) -> State:
 
     read = plan.files(source, site.rank)
     saved = head_in(files, first := read[site.rank % len(read)])
+    if worker.resume_as(saved.get("settings", {})):
+        own = {**own, "settings": worker.agreed_settings}
     check_head(saved, own, str(files))
     versions = [head[name] for head in (saved, own) for name in ("thinwire", "torch")]
     if worker.members.is_first and versions[:2] != versions[2:]:

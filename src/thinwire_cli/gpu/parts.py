@@ -204,7 +204,7 @@ def _trained(device: torch.device, settings: dict[str, Any]) -> list[Tensor]:
     models, workers = [], []
     for rank in range(4):
         torch.manual_seed(0)
-        # Wide enough for `Isotropic` to even out the first matrix.
+        # Wide enough for `Evened` to even out the first matrix.
         models.append(nn.Sequential(nn.Linear(70, 33), nn.Linear(33, 3)).to(device))
         inner = torch.optim.SGD(models[-1].parameters(), lr=0.125)
         workers.append(tw.LocalSGD(models[-1], inner, group=tw.Seat(rank, 4), **settings))

@@ -41,7 +41,7 @@ from thinwire.exchange import (
     Server,
 )
 from thinwire.optimizer import LocalSGD
-from thinwire.outer import Isotropic, Nesterov, Outer
+from thinwire.outer import Evened, Nesterov, Outer
 from thinwire.replica.membership import Seat
 from thinwire.runs.measure import consensus_distance
 from thinwire.simulate import LockStep
@@ -185,7 +185,7 @@ def _methods(
     }
 
 
-OUTERS: dict[str, Outer] = {"diloco": Nesterov(0.7, 0.9), "isoloco": Isotropic()}
+OUTERS: dict[str, Outer] = {"diloco": Nesterov(0.7, 0.9), "isoloco": Evened()}
 """The outer step of the presets that do not take the plain mean."""
 WITHOUT_FEEDBACK = ("qsparse_local_sgd", "qsparse_async", "topk_sgd", "ef_sign_sgd")
 """Presets that can run with feedback off, for experiments."""

@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from thinwire.base.heap import KEEPS_GRADIENTS
+from thinwire.base.schedules import H_at, Stages
 from thinwire.internals.transformers import COUNT_TOKENS, around_wrap_model, waiting_calls
 from thinwire.internals.trl import ONLY_FOR_LOGS
 from thinwire.replica.summary import LOG
@@ -131,6 +132,7 @@ def what_remains(trainer: Any, rounds: Attached) -> list[str]:
             "for that. Leave include_num_input_tokens_seen out of TrainingArguments to end it"
         )
     steps, H = trainer.state.logging_steps, rounds.H
+    H = H_at(H, 0) if isinstance(H, Stages) else H
     if args.logging_strategy == "steps" and isinstance(H, int) and steps < H:
         # At every step the rounds would name the same line a second time.
         rounds.traffic.named |= steps == 1

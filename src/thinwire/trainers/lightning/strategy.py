@@ -199,7 +199,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         callback = importlib.import_module(f"{self.package}.callbacks").Callback
         trainer.callbacks.insert(0, type("AgreedModelFirst", (First, callback), {})(self))
         if self.world_size > 1 and Stop.fits(trainer):
-            self._stop = Stop(trainer, late=any(r.worker.settings.late for r in self.rounds))
+            self._stop = Stop(trainer, late=any(r.worker.settings.overlaps for r in self.rounds))
         self._averages.follow(self.rounds, self.lightning_module, trainer.callbacks)
 
     def process_dataloader(self, dataloader: Any) -> Any:

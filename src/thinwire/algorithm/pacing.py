@@ -1,0 +1,81 @@
+"""What `H="auto"` chooses, given how long a round and a local step take.
+
+Long rounds and late rounds both cost loss, and a step of lateness about three times as much as a
+step of H (bench/results/suite.md). So a stage's delay is H + 3 late. Of the stages whose delay is
+harmless, the choice is the one with the least delay among those that hardly wait more than the
+fastest.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from thinwire.base.schedules import Stage
+
+LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
+"""The values of H. Below 4 the loss hardly improves."""
+HARMLESS, GROWTH = 32, 40
+"""A delay may be this long, or the steps that the run has taken divided by the second number."""
+HURRY_FROM = 6.0
+"""If even a settled round takes more steps, the dense first rounds end sooner."""
+NEAR = 1.05
+"""Stages within this factor of the fastest count as equally fast."""
+MARGIN = 1.1
+"""Rounds vary, so a late one gets this much more time than it usually takes."""
+
+
+def delay(stage: Stage) -> int:
+    """Returns what a stage costs in loss, as the H that costs as much without overlap."""
+    return stage.H + 3 * stage.late
+
+
+def slowdown(stage: Stage, needs: float) -> float:
+    """Returns the time of a stage's steps and waits, divided by that of its steps alone.
+
+    Args:
+        stage: H and lateness.
+        needs: how many local steps a round takes.
+
+    Example:
+        >>> slowdown(Stage(0, H=8, late=2), needs=6.0)
+        1.5
+    """
+    return 1 + max(0.0, needs - stage.late) / stage.H
+
+
+def choose(now: Stage, first: int, needs: float, settled: float, position: int) -> Stage:
+    """Returns the stage from a round on; `now` if that is still good enough.
+
+    Args:
+        now: the stage before.
+        first: the round.
+        needs: how many local steps that round will take.
+        settled: how many a round takes once its density has stopped falling.
+        position: the local steps that the run has taken.
+
+    Example:
+        >>> start = Stage(0, H=8, late=0)
+        >>> [choose(start, 100, n, n, 800)[1:3] for n in (0.1, 2.0, 7.0, 50.0)]
+        [(4, 0), (8, 3), (8, 8), (32, 0)]
+    """
+    hurry = int(settled > HURRY_FROM * (0.75 if now.hurry else 1)) if needs > settled else now.hurry
+    stages = list(_harmless(first, needs, position, hurry))
+    fastest = min(slowdown(stage, needs) for stage in stages)
+    best = min((s for s in stages if slowdown(s, needs) <= NEAR * fastest), key=delay)
+    # Times vary, and each change is a line in the log and an entry in the schedule.
+    good = slowdown(now, needs) <= NEAR**2 * fastest and delay(now) <= 1.5 * delay(best)
+    if good:
+        return now if hurry == now.hurry else now._replace(first=first, hurry=hurry)
+    return best._replace(late=max(s.late for s in stages if s.H == best.H) if best.late else 0)
+
+
+def _harmless(first: int, needs: float, position: int, hurry: int) -> Iterator[Stage]:
+    most = max(HARMLESS, position // GROWTH)
+    # A script saves the model of the last round, which must not lack much of a short run.
+    longest = min(most, max(8, position // 8))
+    # Coding shares the processor with local steps, so more rounds pay only if they are cheap.
+    shortest = min(8, 4 * needs)
+    for H in (H for H in LADDER if shortest <= H <= longest):
+        for late in range(min(H, math.ceil(MARGIN * needs), (most - H) // 3) + 1):
+            yield Stage(first, H, late, hurry)
