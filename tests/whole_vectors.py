@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.outer import Adopt, Average, Isotropic, Nesterov
+from thinwire.outer import Adopt, Average, Evened, Isotropic, Nesterov
 
 
 def use_whole_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes all later rounds take the outer step's `step`, on a direction of the model's size."""
-    for outer in (Adopt, Average, Isotropic, Nesterov):
+    for outer in (Adopt, Average, Evened, Isotropic, Nesterov):
         monkeypatch.setattr(outer, "by_pieces", False)

@@ -48,7 +48,7 @@ METHODS = {
     "thinwire": (METHOD, NO_MOMENTUM),
     "default": (tw.qsparse_local_sgd(), USUAL),
     "default-no-momentum": (tw.qsparse_local_sgd(), NO_MOMENTUM),
-    "isoloco": (tw.isoloco(), {**NO_MOMENTUM, "learning_rate": 1.5e-4}),
+    "isoloco": (tw.isoloco(), USUAL),
     "short-first-rounds": (tw.qsparse_local_sgd(((0, 2), (2, 4), (3, 8))), NO_MOMENTUM),
     "ddp": (None, USUAL),
     "ddp-no-momentum": (None, NO_MOMENTUM),

@@ -128,12 +128,13 @@ def trained(N: int, **settings) -> list[list[float]]:
     return [worker.anchor.tolist() for worker in workers]
 
 
-@pytest.mark.quick("2-{}")
-@pytest.mark.in_ci("5-{}", "2-{'late': 1}", "5-{'fragments': 2}")
+@pytest.mark.quick("*-2-{}")
+@pytest.mark.in_ci("*-5-{}", "*-2-{'late': 1}", "*-5-{'fragments': 2}")
 @pytest.mark.parametrize("more", [{}, {"late": 1}, {"fragments": 2}], ids=str)
 @pytest.mark.parametrize("N", [2, 5])
-def test_rounds_in_place_give_the_bits_of_whole_vectors_on_all_ranks(N, more, monkeypatch) -> None:
-    settings = {**tw.isoloco(H=2), **more}
+@pytest.mark.parametrize("lr", [2.5, None])
+def test_rounds_in_place_give_the_bits_of_whole_vectors_on_all_ranks(N, more, lr, monkeypatch):
+    settings = {**tw.isoloco(H=2, lr=lr), **more}
     # Tiles of 40 entries, and with five workers the owners' segments, cut every matrix.
     with shrunk(["thinwire.exchange.outcome.LEAST_TILE"]):
         in_place = trained(N, **settings)

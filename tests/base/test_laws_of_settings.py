@@ -11,6 +11,7 @@ import pytest
 import thinwire as tw
 from tests.exchange.law_cases import (
     COMPRESSORS,
+    EVENED,
     EXCHANGES,
     ISOTROPIC,
     LISTED,
@@ -33,7 +34,7 @@ settings = pytest.mark.parametrize("setting", SETTINGS, ids=repr)
     [
         (Compressor, COMPRESSORS),
         (tw.Exchange, (*EXCHANGES, *PEERS, WITHOUT, LISTED)),
-        (tw.Outer, (*OUTERS, tw.Adopt(), ISOTROPIC)),
+        (tw.Outer, (*OUTERS, tw.Adopt(), ISOTROPIC, EVENED)),
         (Value, SETTINGS),
     ],
     ids=["compressors", "exchanges", "outers", "settings"],

@@ -17,6 +17,10 @@ from tests.programs import other_engine
 
 HERE = Path(__file__).parent
 THINWIRE_RUN = [sys.executable, "-m", "thinwire_cli", "run"]
+FIXED = ["--H", "8"]
+"""Claims about rounds and bits must not depend on the clock."""
+LATE = ["--H", "((0, 8, 8, 0),)"]
+"""The most overlap that H="auto" chooses, from the first round on."""
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
 QUIET = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
 BESIDE_NCCL = {other_engine.VARIABLE: other_engine.NAME}
@@ -31,11 +35,12 @@ def command(*words: object, **environment: str) -> subprocess.CompletedProcess[s
 
 
 def two_ranks(script: str, folder: Path, way: str) -> list[dict[str, Any]]:
-    """Returns what each rank found; `way` is "ddp", "run", or "line" for the one changed line.
+    """Returns what each rank found; `way` is "ddp", "run", "late", "auto", or "line".
 
-    The changed line runs beside an engine that is not Gloo's.
+    The one changed line runs beside an engine that is not Gloo's.
     """
-    prefix = THINWIRE_RUN if way == "run" else []
+    options = {"run": FIXED, "late": LATE, "auto": []}
+    prefix = [*THINWIRE_RUN, *options[way]] if way in options else []
     engine = BESIDE_NCCL if way == "line" else {}
     done = command(*prefix, *TORCHRUN, HERE / script, folder, way, **engine)
     assert done.returncode == 0, done.stderr[-4000:]
@@ -44,7 +49,7 @@ def two_ranks(script: str, folder: Path, way: str) -> list[dict[str, Any]]:
 
 def two_machines(script: str, folder: Path) -> list[dict[str, Any]]:
     """Returns what four ranks found under `thinwire run`, beside an engine that is not Gloo's."""
-    words, port = [*THINWIRE_RUN, sys.executable, HERE / script, folder], free_port()
+    words, port = [*THINWIRE_RUN, *FIXED, sys.executable, HERE / script, folder], free_port()
     with ExitStack() as running:
         log, ranks = running.enter_context((folder / "log").open("ab")), []
         for rank in range(4):

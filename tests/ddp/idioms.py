@@ -27,7 +27,14 @@ from torch.utils.checkpoint import checkpoint as recomputed
 from tests.programs import other_engine
 
 if "line" in sys.argv[2:]:
-    from thinwire import DistributedDataParallel as DDP
+    from thinwire import DistributedDataParallel
+
+    class DDP(DistributedDataParallel):
+        """With a fixed H, since claims about rounds and bits must not depend on the clock."""
+
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs, H=8)
+
 else:
     from torch.nn.parallel import DistributedDataParallel as DDP
 

@@ -63,6 +63,9 @@ def test_a_script_that_replaces_pythonpath_and_trains_alone_is_reached() -> None
         ("--set late=9 true", "late=9 with H=8"),
         ("--set density=much true", "density"),
         ("--H 0 true", "--H"),
+        ("--H fast true", "a whole number of at least 1, auto"),
+        ("--H ((1,8,0,0),) true", "from round 0 upwards"),
+        ("--H auto --set late=2 true", "chooses the overlap, too"),
         ("--key missing.key true", "missing.key"),
         ("missing.py", "write `python missing.py`"),
         ("", "COMMAND"),
@@ -78,6 +81,30 @@ def test_a_wrong_option_is_refused_in_one_line(words: str, told: str, capsys, mo
         thinwire_cli.main(["run", *words.split()])
     (line,) = capsys.readouterr().err.splitlines()
     assert (ended.value.code, told in line) == (2, True), line
+
+
+@pytest.mark.parametrize(
+    ("words", "method"),
+    [
+        ("", tw.isoloco("auto")),
+        ("--H 16", tw.isoloco(16)),
+        ("--H ((0,8,0,0),(3,8,8,1))", tw.isoloco(((0, 8, 0, 0), (3, 8, 8, 1)))),
+        ("--set late=2", {**tw.isoloco(8), "late": 2}),
+        ("--set density=0.02", tw.qsparse_local_sgd(density=0.02)),
+        ("--preset qsparse_local_sgd", tw.qsparse_local_sgd()),
+        ("--preset qsparse_local_sgd --H auto", tw.qsparse_local_sgd("auto")),
+    ],
+)
+def test_the_default_fits_what_the_command_has_chosen(words, method, monkeypatch) -> None:
+    def started(program, arguments, environment):
+        monkeypatch.setenv(prefix.VARIABLE, environment[prefix.VARIABLE])
+        sys.exit(0)
+
+    monkeypatch.setattr("os.execvpe", started)
+    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
+    with pytest.raises(SystemExit):
+        thinwire_cli.main(["run", *words.split(), "x"])
+    assert prefix.options() == method
 
 
 def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:

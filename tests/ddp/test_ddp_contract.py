@@ -18,11 +18,12 @@ from tests.ddp.ddp_runs import two_machines, two_ranks
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
 WAYS = ["ddp", "run", "line", "machines"]
 all_ways, with_rounds = (pytest.mark.parametrize("way", w) for w in (WAYS, WAYS[1:]))
+also_late = pytest.mark.parametrize("way", [*WAYS, "late"])
 
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    return {way: tmp_path_factory.mktemp(way) for way in WAYS}
+    return {way: tmp_path_factory.mktemp(way) for way in (*WAYS, "late")}
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +76,7 @@ def test_the_prefix_and_the_changed_line_give_the_same_bits(ran) -> None:
         assert torch.equal(ran("run", idiom)[0]["saved"], ran("line", idiom)[0]["saved"])
 
 
-@all_ways
+@also_late
 @pytest.mark.parametrize(
     "idiom",
     [
@@ -123,7 +124,7 @@ def test_one_rank_alone_scores_what_it_saves_and_changes_nothing(ran, way: str, 
     assert way == "ddp" or first["told"] == []
 
 
-@all_ways
+@also_late
 @pytest.mark.parametrize(
     "idiom", ["two_optimizers", "scripted", "weights_are_clipped_after_each_step"]
 )
@@ -134,14 +135,14 @@ def test_other_models_score_what_they_save_too(ran, way: str, idiom: str) -> Non
     )
 
 
-@all_ways
+@also_late
 def test_what_belongs_to_training_sees_the_weights_that_train(ran, way: str) -> None:
     for rank in ran(way, "passes_without_gradients_in_every_step"):
         assert rank["equal"] == [True] * 12
     assert [rank["unchanged"] for rank in ran(way, "trains_in_eval_mode")] == [True, True]
 
 
-@all_ways
+@also_late
 def test_what_the_script_wrote_is_what_it_scores_and_saves(ran, way: str) -> None:
     first, second = ran(way, "an_average_is_swapped_in")
     assert first["found"] == [True] * 4
@@ -149,7 +150,7 @@ def test_what_the_script_wrote_is_what_it_scores_and_saves(ran, way: str) -> Non
     assert second["unchanged"]
 
 
-@all_ways
+@also_late
 def test_training_continues_from_weights_that_were_loaded_amid_a_round(ran, way: str) -> None:
     for rank in ran(way, "training_continues_from_other_weights"):
         assert rank["away"] < 1e-6

@@ -191,6 +191,8 @@ HUB_OUTERS: tuple[tw.Outer, ...] = (tw.Adopt(), tw.DelayedNesterov(every=3))
 """Outer steps that are no torch optimizer's."""
 ISOTROPIC = tw.Isotropic(2.0, plain=("*head*",))
 """It needs the shapes of tensors, and has its own laws in test_algorithm_isotropic.py."""
+EVENED = tw.Evened(plain=("*head*",))
+"""It changes what a worker sends, and has its own laws in test_algorithm_evening.py."""
 
 WITHOUT = ExcludingRanks(tw.Auto(), (0, 2))
 """A round of another exchange, no exchange of its own."""
@@ -198,7 +200,7 @@ LISTED = GatherListed(N=3)
 """A round of `Gather` over a bucket; tests/bucket holds its laws."""
 
 SETTINGS: tuple[Value, ...] = (
-    *COMPRESSORS, *EXCHANGES, *PEERS, WITHOUT, LISTED, *OUTERS, *HUB_OUTERS, ISOTROPIC,
+    *COMPRESSORS, *EXCHANGES, *PEERS, WITHOUT, LISTED, *OUTERS, *HUB_OUTERS, ISOTROPIC, EVENED,
     *OTHER_SETTINGS,
 )  # fmt: skip
 

@@ -44,6 +44,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     '`buffers="average"`': (YES, YES, REFUSED, REFUSED),
     "a warning if workers train on the same batches": (YES, YES, YES, "in the hub's log"),
     "`isoloco()`": (YES, YES, YES, REFUSED),
+    '`H="auto"`': (YES, REFUSED, REFUSED, REFUSED),
     "`attach`": ALL,
     "`tw.DistributedDataParallel`: it scores what it saves, and resumes": ALL,
     "Trainer, Lightning, Accelerate: one model, from different batches": ALL,

@@ -57,17 +57,28 @@ def test_a_program_that_names_no_exchange_trains(way, promise, more, tmp_path) -
 
 
 @cell("`isoloco()`")
-def test_the_isotropic_step_keeps_replicas_equal(way, promise, tmp_path) -> None:
+@pytest.mark.parametrize("outer", [tw.Isotropic(), tw.Evened()], ids=repr)
+def test_even_singular_values_keep_replicas_equal(way, promise, outer, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
         if promise == REFUSED:
-            check_refused_at_start(run, "leave it out", outer=tw.Isotropic())
+            check_refused_at_start(run, "leave (it )?out", outer=outer)
             return
-        first, second = run.values(jobs.trains_a_hidden_matrix, outer=tw.Isotropic())
+        first, second = run.values(jobs.trains_a_hidden_matrix, outer=outer)
     assert first == second
-    assert first["spread"] < 3
+    # Compression follows where each worker evens out its own update.
+    assert first["spread"] < (3 if outer == tw.Isotropic() else 5)
     if way == "bucket":
         _, model = newest_model(open_store(*bucket_for(tmp_path / "bucket")))
         assert model["1.weight"].tolist() == first["weight"]
+
+
+@cell('`H="auto"`')
+def test_h_is_chosen_where_all_workers_take_part_in_every_round(way, promise, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        if promise == REFUSED:
+            check_refused_at_start(run, "needs a process group", H="auto")
+            return
+        check_learned(way, [each["agreed"] for each in run.values(jobs.trains, H="auto")])
 
 
 @cell("`attach`")

@@ -33,7 +33,7 @@ LIVE = (
     "transport.process_group", "transport.board", "transport.lanes", "transport.lines",
     "transport.emulated", "base.network",
     "process.group", "ddp.ending", "ddp.prefix",
-    "runtime.clock",
+    "runtime.clock", "runtime.pacer",
     "replica.machines",
     "kernels.meanwhile", "version",
 )  # fmt: skip

@@ -44,7 +44,9 @@ def slowdown(stage: Stage, needs: float) -> float:
     return 1 + max(0.0, needs - stage.late) / stage.H
 
 
-def choose(now: Stage, first: int, needs: float, settled: float, position: int) -> Stage:
+def choose(
+    now: Stage, first: int, needs: float, settled: float, position: int, overlaps: bool = True
+) -> Stage:
     """Returns the stage from a round on; `now` if that is still good enough.
 
     Args:
@@ -53,6 +55,7 @@ def choose(now: Stage, first: int, needs: float, settled: float, position: int) 
         needs: how many local steps that round will take.
         settled: how many a round takes once its density has stopped falling.
         position: the local steps that the run has taken.
+        overlaps: False if the program would wait for a late round at once.
 
     Example:
         >>> start = Stage(0, H=8, late=0)
@@ -60,12 +63,12 @@ def choose(now: Stage, first: int, needs: float, settled: float, position: int) 
         [(4, 0), (8, 3), (8, 8), (32, 0)]
     """
     hurry = int(settled > HURRY_FROM * (0.75 if now.hurry else 1)) if needs > settled else now.hurry
-    stages = list(_harmless(first, needs, position, hurry))
+    stages = [s for s in _harmless(first, needs, position, hurry) if overlaps or not s.late]
     fastest = min(slowdown(stage, needs) for stage in stages)
     best = min((s for s in stages if slowdown(s, needs) <= NEAR * fastest), key=delay)
     # Times vary, and each change is a line in the log and an entry in the schedule.
     good = slowdown(now, needs) <= NEAR**2 * fastest and delay(now) <= 1.5 * delay(best)
-    if good:
+    if good and (overlaps or not now.late):
         return now if hurry == now.hurry else now._replace(first=first, hurry=hurry)
     return best._replace(late=max(s.late for s in stages if s.H == best.H) if best.late else 0)
 

@@ -56,6 +56,10 @@ class Unsent:
         self.warn_of_export()
         self.steps, self.saved, self.closed = 0, False, True
 
+    def sent_all_but(self, steps: int) -> None:
+        """Counts only the last steps, after a late round has brought those before."""
+        self.steps = min(self.steps, max(1, steps))
+
     def state_saved(self) -> None:
         """Notes that the optimizer's state, which holds these steps, was saved."""
         self.saved, self.exported = True, False
@@ -99,7 +103,7 @@ class Unsent:
             LOG.log(
                 logging.WARNING if lacked > MATTERS * steps else logging.INFO,
                 "the model was last saved before the closing round, and lacks the last %d of %d "
-                "steps. To keep them, train for a multiple of H steps, or save after finish()",
+                "steps. To keep them, save after finish(), or give H and train for a multiple of it",
                 lacked, steps,
             )  # fmt: skip
 

@@ -50,6 +50,7 @@ from thinwire.transport import CommCoroutine, DistributedTransport
 from thinwire.wire.frame import CALLED, Address
 
 R = TypeVar("R")
+NO_SURE_STEP = ". To write right after a round, give a number for H, such as `thinwire run --H 8`"
 
 
 class Worker:
@@ -306,6 +307,7 @@ class Worker:
         """
         if not self.frozen_watch or self.settings.watch.frozen == "ignore" or self._named_frozen:
             return
+        fixed_H = NO_SURE_STEP if self.settings.stages else ""
         if agreed and self.members.fixed:
             self.frozen_watch.accept()
         elif (name := self.frozen_watch.written()) is None:
@@ -316,7 +318,7 @@ class Worker:
                 warn(
                     f"the frozen tensor {unwrapped_name(name)!r} is written to while the model "
                     "holds local steps, as a teacher that follows the student is. So each rank "
-                    "has its own, and a saved model has that of the rank that saves it"
+                    f"has its own, and a saved model has that of the rank that saves it{fixed_H}"
                 )
         else:
             why = (
@@ -330,6 +332,7 @@ class Worker:
             raise ConfigError(
                 f"rank {self.place[0]}, round {self.round}: the frozen tensor {name!r} was written "
                 f"to {why}. If each worker may have its own, give watch=tw.Watch(frozen='ignore')"
+                f"{fixed_H}"
             )
 
     def start_again(self) -> None:

@@ -390,7 +390,10 @@ class AgreedModel:
             return set()
         if self.scored_own:
             self._warn(OWN_SAVED, of_all=False)
-        if self._reads_in_a_row > 1 and self._runner.is_exchanging:
+        if self._reads_in_a_row > 1 and self._worker.settings.stages:
+            # Each read would wait for a late round, which would cost loss and save no time.
+            self._runner.pacer.overlaps = False
+        elif self._reads_in_a_row > 1 and self._runner.is_exchanging:
             self._warn(NO_OVERLAP, of_all=False)
         return written
 

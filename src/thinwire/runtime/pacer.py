@@ -20,7 +20,7 @@ from thinwire.compress import Compressor
 from thinwire.replica.summary import expected_bytes
 from thinwire.replica.worker import Worker
 
-NUMBERS = 5
+NUMBERS = 6
 """The length of its note."""
 SLOW, SLOW_FROM = 1.25, 256
 """A warning names a line on which a run takes so many times as long, after so many steps."""
@@ -32,6 +32,9 @@ class Pacer:
     Args:
         worker: its H is "auto"; else this does nothing.
         now: returns seconds. Tests give their own.
+
+    Attributes:
+        overlaps: False once the program is known to wait for late rounds by itself.
     """
 
     def __init__(self, worker: Worker, now: Callable[[], float] = time.monotonic) -> None:
@@ -41,7 +44,7 @@ class Pacer:
         self._steps: deque[float] = deque(maxlen=32)
         self._seconds_a_byte: deque[float] = deque(maxlen=3)
         self._bytes: dict[tuple[Compressor, int], int] = {}
-        self._warned = False
+        self._warned, self.overlaps = False, True
 
     @property
     def _stages(self) -> Stages | None:
@@ -66,7 +69,8 @@ class Pacer:
         """Returns the microseconds that travel with a round; zeros until they are measured.
 
         They are a step's, then the next round's and a settled round's, each with both signs: a
-        note gives the largest of all ranks' numbers, and so their smallest, too.
+        note gives the largest of all ranks' numbers, and so their smallest, too. The last number
+        is 1 if this rank cannot overlap.
         """
         if not self._stages:
             return []
@@ -75,7 +79,7 @@ class Pacer:
         each = median_low(self._seconds_a_byte)
         seconds = median_low(self._steps), *(each * self._bytes_of(r) for r in (round + 1, 1 << 30))
         step, following, settled = (max(1, int(1e6 * s)) for s in seconds)
-        return [step, following, -following, settled, -settled]
+        return [step, following, -following, settled, -settled, int(not self.overlaps)]
 
     def decide(self, noted: list[int], first: int, position: int) -> None:
         """Changes the schedule if the ranks' times call for it.
@@ -85,15 +89,15 @@ class Pacer:
             first: the first round that may change.
             position: the local steps that the run has taken.
         """
-        stages, (step, most, minus_least, most_settled, minus_least_settled) = self._stages, noted
-        if not stages or not minus_least:
+        step, most, minus_least, most_settled, minus_least_settled, waits = noted
+        if not (stages := self._stages) or not minus_least:
             return
         # A rank that comes early waits for the others, and one that comes late finds their frames
         # there. The middle of the two is the time of the round itself.
         needs = (most - minus_least) / (2 * step)
         settled = (most_settled - minus_least_settled) / (2 * step)
-        now = stages.at(first)
-        stage, speaks = choose(now, first, needs, settled, position), self._worker.members.is_first
+        now, speaks = stages.at(first), self._worker.members.is_first
+        stage = choose(now, first, needs, settled, position, overlaps=not waits)
         if stage[1:] != now[1:]:
             self._worker.follow(stages.then([stage]))
             if speaks:

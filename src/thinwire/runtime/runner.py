@@ -445,6 +445,8 @@ class RoundRunner:
             # known.
             self._needed.append(round.came_after + 1 if there else 2 * round.taken)
             report = report and replace(report, waited=self._thread.waited - waited)
+            if len(worker.parts) == 1:
+                worker.unsent.sent_all_but(round.taken)
         elif len(worker.parts) == 1:
             worker.all_sent()
         self.clock.restart()

@@ -1,0 +1,95 @@
+"""Results as small JSON files in bench/results, from which their pages are generated.
+
+Each row names the commit, the command and the machine that measured it. Several processes may add
+rows to one file at a time.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from thinwire.runs import machine
+
+ROOT = Path(__file__).parent.parent
+FOLDER = ROOT / "bench" / "results"
+Row = dict[str, Any]
+
+
+def rows_of(name: str, folder: Path = FOLDER) -> list[Row]:
+    """Returns the stored rows of a measurement; none if it has not run."""
+    file = folder / f"{name}.json"
+    return json.loads(file.read_text(encoding="utf-8") or "[]") if file.exists() else []
+
+
+def find(rows: Sequence[Row], **wanted: Any) -> list[Row]:
+    """Returns the rows that have these values."""
+    return [row for row in rows if all(row.get(name) == v for name, v in wanted.items())]
+
+
+@cache
+def origin() -> Row:
+    """Returns the commit and the machine of this process; call it before a long measurement."""
+    asked = subprocess.run(
+        ["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, capture_output=True, text=True,
+        check=False,
+    )  # fmt: skip
+    own = machine()
+    return {
+        "commit": asked.stdout.strip() or "unknown",
+        "machine": f"{own['cpu']}, {own['cores']} cores, torch {own['torch']}",
+    }
+
+
+def store(
+    name: str, command: str, key: Mapping[str, Any], found: Mapping[str, Any], folder: Path = FOLDER
+) -> None:
+    """Adds a row, in place of the one with the same key.
+
+    Args:
+        name: of the measurement.
+        command: that repeats it.
+        key: the settings of the run.
+        found: its results.
+        folder: of the results.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / f"{name}.json").open("a+", encoding="utf-8") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        rows = rows_of(name, folder)
+        rows = [row for row in rows if not find([row], **key)]
+        rows.append({**key, **found, "command": command, **origin()})
+        file.truncate(0)
+        file.write("[\n" + ",\n".join(sorted(map(json.dumps, rows))) + "\n]\n")
+    print(json.dumps({**key, **found}), file=sys.stderr, flush=True)
+
+
+def source(rows: Sequence[Row]) -> str:
+    """Returns the sentence that says where these rows come from."""
+    commands, commits, machines = (
+        sorted({row[name] for row in rows}) for name in ("command", "commit", "machine")
+    )
+    run = ", ".join(f"`{command}`" for command in commands)
+    return f"Measured by {run} at commit {', '.join(commits)}, on {'; '.join(machines)}."
+
+
+def table(head: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+    """Returns a table in Markdown."""
+    rows = [f"| {' | '.join(line)} |" for line in (head, *lines)]
+    return "\n".join([rows[0], "|---" * len(head) + "|", *rows[1:]])
+
+
+def write_page(name: str, parts: Sequence[str], folder: Path = FOLDER) -> None:
+    """Writes the page of a measurement, given its paragraphs and tables."""
+    (folder / f"{name}.md").write_text(page_text(parts), encoding="utf-8")
+
+
+def page_text(parts: Sequence[str]) -> str:
+    """Returns the text of a page, given its paragraphs and tables."""
+    return "\n\n".join(parts) + "\n"

@@ -1,0 +1,134 @@
+"""Time to DDP's final loss under `thinwire run`, on a line that needs 8 steps' time for a round.
+
+    sudo python bench/suite/in_time.py      # seven minutes; run nothing beside it
+
+Four hosts run one script that is written for DDP: the suite's GPT with AdamW. It sleeps so that
+each step takes `STEP` seconds, since the hosts share this machine's cores. The line is slowed to
+match: the ratio of round to step is that of 124 M parameters on GPUs at some 120 Mbit/s.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import json
+import os
+import re
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab")]
+import stored
+
+NAME, COMMAND = "in_time", "python bench/suite/in_time.py"
+HOSTS, STEP, RATE, TRIP = 4, 0.03, 1.1e6, 0.05
+TASKS = {800: "gpt-adamw", 3200: "gpt-adamw-long"}
+LOOKS = (0.85, 0.9, 0.95, 1.0)
+"""The shares of the run after which the model is kept, to be scored at the end."""
+
+
+def train(steps: int, file: Path) -> None:
+    """The script that the ranks run; rank 0 writes the seconds and the loss of each look."""
+    import torch
+    import torch.distributed as dist
+    from suite_tasks import tasks
+
+    dist.init_process_group("gloo")
+    task, rank, draws = tasks(Path())[TASKS[steps]], dist.get_rank(), torch.Generator()
+    raw = task.model(0)
+    model = torch.nn.parallel.DistributedDataParallel(raw)
+    optimizer = task.optimizer(raw)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, task.rate)
+    task.batch(draws)  # Reads the text.
+    draws.manual_seed(0)
+    dist.barrier()
+    began, kept = time.monotonic(), []
+    for step in range(1, steps + 1):
+        until = time.monotonic() + STEP
+        x, y = (each.chunk(HOSTS)[rank] for each in task.batch(draws))
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(x).flatten(0, 1), y.flatten()).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), task.clip, foreach=True)
+        time.sleep(max(0.0, until - time.monotonic()))
+        optimizer.step()
+        schedule.step()
+        if rank == 0 and step in [round(share * steps) for share in LOOKS]:
+            kept.append((copy.deepcopy(raw.state_dict()), time.monotonic() - began))
+    looks, scored = [], task.model(0)
+    for state, seconds in kept:
+        scored.load_state_dict(state)
+        looks.append([round(seconds, 1), round(task.score(scored)["loss"], 4)])
+    if rank == 0:
+        file.write_text(json.dumps(looks))
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+def measure(steps: int, method: str) -> stored.Row:
+    """Runs the script with DDP on a line that costs nothing, or with thinwire on the slow one."""
+    import jobs
+    from lab import Lab
+
+    lab = Lab(HOSTS, None) if method == "ddp" else Lab(HOSTS, RATE, trip=TRIP)
+    prefix = [] if method == "ddp" else ["-m", "thinwire_cli", "run", sys.executable]
+    with tempfile.TemporaryDirectory() as folder, lab:
+        file, log = Path(folder, "looks"), Path(folder, "log")
+        try:
+            script = [*prefix, __file__, "--train", f"{steps}", str(file)]
+            lab.job(script, {}, torchrun=False, log=log, limit=60 + 4 * steps * STEP)
+        except jobs.JobFailed:
+            sys.stderr.write(log.read_text())
+            raise
+        found, told = {"looks": json.loads(file.read_text())}, log.read_text()
+    sys.stderr.write(told)
+    return found | {"H": "".join(re.findall(r"give this as H: (.*)", told))}
+
+
+def page(rows: list[stored.Row]) -> list[str]:
+    """Returns the paragraphs and tables of the page."""
+    lines = []
+    for own in sorted(stored.find(rows, method="default"), key=lambda row: row["steps"]):
+        for ddp in stored.find(rows, method="ddp", steps=own["steps"]):
+            (seconds, loss), (took, ended) = ddp["looks"][-1], own["looks"][-1]
+            first = next((at for at, value in own["looks"] if value <= loss), None)
+            lines.append([
+                f"{own['steps']}", f"{seconds:.0f} s, loss {loss:.3f}",
+                f"{took / seconds:.2f}x, loss {100 * (ended / loss - 1):+.1f} %",
+                "not reached" if first is None else f"{first / seconds:.2f}x", f"`{own['H']}`",
+            ])  # fmt: skip
+    head = ["steps", "DDP", "thinwire's whole run", "time to DDP's final loss", "H that it chose"]
+    return [
+        "# DDP's loss in DDP's time",
+        stored.source(rows),
+        f"{HOSTS} hosts run one script for DDP: [the suite's](suite.md) GPT with AdamW, one seed. "
+        "DDP has a line that costs nothing. `thinwire run`, with no option, has "
+        f"{RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:.0f} ms.",
+        f"**Steps and line are paced.** A step sleeps until it has taken {1e3 * STEP:.0f} ms, and "
+        "on this line a settled round takes about as long as 8 steps. The model is scored after "
+        f"{', '.join(f'{100 * share:.0f}' for share in LOOKS)} % of the steps.",
+        stored.table(head, lines),
+    ]
+
+
+def main() -> None:
+    import jobs
+
+    p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    p.add_argument("--steps", nargs="+", type=int, choices=TASKS, default=list(TASKS))
+    p.add_argument("--methods", nargs="*", choices=("ddp", "default"), default=["ddp", "default"])
+    asked = p.parse_args()
+    stored.origin()
+    jobs.compile_kernels()
+    for steps in asked.steps:
+        for method in asked.methods:
+            stored.store(NAME, COMMAND, {"steps": steps, "method": method}, measure(steps, method))
+    stored.write_page(NAME, page(stored.rows_of(NAME)))
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["--train"] and "RANK" in os.environ:
+        train(int(sys.argv[2]), Path(sys.argv[3]))
+    else:
+        main()

@@ -1,0 +1,108 @@
+"""Five tasks with their DDP settings unchanged: DDP beside both presets, with 2, 4 and 16 workers.
+
+    python bench/suite/run.py --cifar DIR              # about an hour of one core
+    python bench/suite/run.py --tasks lora gpt-muon
+
+Results go to bench/results/suite.json, and suite.md is generated from them. Runs that are stored
+already are left out, so several processes can share the tasks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+sys.path.append(str(Path(__file__).parent.parent))
+import stored
+from suite_page import page
+from suite_tasks import Task, tasks
+
+import thinwire as tw
+from thinwire.base.busiest import ddp_link
+
+NAME, COMMAND = "suite", "python bench/suite/run.py"
+WORKERS = (2, 4, 16)
+STAGES = ((4, 0), (4, 4), (16, 0), (32, 0), (16, 16))
+"""The values of H and late that show what `H="auto"` may choose, beside (8, 0) and (8, 8)."""
+
+
+class Run(NamedTuple):
+    """One run of a task; DDP's has H = 1."""
+
+    method: str
+    workers: int
+    H: int = 8
+    late: int = 0
+
+
+def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
+    """Yields the runs of a task. Seeds after the first repeat only DDP and the default."""
+    if name.endswith("-long"):
+        return
+    yield from (Run("ddp", N, 1) for N in (WORKERS if task.has_statistics else (1,)))
+    yield from (Run("isoloco", N) for N in WORKERS)
+    yield Run("isoloco", 4, late=8)
+    if seed == 0:
+        yield from (Run("qsparse_local_sgd", N) for N in WORKERS)
+        stages = STAGES if name in ("gpt-adamw", "fine-tuning") else ()
+        yield from (Run("isoloco", 4, H, late) for H, late in stages)
+
+
+def train(task: Task, run: Run, seed: int) -> dict[str, float]:
+    """Returns the scores of a run, whose workers take their steps in turn in this process."""
+    first, N, draws = task.model(seed), run.workers, torch.Generator().manual_seed(seed)
+    models = [copy.deepcopy(first) for _ in range(1 if run.method == "ddp" else N)]
+    inner = [task.optimizer(model) for model in models]
+    workers: list[Any] = inner
+    if run.method != "ddp":
+        preset = tw.PRESETS[run.method](H=run.H)
+        workers = [
+            tw.LocalSGD(model, own, group=tw.Seat(rank, N), late=run.late, **preset)
+            for rank, (model, own) in enumerate(zip(models, inner, strict=True))
+        ]
+    stepped = inner[0] if run.method == "ddp" else tw.LockStep(workers)
+    schedules = [torch.optim.lr_scheduler.LambdaLR(each, task.rate) for each in workers]
+    for _ in range(task.steps):
+        parts = list(zip(*(each.chunk(N) for each in task.batch(draws)), strict=True))
+        for rank, model in enumerate(models):
+            task.backward(model, parts[rank :: len(models)])
+        stepped.step()
+        for schedule in schedules:
+            schedule.step()
+    if run.method == "ddp":
+        return task.score(models[0])
+    # What a script saves after its last step: the agreed model, without a further round.
+    first.load_state_dict(models[0].state_dict())
+    d = sum(p.numel() for p in first.parameters() if p.requires_grad)
+    fewer = ddp_link(d, N, task.steps) / max(worker.stats.link for worker in workers)
+    return {**task.score(first), "fewer_bytes": fewer}
+
+
+def main() -> None:
+    p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
+    p.add_argument("--tasks", nargs="*", choices=tasks(Path()), help="by default all")
+    p.add_argument("--seeds", nargs="+", type=int, default=[0])
+    p.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
+    asked = p.parse_args()
+    torch.set_num_threads(1)
+    stored.origin()
+    known = tasks(asked.cifar)
+    for name in known if asked.tasks is None else asked.tasks:
+        for seed in asked.seeds:
+            for run in runs_of(name, known[name], seed):
+                key = {"task": name, **run._asdict(), "seed": seed}
+                if not stored.find(stored.rows_of(NAME, asked.out), **key):
+                    found = {n: round(v, 4) for n, v in train(known[name], run, seed).items()}
+                    stored.store(NAME, COMMAND, key, found, asked.out)
+    stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,191 @@
+"""The suite's tasks, each with the settings that it has under DDP."""
+
+from __future__ import annotations
+
+import copy
+import math
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from pydoc_data.topics import topics
+
+import torch
+from torch import Tensor, nn
+
+sys.path += [str(Path(__file__).parents[2] / "recipes" / name) for name in ("gpt", "cifar10")]
+import cifar_data
+import cifar_model
+import gpt_data
+from gpt_model import GPT, Shape
+from gpt_muon import MuonAndAdamW
+
+SHAPE = Shape(layers=2, heads=2, width=64, context=32)
+Batch = tuple[Tensor, Tensor]
+
+
+@dataclass(frozen=True)
+class Task:
+    """A training script, in parts.
+
+    Args:
+        model: returns the first model of a seed.
+        optimizer: returns the optimizer of a model.
+        batch: returns the batch of all workers together.
+        loss: of a model on a batch.
+        score: returns "loss" on held-out data, and perhaps "accuracy".
+        steps: of the optimizer.
+        warm_up: the share of them in which the rate rises; it then falls linearly to 0.
+        clip: the longest gradient; None for no limit.
+        has_statistics: whether it has BatchNorm, so that DDP's result depends on the workers.
+    """
+
+    model: Callable[[int], nn.Module]
+    optimizer: Callable[[nn.Module], torch.optim.Optimizer]
+    batch: Callable[[torch.Generator], Batch]
+    loss: Callable[[nn.Module, Tensor, Tensor], Tensor]
+    score: Callable[[nn.Module], dict[str, float]]
+    steps: int
+    warm_up: float = 0.05
+    clip: float | None = 1.0
+    has_statistics: bool = False
+
+    def rate(self, step: int) -> float:
+        """Returns the factor on the peak learning rate."""
+        rise = self.warm_up * self.steps
+        return max(0.0, min((step + 1) / rise, (self.steps - step) / (self.steps - rise)))
+
+    def backward(self, model: nn.Module, parts: list[Batch]) -> None:
+        """Leaves the clipped mean gradient of these batches in a model."""
+        model.zero_grad()
+        for x, y in parts:
+            (self.loss(model, x, y) / len(parts)).backward()
+        if self.clip is not None:
+            nn.utils.clip_grad_norm_(model.parameters(), self.clip, foreach=True)
+
+
+@cache
+def code() -> gpt_data.Text:
+    """Returns Python's standard library; the first half of its held-out text chose settings."""
+    files = [file for file in gpt_data.standard_library() if "pydoc_data" not in file.parts]
+    text = gpt_data.load(files, SHAPE.context)
+    return replace(text, held=text.held[len(text.held) // 2 :])
+
+
+@cache
+def prose() -> gpt_data.Text:
+    """Returns Python's documentation; the 30,000 bytes before the held-out ones chose settings."""
+    words = bytearray(" ".join(" ".join(topics.values()).split()).encode())
+    text = torch.frombuffer(words, dtype=torch.uint8)
+    return gpt_data.Text(text[:-60_000], text[-30_000:], "Python's documentation")
+
+
+def language(text: Callable[[], gpt_data.Text], lr: float, steps: int, muon: bool = False) -> Task:
+    """Returns the task of learning a text with the small GPT, 32 windows a step."""
+
+    def optimizer(model: nn.Module) -> torch.optim.Optimizer:
+        named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
+        hidden = [p for name, p in named if p.dim() == 2 and name.startswith("blocks")]
+        groups = [
+            {"params": hidden, "muon": muon},
+            {"params": [p for name, p in named if p.dim() == 2 and not name.startswith("blocks")]},
+            {"params": [p for _, p in named if p.dim() != 2], "weight_decay": 0.0},
+        ]
+        kind = MuonAndAdamW if muon else torch.optim.AdamW
+        return kind(groups, lr=lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+
+    @torch.no_grad()
+    def score(model: nn.Module) -> dict[str, float]:
+        x, y = text().judged(2048, SHAPE.context)
+        nats = [float(model.loss(*part)) for part in zip(x.chunk(16), y.chunk(16), strict=True)]
+        return {"loss": sum(nats) / len(nats) / math.log(2)}
+
+    return Task(
+        model=lambda seed: GPT(SHAPE, seed),
+        optimizer=optimizer,
+        batch=lambda draws: text().batch(0, 1, 32, SHAPE.context, draws),
+        loss=lambda model, x, y: model.loss(x, y),
+        score=score,
+        steps=steps,
+    )
+
+
+@cache
+def pretrained() -> nn.Module:
+    """Returns the small GPT after 1600 steps of Muon on code."""
+    task, draws = language(code, 8e-3, 1600, muon=True), torch.Generator().manual_seed(100)
+    optimizer = task.optimizer(model := task.model(100))
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, task.rate)
+    for _ in range(task.steps):
+        task.backward(model, [task.batch(draws)])
+        optimizer.step()
+        schedule.step()
+    return model
+
+
+class LoRA(nn.Module):
+    """A frozen linear layer with an adapter of rank 8."""
+
+    def __init__(self, base: nn.Linear) -> None:
+        super().__init__()
+        self.base = base
+        self.down = nn.Linear(base.in_features, 8, bias=False)
+        self.up = nn.Linear(8, base.out_features, bias=False)
+        nn.init.zeros_(self.up.weight)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.base(x) + 2 * self.up(self.down(x))
+
+
+def with_adapters(seed: int) -> nn.Module:
+    model = copy.deepcopy(pretrained()).requires_grad_(False)
+    torch.manual_seed(seed)
+    for block in model.blocks:
+        for name in ("qkv", "out", "up", "down"):
+            setattr(block, name, LoRA(getattr(block, name)))
+    return model
+
+
+def images(folder: Path) -> Task:
+    """Returns the task of four epochs of CIFAR-10 with the small ResNet, 128 images a step."""
+    load = cache(lambda part: cifar_data.load(folder / part))
+
+    def model(seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        return cifar_model.ResNet().to(memory_format=torch.channels_last)
+
+    def batch(draws: torch.Generator) -> Batch:
+        train = load("train")
+        return train.batch(torch.randint(len(train), (128,), generator=draws), draws)
+
+    def score(model: nn.Module) -> dict[str, float]:
+        return dict(zip(("loss", "accuracy"), cifar_model.score(model, load("test")), strict=True))
+
+    return Task(
+        model=model,
+        optimizer=lambda model: torch.optim.SGD(
+            model.parameters(), 0.2, momentum=0.9, nesterov=True, weight_decay=5e-4, foreach=True
+        ),
+        batch=batch,
+        loss=lambda model, x, y: nn.functional.cross_entropy(model(x), y),
+        score=score,
+        steps=1560,
+        warm_up=0.1,
+        clip=None,
+        has_statistics=True,
+    )
+
+
+def tasks(cifar: Path) -> dict[str, Task]:
+    """Returns all tasks by name; none reads its data before it runs."""
+    return {
+        "gpt-adamw": language(code, 4e-3, 800),
+        "gpt-muon": language(code, 8e-3, 800, muon=True),
+        "resnet-sgd": images(cifar),
+        "fine-tuning": replace(
+            language(prose, 2e-3, 200), model=lambda _: copy.deepcopy(pretrained())
+        ),
+        "lora": replace(language(prose, 8e-3, 200), model=with_adapters),
+        "gpt-adamw-long": language(code, 4e-3, 3200),
+    }

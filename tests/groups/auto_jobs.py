@@ -1,0 +1,90 @@
+"""Scripts for DDP with the default settings, on a line whose times the test dictates."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+
+import thinwire as tw
+from tests.groups.loop_jobs import Loop, values
+from tests.groups.ways import Me
+from thinwire.runtime.pacer import Pacer
+
+
+def wide() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(16, 64), nn.Linear(64, 32), nn.Tanh(), nn.Linear(32, 2))
+
+
+def dictate_times(me: Me) -> None:
+    """A step takes a second. The line is slow until round 9, then fast; ranks measure unequally."""
+    ended, ticks = Pacer.round_ended, itertools.count()
+
+    def round_ended(self: Pacer, report: tw.RoundReport) -> None:
+        took = (40 / (1 + report.round) if report.round < 9 else 0.01) * (1 + me.process / 10)
+        ended(self, replace(report, took=took))
+
+    Pacer.round_ended, Pacer.__init__.__defaults__ = round_ended, (lambda: next(ticks),)
+
+
+def script(
+    me: Me, stop: int = 160, load: str = "", thaw_at: int = 0, reads: bool = False, **given: Any
+) -> dict[str, Any]:
+    """Trains until a step, and saves; `load` is "own" or "first" to resume from a rank's file."""
+    dictate_times(me)
+    model = tw.DistributedDataParallel(
+        wide(), group=me.group(), find_unused_parameters=True, **given
+    )
+    optimizer, first = torch.optim.AdamW(model.parameters(), lr=0.003), 0
+    if load:
+        weights, state, first = torch.load(me.folder / f"{me.process * (load == 'own')}.pt")
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+    for step in range(first, stop):
+        model.module[0].requires_grad_(step >= thaw_at)
+        x = torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + me.process))
+        optimizer.zero_grad()
+        (loss := (model(x) - x[:, :2]).square().mean()).backward()
+        optimizer.step()
+        if reads:
+            model.state_dict()
+    if not load:
+        torch.save(
+            (model.state_dict(), optimizer.state_dict(), stop), me.folder / f"{me.process}.pt"
+        )
+    model.finish()
+    (rounds,) = model.rounds
+    return {
+        "end": values(model.parameters()),
+        "loss": float(loss.detach()),
+        "H": tuple(map(tuple, rounds.H.chosen)) if hasattr(rounds.H, "chosen") else rounds.H,
+        "outer": type(rounds.outer).__name__,
+        "position": rounds.position,
+    }
+
+
+def keeps_snapshots(me: Me, stop: int, H: Any = "auto", disk: str = "disk") -> dict[str, Any]:
+    dictate_times(me)
+    loop = Loop(me, wide(), **tw.isoloco(H))
+    with tw.Snapshots(me.folder / disk, every=2) as snapshots:
+        snapshots.resume(loop.model, loop.optimizer, draws=loop.draws)
+        while snapshots.step < stop:
+            loop.step()
+            snapshots.after_step()
+    loop.optimizer.finish()
+    return {"end": loop.held(), "H": tuple(map(tuple, loop.optimizer.H.chosen))}
+
+
+def joins_an_older_run(me: Me) -> dict[str, Any]:
+    """Worker 0 has the defaults of an earlier release, and comes first."""
+    if me.rank == 1 and me.way == "bucket":
+        me.meet("created")
+    loop = Loop(me, wide(), together=False, **tw.isoloco(2, lr=None if me.rank else 2.5))
+    if me.rank == 0 and me.way == "bucket":
+        me.meet("created")
+    me.meet("joined")
+    return {"end": loop.train(4), "outer": type(loop.optimizer.outer).__name__}

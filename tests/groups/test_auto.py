@@ -1,0 +1,91 @@
+"""The default of a script for DDP, H="auto", between processes."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+
+import thinwire as tw
+from tests.groups import auto_jobs as jobs
+from tests.groups.contract import variant
+from tests.groups.ways import run_of
+
+pytestmark = pytest.mark.network
+layouts = pytest.mark.parametrize("way", ["process group", variant(2)], ids=["ranks", "machines"])
+
+
+@layouts
+def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        first, second = run.values(jobs.script)
+        log = run.logs[0]
+        again, _ = run.values(jobs.script, H=first["H"])
+    assert (first["end"], first["H"]) == (second["end"], second["H"])
+    assert (first["outer"], first["position"]) == ("Evened", 160)
+    assert first["loss"] < 0.1
+    assert (first["H"][1][:3], first["H"][-1][1:3]) == ((3, 8, 8), (4, 0))
+    logged = tuple(map(ast.literal_eval, re.findall(r"schedule gains (.*)", log)))
+    assert logged == first["H"][1:]
+    assert again["end"] == first["end"]
+
+
+@layouts
+def test_a_file_saved_with_a_round_on_its_way_resumes(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        run.values(jobs.script, stop=43)
+        own, _ = run.values(jobs.script, load="own")
+        first, second = run.values(jobs.script, load="first")
+        mates = [mate.value for mate in run.mates]
+        whole, _ = run.values(jobs.script, H=own["H"])
+    assert own["H"][1][:3] == (3, 8, 8)
+    assert own["end"] == whole["end"]
+    for other in (second, *mates):
+        assert (other["end"], other["H"], other["position"]) == (first["end"], first["H"], 160)
+
+
+@layouts
+def test_a_layer_may_begin_to_train_while_a_round_is_on_its_way(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        first, second = run.values(jobs.script, thaw_at=43)
+    assert first["end"] == second["end"]
+    assert first["H"][1][:3] == (3, 8, 8)
+    assert first["end"][:16] != jobs.values(jobs.wide().parameters())[:16]
+    assert first["loss"] < 0.1
+
+
+def test_a_script_that_reads_its_state_after_every_step_gets_no_overlap(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        first, _ = run.values(jobs.script, reads=True)
+    assert {late for _, _, late, _ in first["H"]} == {0}
+    assert "overlaps nothing" not in run.logs[0]
+
+
+@layouts
+def test_a_file_of_the_earlier_default_resumes_as_it_was(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        whole, _ = run.values(jobs.script, stop=60, **tw.qsparse_local_sgd())
+        run.values(jobs.script, stop=21, **tw.qsparse_local_sgd())
+        own, _ = run.values(jobs.script, stop=60, load="own")
+        first, second = run.values(jobs.script, stop=60, load="first")
+    assert own == whole
+    assert first["end"] == second["end"]
+    assert (second["H"], second["outer"]) == (8, "Average")
+
+
+def test_snapshots_keep_the_schedule(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        run.values(jobs.keeps_snapshots, stop=60)
+        first, second = run.values(jobs.keeps_snapshots, stop=140)
+        whole, _ = run.values(jobs.keeps_snapshots, stop=140, H=first["H"], disk="other")
+    assert first == second == whole
+    assert first["H"][1][:3] == (3, 8, 8)
+
+
+@pytest.mark.parametrize("way", ["elastic", "bucket"])
+def test_a_worker_takes_the_earlier_default_of_the_run_that_it_joins(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        first, second = run.values(jobs.joins_an_older_run)
+    assert first == second
+    assert second["outer"] == "Isotropic"
