@@ -45,6 +45,7 @@ SHAPES = {12: (160, 12), 30: (320, 11), 124: (768, 12), 500: (1280, 22)}
 """Width and layers, by millions of parameters."""
 METHODS: dict[str, Callable[[], Any]] = {
     "default": tw.qsparse_local_sgd,
+    "isoloco": lambda: {**tw.isoloco(), "outer": tw.Evened(plain=("wte", "wpe"))},
     "outer_momentum": lambda: tw.qsparse_local_sgd(outer_momentum=0.3),
     "by_tensor": lambda: tw.qsparse_local_sgd(
         compressor={"*bias": tw.Identity(), "*": tw.qsparse_local_sgd()["compressor"]}

@@ -6,7 +6,6 @@ Other bytes are the frames on the busiest link (`thinwire.base.busiest`).
 
     python bench/short_runs.py --data DIR                    # DIR holds MNIST's four files
     python bench/short_runs.py --data DIR --tasks digits --rounds 3 30 --out digits.md
-    python bench/short_runs.py --data DIR --isoloco          # the isotropic outer step, 20 minutes
 
 All of it takes about an hour on one core. Each run is a line of `--log`, so the same command goes
 on where it was stopped.
@@ -74,8 +73,7 @@ FLOORS: dict[str, Any] = {
     "decay 0.95": thinned(decay=0.95),
 }
 """Candidates that differ from the default in long runs."""
-ISOLOCO = "isoloco"
-METHODS = MAIN | CANDIDATES | FLOORS | {ISOLOCO: tw.isoloco(H)}
+METHODS = MAIN | CANDIDATES | FLOORS
 LR = {
     "digits": {"sgd": 0.4, "adamw": 4e-3}, "mnist": {"sgd": 0.2, "adamw": 4e-3},
     "gpt": {"sgd": 0.25, "adamw": 4e-3, "muon": 8e-3}, "distilbert": {"sgd": 0.05, "adamw": 2e-4},
@@ -240,7 +238,6 @@ def run(task: Task, name: str, inner: str, lr: float, rounds: int, seed: int) ->
     inners = [inner_optimizers(model, inner, lr) for model in models]
 
     def trained(rank: int, own: torch.optim.Optimizer) -> Any:
-        # Of a module, `isoloco` knows the embeddings.
         return models[rank] if len(inners[rank]) == 1 else own.param_groups[0]["params"]
 
     clusters = [
@@ -344,28 +341,6 @@ def page(runs: Runs, rows: list[Row]) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def isoloco_page(runs: Runs, rows: list[Row]) -> str:
-    """Returns the results of the isotropic outer step, in runs of up to 30 rounds with AdamW."""
-    methods = "DDP", DEFAULT, ISOLOCO
-    lines = [
-        [
-            f"{row.task} ({UNITS[row.task]})", row.rounds, row.inner + ", tuned" * row.tuned,
-            row.seeds, *(runs.shown(row, method) for method in methods),
-        ]
-        for row in rows
-        if row.rounds <= 30 and (row.inner == "adamw" or row.task == "digits")
-    ]  # fmt: skip
-    parts = [
-        "# Short runs with the isotropic outer step",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/short_runs.py --data DIR "
-        f"--isoloco --tasks {' '.join(dict.fromkeys(row.task for row in rows))}`. {ran_on()}.",
-        "Tasks and tuning are those of [RESULTS-short_runs.md](RESULTS-short_runs.md). Each cell "
-        "has the score, and how many times fewer bytes than under DDP crossed the busiest link.",
-        table(["task", "rounds", "optimizer", "seeds", *methods], lines),
-    ]
-    return "\n\n".join(parts) + "\n"
-
-
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     lengths = sorted({row.rounds for row in ROWS})
@@ -373,13 +348,12 @@ def main() -> None:
     p.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
     p.add_argument("--rounds", nargs="+", type=int, choices=lengths, default=lengths)
     p.add_argument("--log", type=Path, default=Path("runs/short_runs.jsonl"), help="a line a run")
-    p.add_argument("--isoloco", action="store_true", help="compare it with DDP and the default")
     p.add_argument("--out", type=Path, help="the table; by default beside this script")
     c = p.parse_args()
     torch.set_num_threads(1)
     rows = [row for row in ROWS if row.task in c.tasks and row.rounds in c.rounds]
-    text = (isoloco_page if c.isoloco else page)(Runs(c.data, c.log), rows)
-    out = c.out or HERE / f"RESULTS-short_runs{'-isoloco' * c.isoloco}.md"
+    text = page(Runs(c.data, c.log), rows)
+    out = c.out or HERE / "RESULTS-short_runs.md"
     out.write_text(text, encoding="utf-8")
 
 

@@ -153,6 +153,8 @@ def page(runs: Comparison, small_only: bool) -> str:
         "- **Against DDP** compares the loss with that of DDP with the same inner optimizer.\n"
         "- **Fewer bytes** is the bytes on DDP's link divided by those on the method's busiest "
         "link, start-up included.",
+        "Here `isoloco` has a tuned outer rate, as in `isoloco(lr=3)`, and the default is "
+        "`qsparse_local_sgd`. "
         "Part of what `isoloco` gains is simply a better optimizer: it evens out singular values, "
         "as Muon does. **DDP with Muon stays ahead.**",
         "## The small GPT, 4 workers",

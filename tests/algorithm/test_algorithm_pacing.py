@@ -18,7 +18,7 @@ NEEDS = (0.01, 0.3, 1, 2.5, 7, 8, 11, 30, 100, 5000)
 
 
 @pytest.mark.parametrize("position", [24, 100, 800, 5000, 10**6])
-def test_no_line_makes_it_choose_a_harmful_delay(position) -> None:
+def test_no_line_makes_it_choose_too_long_a_delay(position) -> None:
     for needs, before in product(NEEDS, NEEDS):
         now = choose(START, 3, before, before, position)
         stage = choose(now, 9, needs, needs, position)

@@ -29,6 +29,7 @@ def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     logged = tuple(map(ast.literal_eval, re.findall(r"schedule gains (.*)", log)))
     assert logged == first["H"][1:]
     assert again["end"] == first["end"]
+    assert log.count("takes H=8 and late=8. That can cost a few percent of loss") == 1
 
 
 @layouts

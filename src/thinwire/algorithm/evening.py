@@ -80,7 +80,7 @@ def evened(
 ) -> Difference:
     """Returns a pseudo-gradient whose entries are the evened update; `delta` stays as it is.
 
-    Memory: 2 bytes an entry, and while it runs some five float32 copies of a batch.
+    Memory: 2 bytes an entry, and while it runs some six float32 copies of a batch.
 
     Args:
         delta: a worker's pseudo-gradient.

@@ -2,7 +2,7 @@
 
 Long rounds and late rounds both cost loss, and a step of lateness about three times as much as a
 step of H (bench/results/suite.md). So a stage's delay is H + 3 late. Of the stages whose delay is
-harmless, the choice is the one with the least delay among those that hardly wait more than the
+allowed, the choice is the one with the least delay among those that hardly wait more than the
 fastest.
 """
 
@@ -15,8 +15,10 @@ from thinwire.base.schedules import Stage
 
 LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 """The values of H. Below 4 the loss hardly improves."""
-HARMLESS, GROWTH = 32, 40
+ALLOWED, GROWTH = 32, 40
 """A delay may be this long, or the steps that the run has taken divided by the second number."""
+COSTLY = 16
+"""A longer delay costs some tasks of the suite a few percent, so the log warns of it."""
 HURRY_FROM = 6.0
 """If even a settled round takes more steps, the dense first rounds end sooner."""
 NEAR = 1.05
@@ -63,7 +65,7 @@ def choose(
         [(4, 0), (8, 3), (8, 8), (32, 0)]
     """
     hurry = int(settled > HURRY_FROM * (0.75 if now.hurry else 1)) if needs > settled else now.hurry
-    stages = [s for s in _harmless(first, needs, position, hurry) if overlaps or not s.late]
+    stages = [s for s in _allowed(first, needs, position, hurry) if overlaps or not s.late]
     fastest = min(slowdown(stage, needs) for stage in stages)
     best = min((s for s in stages if slowdown(s, needs) <= NEAR * fastest), key=delay)
     # Times vary, and each change is a line in the log and an entry in the schedule.
@@ -73,8 +75,8 @@ def choose(
     return best._replace(late=max(s.late for s in stages if s.H == best.H) if best.late else 0)
 
 
-def _harmless(first: int, needs: float, position: int, hurry: int) -> Iterator[Stage]:
-    most = max(HARMLESS, position // GROWTH)
+def _allowed(first: int, needs: float, position: int, hurry: int) -> Iterator[Stage]:
+    most = max(ALLOWED, position // GROWTH)
     # A script saves the model of the last round, which must not lack much of a short run.
     longest = min(most, max(8, position // 8))
     # Coding shares the processor with local steps, so more rounds pay only if they are cheap.

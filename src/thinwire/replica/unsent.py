@@ -103,7 +103,7 @@ class Unsent:
             LOG.log(
                 logging.WARNING if lacked > MATTERS * steps else logging.INFO,
                 "the model was last saved before the closing round, and lacks the last %d of %d "
-                "steps. To keep them, save after finish(), or give H and train for a multiple of it",
+                "steps. To keep them, save after finish(), or train for a multiple of a fixed H",
                 lacked, steps,
             )  # fmt: skip
 

@@ -12,18 +12,20 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median_low
 
-from thinwire.algorithm.pacing import choose, slowdown
+from thinwire.algorithm.pacing import COSTLY, choose, delay, slowdown
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.log import LOG
-from thinwire.base.schedules import Stages, density_turn
+from thinwire.base.schedules import Stage, Stages, density_turn
 from thinwire.compress import Compressor
 from thinwire.replica.summary import expected_bytes
 from thinwire.replica.worker import Worker
 
 NUMBERS = 6
 """The length of its note."""
-SLOW, SLOW_FROM = 1.25, 256
-"""A warning names a line on which a run takes so many times as long, after so many steps."""
+SLOW = 1.25
+"""A warning names a line on which a run takes so many times as long."""
+SETTLED = 256
+"""After so many steps, H may have its full length."""
 
 
 class Pacer:
@@ -44,7 +46,8 @@ class Pacer:
         self._steps: deque[float] = deque(maxlen=32)
         self._seconds_a_byte: deque[float] = deque(maxlen=3)
         self._bytes: dict[tuple[Compressor, int], int] = {}
-        self._warned, self.overlaps = False, True
+        self._warned_of_loss = self._warned_of_time = False
+        self.overlaps = True
 
     @property
     def _stages(self) -> Stages | None:
@@ -107,14 +110,25 @@ class Pacer:
                     stage.late, ", with fewer entries" * (stage.hurry and needs > settled),
                     tuple(stage),
                 )  # fmt: skip
-        slow = slowdown(stage, settled)
-        if slow > SLOW and position >= SLOW_FROM and speaks and not self._warned:
-            self._warned = True
+        if speaks:
+            self._warn(stage, needs, position)
+
+    def _warn(self, stage: Stage, needs: float, position: int) -> None:
+        """Warns once each if the line costs loss, and if it costs time."""
+        if delay(stage) > COSTLY and not self._warned_of_loss:
+            self._warned_of_loss = True
             LOG.warning(
-                "a round takes as long as %.0f local steps, so workers wait for %.0f %% of the "
-                "time. Longer rounds would cost loss this early in a run; they grow as it goes on. "
-                "To wait less at that price, give a larger H yourself",
-                settled, 100 * (1 - 1 / slow),
+                "a round takes as long as %.0f local steps, so the run takes H=%d and late=%d. "
+                "That can cost a few percent of loss, most in short runs. To wait for the line "
+                "instead, give H=8", needs, stage.H, stage.late,
+            )  # fmt: skip
+        slow = slowdown(stage, needs)
+        if slow > SLOW and position >= SETTLED and not self._warned_of_time:
+            self._warned_of_time = True
+            LOG.warning(
+                "workers wait for the line for %.0f %% of the time. Longer rounds would cost too "
+                "much loss this early in a run; they grow as it goes on. To wait less at that "
+                "price, give a larger H", 100 * (1 - 1 / slow),
             )  # fmt: skip
 
     def _bytes_of(self, round: int) -> int:

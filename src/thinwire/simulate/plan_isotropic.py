@@ -1,7 +1,7 @@
-"""What the isotropic outer step adds to a plan: seconds and memory, and no byte.
+"""What evening out updates, as `isoloco` does, adds to a plan: seconds and memory, and no byte.
 
 Its work is matrix products, like a local step's. So its time is estimated from the step's. The
-ratio was measured on a CPU; on a GPU that trains in bfloat16 the estimate is too low.
+ratio was measured on a CPU, where both are in float32; on a GPU both are in bfloat16.
 """
 
 from __future__ import annotations
@@ -9,25 +9,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from thinwire.outer import Isotropic
+from thinwire.algorithm.evening import BATCH
 from thinwire.simulate.plan import DEFAULT, Cost, Job
 
 AS_TOKENS = 2048
-"""The outer step takes about as long as a local step on so many tokens: 1,650 at GPT-2's shapes
-(bench/RESULTS-isotropic.md), and more in wider models, whose tiles have the full size."""
-COPIES = 7
-"""Temporaries of the size of a tile; measured there, too."""
+"""Evening takes about as long as a local step on so many tokens: fewer at GPT-2's shapes
+(bench/results/evening.md), and more in wider models, whose tiles have the full size."""
+COPIES = 6
+"""Temporaries of the size of a batch of matrices."""
 
 
 @dataclass(frozen=True)
 class IsotropicPlan:
-    """The default method with the isotropic outer step.
+    """`isoloco`: the compression of `qsparse_local_sgd`, and evened updates.
 
     Args:
         H: the fewest local steps a round that keep machines as busy as asked.
-        seconds: that the outer step adds to a round.
+        seconds: that evening adds to a round.
         utilisation: the part of a round of H steps in which machines train.
-        peak_bytes: that it adds to a round's memory, beside one copy of the largest tensor.
+        peak_bytes: that it adds to a round's memory on a device.
     """
 
     H: int
@@ -50,5 +50,5 @@ def isotropic(job: Job, found: Sequence[Cost], tokens: int) -> IsotropicPlan | N
     H = job.H_for(cost.pause)
     if found[0].H_needed == 1 or job.most_H < H:
         return None
-    tile = min(job.part, 4 * Isotropic().tile ** 2)
-    return IsotropicPlan(H, seconds, cost.utilisation(H, job.step), 4 * COPIES * tile)
+    peak = 2 * job.part + 4 * COPIES * min(job.part, BATCH["cuda"])
+    return IsotropicPlan(H, seconds, cost.utilisation(H, job.step), peak)

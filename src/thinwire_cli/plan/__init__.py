@@ -48,7 +48,7 @@ def plan(
     ] = None,
     tokens: Annotated[
         str,
-        typer.Option(help="Tokens in one step of a worker, for the cost of isoloco's outer step."),
+        typer.Option(help="Tokens in one step of a worker, for the cost of isoloco's evening."),
     ] = "4096",
     workers: Annotated[
         str | None,
@@ -407,13 +407,12 @@ def show_isotropic(found: IsotropicPlan, job: Job, tokens: int) -> None:
     """Prints what `isoloco` costs, and what it is for."""
     console = Console(highlight=False)
     text = (
-        "For a transformer that trains from scratch with AdamW, take isoloco: it sends the "
-        "default's bytes and reaches a lower loss (recipes/gpt). With steps of "
-        f"{tokens:,} tokens its outer step adds about {units.format_seconds(found.seconds)} to a "
-        f"round, and {size(found.peak_bytes)} beside a copy of the largest tensor. With "
-        f"H = {found.H} the machines are {busy(found.utilisation)} busy. That time is estimated "
-        "from a CPU, and is too low for a GPU that trains in bfloat16, perhaps 30 times: measure a "
-        "round there."
+        "isoloco sends the same bytes and reaches a lower loss, with DDP's learning rate. With "
+        f"steps of {tokens:,} tokens, evening out an update adds about "
+        f"{units.format_seconds(found.seconds)} to a round, and up to {size(found.peak_bytes)} of "
+        f"memory. With H = {found.H} the machines are {busy(found.utilisation)} busy. That time is "
+        'estimated from a CPU. With H="auto", as under thinwire run, the run measures it and '
+        "chooses H and the overlap itself."
     )
     console.print(textwrap.fill(text, 78))
     lines = textwrap.indent(lines_of(f"**tw.isoloco(H={found.H})", job), "    ")
