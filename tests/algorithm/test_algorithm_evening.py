@@ -72,8 +72,10 @@ def test_entries_that_no_step_has_moved_stay() -> None:
 @pytest.mark.parametrize("broken", [torch.nan, torch.inf])
 def test_a_value_that_is_not_finite_does_not_vanish(broken) -> None:
     M = matrix(32, 32)
-    M[3, 4] = broken
-    assert not sent({"w": M})["w"].isfinite().all()
+    M[3, 4], M[16:] = broken, 0
+    found = sent({"w": M})["w"]
+    assert not found.isfinite().all()
+    assert not found[16:].any()
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,8 @@ def ends(cluster: tw.LockStep) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
-    settings = {**tw.PRESETS[name](), "H": 1}
+    # `Evened` is in bfloat16 on a device; `thinwire doctor --gpu` compares it by its distance.
+    settings = {**(tw.isoloco(lr=2.5) if name == "isoloco" else tw.PRESETS[name]()), "H": 1}
     for a, b in zip(
         ends(trained(4, "cuda", settings)), ends(trained(4, "cpu", settings)), strict=True
     ):

@@ -31,6 +31,10 @@ def dictate_times(me: Me) -> None:
     Pacer.round_ended, Pacer.__init__.__defaults__ = round_ended, (lambda: next(ticks),)
 
 
+def schedule_of(rounds: tw.LocalSGD) -> Any:
+    return tuple(map(tuple, rounds.H.chosen)) if hasattr(rounds.H, "chosen") else rounds.H
+
+
 def script(
     me: Me, stop: int = 160, load: str = "", thaw_at: int = 0, reads: bool = False, **given: Any
 ) -> dict[str, Any]:
@@ -61,22 +65,22 @@ def script(
     return {
         "end": values(model.parameters()),
         "loss": float(loss.detach()),
-        "H": tuple(map(tuple, rounds.H.chosen)) if hasattr(rounds.H, "chosen") else rounds.H,
+        "H": schedule_of(rounds),
         "outer": type(rounds.outer).__name__,
         "position": rounds.position,
     }
 
 
-def keeps_snapshots(me: Me, stop: int, H: Any = "auto", disk: str = "disk") -> dict[str, Any]:
+def keeps_snapshots(me: Me, stop: int, disk: str = "disk", **given: Any) -> dict[str, Any]:
     dictate_times(me)
-    loop = Loop(me, wide(), **tw.isoloco(H))
+    loop = Loop(me, wide(), **{**tw.isoloco("auto"), **given})
     with tw.Snapshots(me.folder / disk, every=2) as snapshots:
         snapshots.resume(loop.model, loop.optimizer, draws=loop.draws)
         while snapshots.step < stop:
             loop.step()
             snapshots.after_step()
     loop.optimizer.finish()
-    return {"end": loop.held(), "H": tuple(map(tuple, loop.optimizer.H.chosen))}
+    return {"end": loop.held(), "H": schedule_of(loop.optimizer)}
 
 
 def joins_an_older_run(me: Me) -> dict[str, Any]:

@@ -84,6 +84,14 @@ def test_snapshots_keep_the_schedule(tmp_path) -> None:
     assert first["H"][1][:3] == (3, 8, 8)
 
 
+def test_snapshots_of_the_earlier_isoloco_resume_as_they_were(tmp_path) -> None:
+    former = tw.isoloco(8, lr=2.5)
+    with run_of("process group", tmp_path) as run:
+        run.values(jobs.keeps_snapshots, stop=20, **former)
+        resumed = run.values(jobs.keeps_snapshots, stop=40, H=8)
+        assert resumed == run.values(jobs.keeps_snapshots, stop=40, disk="other", **former)
+
+
 @pytest.mark.parametrize("way", ["elastic", "bucket"])
 def test_a_worker_takes_the_earlier_default_of_the_run_that_it_joins(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

@@ -4,4 +4,4 @@ import sys
 from pathlib import Path
 
 RECIPES = Path(__file__).parents[2] / "recipes"
-sys.path += [str(RECIPES / recipe) for recipe in ("gpt", "imagenet", "mnist")]
+sys.path += [str(RECIPES / recipe) for recipe in ("cifar10", "gpt", "imagenet", "mnist")]

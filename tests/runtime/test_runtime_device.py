@@ -564,3 +564,18 @@ def test_conversations_beside_local_steps_follow_the_streams_of_who_began_them(
         with suppress(StopIteration):
             next(thread.beside(begins()))
     assert seen == ["one", "other"]
+
+
+@pytest.mark.slow
+def test_a_device_evens_out_its_update_nearly_as_the_host_does(monkeypatch) -> None:
+    monkeypatch.setitem(globals(), "SHAPES", ((48, 32), (48, 32), (3,)))
+    starts = ends(workers(2, False, {})[0])
+    with impostor():
+        far, params = workers(2, True, {"outer": tw.Evened()})
+        train(far, params, 2)
+        there = ends(far)
+    near, params = workers(2, False, {"outer": tw.Evened()})
+    train(near, params, 2)
+    here = ends(near)
+    assert torch.equal(*there)
+    assert 0 < (there[0] - here[0]).norm() < 0.05 * (here[0] - starts[0]).norm()

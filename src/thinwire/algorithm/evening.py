@@ -154,7 +154,8 @@ def _even(moved: Tensor, start: Tensor, gain: float, decay: float) -> Tensor:
     size = _norms(learned)
     X = orthogonalized(learned / size).masked_fill_(still, 0)
     X.mul_(size.mul_(gain).div_(_norms(X)))
-    return X.add_(start, alpha=decay).masked_fill_(still, 0) if decay else X
+    # Again, since a NaN in another rank's rows must not reach rows that were reset to the anchor.
+    return (X.add_(start, alpha=decay) if decay else X).masked_fill_(still, 0)
 
 
 def _norms(X: Tensor) -> Tensor:

@@ -19,6 +19,8 @@ from thinwire_cli.local_group import Emit
 SCRIPT = Path(__file__).with_name("ddp_script.py")
 LAYOUTS = {"two ranks": (2, 2), "two machines of two ranks": (4, 2)}
 """The number of ranks, and of those on each machine."""
+STAGES = "((0, 8, 0, 0), (2, 8, 8, 1), (4, 4, 0, 1))"
+"""What H="auto" may choose; its own choice depends on the clock, and would differ between runs."""
 
 
 def script(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
@@ -58,7 +60,8 @@ def _run(folder: Path, N: int, each: int, device: str) -> list[dict[str, Any]]:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    command = [sys.executable, "-m", "thinwire_cli", "run", sys.executable, SCRIPT, folder, device]
+    prefix = [sys.executable, "-m", "thinwire_cli", "run", "--H", STAGES]
+    command = [*prefix, sys.executable, SCRIPT, folder, device]
     logs = [folder / f"log-{rank}" for rank in range(N)]
     with ExitStack() as running:
         ranks = []
