@@ -4,7 +4,7 @@
 
 Four hosts run one script that is written for DDP: the suite's GPT with AdamW. It sleeps so that
 each step takes `STEP` seconds, since the hosts share this machine's cores. The line is slowed to
-match: the ratio of round to step is that of 124 M parameters on GPUs at some 120 Mbit/s.
+match: the ratio of round to step is about that of 124 M parameters on GPUs at 120 Mbit/s.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from statistics import median
 
 sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab")]
 import stored
 
 NAME, COMMAND = "in_time", "python bench/suite/in_time.py"
-HOSTS, STEP, RATE, TRIP = 4, 0.03, 1.1e6, 0.05
+HOSTS, STEP, RATE, TRIP = 4, 0.03, 2.5e6, 0.05
 TASKS = {800: "gpt-adamw", 3200: "gpt-adamw-long"}
-LOOKS = (0.85, 0.9, 0.95, 1.0)
+LOOKS = (0.7, 0.75, 0.8, 0.85, 0.9, 0.95, 1.0)
 """The shares of the run after which the model is kept, to be scored at the end."""
 
 
@@ -44,7 +45,9 @@ def train(steps: int, file: Path) -> None:
     task.batch(draws)  # Reads the text.
     draws.manual_seed(0)
     dist.barrier()
-    began, kept = time.monotonic(), []
+    # One step early: right after a round has begun, reading the model would wait for it.
+    looked_at = [round(share * steps) - (share < 1) for share in LOOKS]
+    began, kept, reports = time.monotonic(), [], []
     for step in range(1, steps + 1):
         until = time.monotonic() + STEP
         x, y = (each.chunk(HOSTS)[rank] for each in task.batch(draws))
@@ -54,14 +57,18 @@ def train(steps: int, file: Path) -> None:
         time.sleep(max(0.0, until - time.monotonic()))
         optimizer.step()
         schedule.step()
-        if rank == 0 and step in [round(share * steps) for share in LOOKS]:
+        for rounds in getattr(model, "rounds", ()) if step == steps // 2 else ():
+            rounds.on_round = reports.append
+        if rank == 0 and step in looked_at:
             kept.append((copy.deepcopy(raw.state_dict()), time.monotonic() - began))
     looks, scored = [], task.model(0)
     for state, seconds in kept:
         scored.load_state_dict(state)
         looks.append([round(seconds, 1), round(task.score(scored)["loss"], 4)])
+    each = torch.tensor(median(report.took for report in reports) / STEP if reports else 0.0)
+    dist.all_reduce(each)
     if rank == 0:
-        file.write_text(json.dumps(looks))
+        file.write_text(json.dumps({"looks": looks, "round": round(float(each) / HOSTS, 1)}))
     dist.barrier()
     dist.destroy_process_group()
 
@@ -81,7 +88,7 @@ def measure(steps: int, method: str) -> stored.Row:
         except jobs.JobFailed:
             sys.stderr.write(log.read_text())
             raise
-        found, told = {"looks": json.loads(file.read_text())}, log.read_text()
+        found, told = json.loads(file.read_text()), log.read_text()
     sys.stderr.write(told)
     return found | {"H": "".join(re.findall(r"give this as H: (.*)", told))}
 
@@ -94,11 +101,18 @@ def page(rows: list[stored.Row]) -> list[str]:
             (seconds, loss), (took, ended) = ddp["looks"][-1], own["looks"][-1]
             first = next((at for at, value in own["looks"] if value <= loss), None)
             lines.append([
-                f"{own['steps']}", f"{seconds:.0f} s, loss {loss:.3f}",
+                f"{own['steps']}", f"{own['round']:g}", f"{seconds:.0f} s, loss {loss:.3f}",
                 f"{took / seconds:.2f}x, loss {100 * (ended / loss - 1):+.1f} %",
                 "not reached" if first is None else f"{first / seconds:.2f}x", f"`{own['H']}`",
             ])  # fmt: skip
-    head = ["steps", "DDP", "thinwire's whole run", "time to DDP's final loss", "H that it chose"]
+    head = [
+        "steps",
+        "a round, in steps",
+        "DDP",
+        "thinwire's whole run",
+        "time to DDP's final loss",
+        "H that it chose",
+    ]
     return [
         "# DDP's loss in DDP's time",
         stored.source(rows),
@@ -106,7 +120,8 @@ def page(rows: list[stored.Row]) -> list[str]:
         "DDP has a line that costs nothing. `thinwire run`, with no option, has "
         f"{RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:.0f} ms.",
         f"**Steps and line are paced.** A step sleeps until it has taken {1e3 * STEP:.0f} ms, and "
-        "on this line a settled round takes about as long as 8 steps. The model is scored after "
+        "the line is so slow that a round takes about 8 steps, as with GPUs on a real one; the "
+        "table has the mean over the ranks in the second half. The model is scored after "
         f"{', '.join(f'{100 * share:.0f}' for share in LOOKS)} % of the steps.",
         stored.table(head, lines),
     ]

@@ -86,7 +86,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         "## `qsparse_local_sgd(H=8)`",
         by_workers(rows, "qsparse_local_sgd"),
         "## Longer and later rounds",
-        '`isoloco` with 4 workers. The delay is H + 3 late; `H="auto"` keeps it within 32 in runs '
+        '`isoloco` with 4 workers. The delay is H + 3 late; `H="auto"` keeps H within 8 in runs '
         "of this length.",
         by_stage(rows),
     ]

@@ -23,7 +23,7 @@ def test_no_line_makes_it_choose_too_long_a_delay(position) -> None:
         now = choose(START, 3, before, before, position)
         stage = choose(now, 9, needs, needs, position)
         assert delay(stage) <= max(32, position / 40)
-        assert stage.late <= stage.H <= max(8, position / 8)
+        assert stage.late <= stage.H <= max(8, position / 100)
 
 
 def test_a_round_of_up_to_eight_steps_is_hidden() -> None:

@@ -17,6 +17,9 @@ LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 """The values of H. Below 4 the loss hardly improves."""
 ALLOWED, GROWTH = 32, 40
 """A delay may be this long, or the steps that the run has taken divided by the second number."""
+ROUNDS = 100
+"""H may be 8, or the steps taken divided by this. A sparse update leaves most entries in the
+residual for some 20 rounds, and these must be a small part of the run."""
 COSTLY = 16
 """A longer delay costs some tasks of the suite a few percent, so the log warns of it."""
 HURRY_FROM = 6.0
@@ -62,7 +65,7 @@ def choose(
     Example:
         >>> start = Stage(0, H=8, late=0)
         >>> [choose(start, 100, n, n, 800)[1:3] for n in (0.1, 2.0, 7.0, 50.0)]
-        [(4, 0), (8, 3), (8, 8), (32, 0)]
+        [(4, 0), (8, 3), (8, 8), (8, 8)]
     """
     hurry = int(settled > HURRY_FROM * (0.75 if now.hurry else 1)) if needs > settled else now.hurry
     stages = [s for s in _allowed(first, needs, position, hurry) if overlaps or not s.late]
@@ -77,8 +80,7 @@ def choose(
 
 def _allowed(first: int, needs: float, position: int, hurry: int) -> Iterator[Stage]:
     most = max(ALLOWED, position // GROWTH)
-    # A script saves the model of the last round, which must not lack much of a short run.
-    longest = min(most, max(8, position // 8))
+    longest = max(8, position // ROUNDS)
     # Coding shares the processor with local steps, so more rounds pay only if they are cheap.
     shortest = min(8, 4 * needs)
     for H in (H for H in LADDER if shortest <= H <= longest):

@@ -24,8 +24,8 @@ NUMBERS = 6
 """The length of its note."""
 SLOW = 1.25
 """A warning names a line on which a run takes so many times as long."""
-SETTLED = 256
-"""After so many steps, H may have its full length."""
+SETTLED = 448
+"""After so many steps, the dense first rounds no longer count as a slow line."""
 
 
 class Pacer:
