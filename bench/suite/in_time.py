@@ -24,7 +24,7 @@ sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab")]
 import stored
 
 NAME, COMMAND = "in_time", "python bench/suite/in_time.py"
-HOSTS, STEP, RATE, TRIP = 4, 0.03, 2.5e6, 0.05
+HOSTS, STEP, RATE, TRIP = 4, 0.03, 1.5e6, 0.05
 TASKS = {800: "gpt-adamw", 3200: "gpt-adamw-long"}
 LOOKS = (0.7, 0.75, 0.8, 0.85, 0.9, 0.95, 1.0)
 """The shares of the run after which the model is kept, to be scored at the end."""
@@ -101,7 +101,8 @@ def page(rows: list[stored.Row]) -> list[str]:
             (seconds, loss), (took, ended) = ddp["looks"][-1], own["looks"][-1]
             first = next((at for at, value in own["looks"] if value <= loss), None)
             lines.append([
-                f"{own['steps']}", f"{own['round']:g}", f"{seconds:.0f} s, loss {loss:.3f}",
+                f"{own['steps']}", f"{own['round']:g}",
+                f"{seconds:.0f} s, loss {loss:.3f}",
                 f"{took / seconds:.2f}x, loss {100 * (ended / loss - 1):+.1f} %",
                 "not reached" if first is None else f"{first / seconds:.2f}x", f"`{own['H']}`",
             ])  # fmt: skip
