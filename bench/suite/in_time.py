@@ -1,6 +1,6 @@
 """Time to DDP's final loss under `thinwire run`, on a line that needs 8 steps' time for a round.
 
-    sudo python bench/suite/in_time.py      # seven minutes; run nothing beside it
+    sudo python bench/suite/in_time.py      # ten minutes; run nothing beside it
 
 Four hosts run one script that is written for DDP: the suite's GPT with AdamW. It sleeps so that
 each step takes `STEP` seconds, since the hosts share this machine's cores. The line is slowed to
@@ -24,7 +24,9 @@ sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab")]
 import stored
 
 NAME, COMMAND = "in_time", "python bench/suite/in_time.py"
-HOSTS, STEP, RATE, TRIP = 4, 0.03, 1.5e6, 0.05
+HOSTS, STEP, TRIP = 4, 0.03, 0.05
+MBITS = (1.8, 1.5)
+"""The rates of the line, in Mbit/s."""
 TASKS = {800: "gpt-adamw", 3200: "gpt-adamw-long"}
 LOOKS = (0.7, 0.75, 0.8, 0.85, 0.9, 0.95, 1.0)
 """The shares of the run after which the model is kept, to be scored at the end."""
@@ -73,13 +75,13 @@ def train(steps: int, file: Path) -> None:
     dist.destroy_process_group()
 
 
-def measure(steps: int, method: str) -> stored.Row:
-    """Runs the script with DDP on a line that costs nothing, or with thinwire on the slow one."""
+def measure(steps: int, mbit: float) -> stored.Row:
+    """Runs the script with thinwire on a slow line; for 0, with DDP on one that costs nothing."""
     import jobs
     from lab import Lab
 
-    lab = Lab(HOSTS, None) if method == "ddp" else Lab(HOSTS, RATE, trip=TRIP)
-    prefix = [] if method == "ddp" else ["-m", "thinwire_cli", "run", sys.executable]
+    lab = Lab(HOSTS, 1e6 * mbit, trip=TRIP) if mbit else Lab(HOSTS, None)
+    prefix = ["-m", "thinwire_cli", "run", sys.executable] if mbit else []
     with tempfile.TemporaryDirectory() as folder, lab:
         file, log = Path(folder, "looks"), Path(folder, "log")
         try:
@@ -96,18 +98,19 @@ def measure(steps: int, method: str) -> stored.Row:
 def page(rows: list[stored.Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     lines = []
-    for own in sorted(stored.find(rows, method="default"), key=lambda row: row["steps"]):
-        for ddp in stored.find(rows, method="ddp", steps=own["steps"]):
+    for own in sorted((r for r in rows if r["mbit"]), key=lambda r: (-r["steps"], -r["mbit"])):
+        for ddp in stored.find(rows, mbit=0, steps=own["steps"]):
             (seconds, loss), (took, ended) = ddp["looks"][-1], own["looks"][-1]
             first = next((at for at, value in own["looks"] if value <= loss), None)
             lines.append([
-                f"{own['steps']}", f"{own['round']:g}",
+                f"{own['steps']}", f"{own['mbit']:g}", f"{own['round']:g}",
                 f"{seconds:.0f} s, loss {loss:.3f}",
                 f"{took / seconds:.2f}x, loss {100 * (ended / loss - 1):+.1f} %",
                 "not reached" if first is None else f"{first / seconds:.2f}x", f"`{own['H']}`",
             ])  # fmt: skip
     head = [
         "steps",
+        "Mbit/s",
         "a round, in steps",
         "DDP",
         "thinwire's whole run",
@@ -119,12 +122,14 @@ def page(rows: list[stored.Row]) -> list[str]:
         stored.source(rows),
         f"{HOSTS} hosts run one script for DDP: [the suite's](suite.md) GPT with AdamW, one seed. "
         "DDP has a line that costs nothing. `thinwire run`, with no option, has "
-        f"{RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:.0f} ms.",
+        f"a slow one with a round trip of {1e3 * TRIP:.0f} ms.",
         f"**Steps and line are paced.** A step sleeps until it has taken {1e3 * STEP:.0f} ms, and "
         "the line is so slow that a round takes about 8 steps, as with GPUs on a real one; the "
-        "table has the mean over the ranks in the second half. The model is scored after "
+        "table has its median in the second half. The model is scored after "
         f"{', '.join(f'{100 * share:.0f}' for share in LOOKS)} % of the steps.",
         stored.table(head, lines),
+        "Workers also wait for rounds that take longer than the median. The dense first rounds "
+        "cost the same time in any run, so they weigh more in a short one.",
     ]
 
 
@@ -133,13 +138,13 @@ def main() -> None:
 
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--steps", nargs="+", type=int, choices=TASKS, default=list(TASKS))
-    p.add_argument("--methods", nargs="*", choices=("ddp", "default"), default=["ddp", "default"])
+    p.add_argument("--mbit", nargs="*", type=float, default=[0, *MBITS], help="0 runs DDP")
     asked = p.parse_args()
     stored.origin()
     jobs.compile_kernels()
     for steps in asked.steps:
-        for method in asked.methods:
-            stored.store(NAME, COMMAND, {"steps": steps, "method": method}, measure(steps, method))
+        for mbit in asked.mbit:
+            stored.store(NAME, COMMAND, {"steps": steps, "mbit": mbit}, measure(steps, mbit))
     stored.write_page(NAME, page(stored.rows_of(NAME)))
 
 
