@@ -48,6 +48,15 @@ def test_times_that_vary_by_a_tenth_change_nothing() -> None:
             assert choose(now, 100, other, other, 808) is now
 
 
+def test_a_line_that_keeps_changing_makes_a_short_schedule() -> None:
+    stages = [START]
+    for round in range(3, 5000):
+        needs = (0.5, 2.0, 4.0)[round // 3 % 3]
+        if (stage := choose(stages[-1], round, needs, needs, 8 * round)) is not stages[-1]:
+            stages.append(stage)
+    assert 3 < len(stages) < 80
+
+
 def test_only_a_slow_line_ends_the_dense_rounds_sooner() -> None:
     assert [choose(START, 3, 5 * n, n, 24).hurry for n in (1, 8)] == [0, 1]
 

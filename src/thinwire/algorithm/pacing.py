@@ -26,6 +26,8 @@ HURRY_FROM = 6.0
 """If even a settled round takes more steps, the dense first rounds end sooner."""
 NEAR = 1.05
 """Stages within this factor of the fastest count as equally fast."""
+PATIENCE = (8, 500)
+"""A stage that is fast enough stays for a quarter of the rounds so far, within these limits."""
 MARGIN = 1.1
 """Rounds vary, so a late one gets this much more time than it usually takes."""
 
@@ -72,7 +74,9 @@ def choose(
     fastest = min(slowdown(stage, needs) for stage in stages)
     best = min((s for s in stages if slowdown(s, needs) <= NEAR * fastest), key=delay)
     # Times vary, and each change is a line in the log and an entry in the schedule.
-    good = slowdown(now, needs) <= NEAR**2 * fastest and delay(now) <= 1.5 * delay(best)
+    recent = first - now.first < min(max(PATIENCE[0], first // 4), PATIENCE[1])
+    short = recent or delay(now) <= 1.5 * delay(best)
+    good = short and slowdown(now, needs) <= NEAR**2 * fastest
     if good and (overlaps or not now.late):
         return now if hurry == now.hurry else now._replace(first=first, hurry=hurry)
     return best._replace(late=max(s.late for s in stages if s.H == best.H) if best.late else 0)
