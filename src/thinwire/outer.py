@@ -131,8 +131,8 @@ class Evened(Outer):
 
     The gain is 2 N^(1/4) with an optimizer that normalizes its steps, such as AdamW or Muon, and
     N^(1/4) for vectors, embeddings and narrow matrices, which are not evened out. With SGD the two
-    are 1.5 N^(1/4) and 1. A single worker sends its update as it is. Tensors count as in
-    `Isotropic`. A rank that holds only a shard of a matrix, as with FSDP2, evens out that shard.
+    are 1.5 N^(1/4) and 1. A single worker sends its update as it is. `Isotropic` says which
+    matrices are narrow. A rank that holds only a shard, as with FSDP2, evens out that shard.
 
     Memory: 2 bytes a parameter during a round.
 

@@ -1,9 +1,8 @@
 """What `H="auto"` chooses, given how long a round and a local step take.
 
 Long rounds and late rounds both cost loss, and a step of lateness about three times as much as a
-step of H (bench/results/suite.md). So a stage's delay is H + 3 late. Of the stages whose delay is
-allowed, the choice is the one with the least delay among those that hardly wait more than the
-fastest.
+step of H (bench/results/suite.md). So a stage's delay is H + 3 late. `choose` finds the fastest
+stage whose delay is allowed. If others are nearly as fast, it takes the one with the least delay.
 """
 
 from __future__ import annotations
@@ -16,9 +15,9 @@ from thinwire.base.schedules import Stage
 LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 """The values of H. Below 4 the loss hardly improves."""
 ALLOWED, GROWTH = 32, 40
-"""A delay may be this long, or the steps that the run has taken divided by the second number."""
+"""The longest delay is max(ALLOWED, steps taken / GROWTH)."""
 ROUNDS = 100
-"""H may be 8, or the steps taken divided by this. A sparse update leaves most entries in the
+"""The longest H is max(8, steps taken / ROUNDS). A sparse update leaves most entries in the
 residual for some 20 rounds, and these must be a small part of the run."""
 COSTLY = 16
 """A longer delay costs some tasks of the suite a few percent, so the log warns of it."""

@@ -94,10 +94,10 @@ class Timed(Value):
 
 
 class Stage(NamedTuple):
-    """How rounds run from one of them on.
+    """H and overlap, from a given round until the next stage.
 
     Args:
-        first: that round.
+        first: the round with which it begins.
         H: local steps per round.
         late: local steps that a worker takes while a round is exchanged.
         hurry: 1 if the dense first rounds end sooner: round r is as sparse as round r (r + 2).
@@ -135,7 +135,8 @@ class Stages:
 
     def since(self, round: int) -> list[list[int]]:
         """Returns as plain data the stage of a round, and all later ones."""
-        return [list(stage) for stage in self.chosen if stage.first >= self.at(round).first]
+        first = self.at(round).first
+        return [list(stage) for stage in self.chosen if stage.first >= first]
 
     def then(self, later: Sequence[Sequence[int]]) -> Stages:
         """Returns this schedule with other stages from the first of these on."""

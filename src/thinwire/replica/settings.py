@@ -90,6 +90,11 @@ class Settings:
         return self.H if isinstance(self.H, Stages) else None
 
     @property
+    def auto_stages(self) -> Stages | None:
+        """The schedule so far, if H is "auto"."""
+        return self.stages if self.stages and self.stages.auto else None
+
+    @property
     def overlaps(self) -> bool:
         """Whether a round may be exchanged beside local steps."""
         return bool(self.late or self.stages)
@@ -118,8 +123,8 @@ class Settings:
         former = former_default(saved.get("outer")) if isinstance(self.outer, Evened) else None
         if former is None:
             return self
-        auto = self.stages is not None and self.stages.auto
-        return replace(self, outer=former, H=8 if auto and saved.get("H") == 8 else self.H)
+        H = 8 if self.auto_stages and saved.get("H") == 8 else self.H
+        return replace(self, outer=former, H=H)
 
     @property
     def in_step(self) -> bool:

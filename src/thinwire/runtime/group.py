@@ -244,7 +244,7 @@ def _check_stages(settings: Settings, members: Membership) -> None:
             f"H={settings.H!r} needs a process group, whose workers all take part in every round. "
             "Give a number for H, or H=tw.Timed(seconds=...), and late='auto' to overlap rounds"
         )
-    if settings.stages is not None and settings.stages.auto and members.is_simulated:
+    if settings.auto_stages is not None and members.is_simulated:
         raise ConfigError(
             "H='auto' measures a line, and a simulation has none: give a number for H, or the "
             "schedule that a real run has logged"

@@ -21,7 +21,7 @@ from thinwire.replica.summary import expected_bytes
 from thinwire.replica.worker import Worker
 
 NUMBERS = 6
-"""The length of its note."""
+"""How many numbers `Pacer.note` returns."""
 SLOW = 1.25
 """A warning names a line on which a run takes so many times as long."""
 SETTLED = 448
@@ -51,8 +51,7 @@ class Pacer:
 
     @property
     def _stages(self) -> Stages | None:
-        stages = self._worker.settings.stages
-        return stages if stages and stages.auto and self._worker.members.has_peers else None
+        return self._worker.settings.auto_stages if self._worker.members.has_peers else None
 
     def step_begins(self) -> None:
         """Notes that the program has control again, and no longer waits for a round."""

@@ -99,8 +99,8 @@ def compare_loaded(
 
 def _method_of(worker: Worker, round: int, steps: int) -> Info:
     """Returns what a loaded state may have changed in the settings; another rank's may lack it."""
-    stages, agreed = worker.settings.stages, worker.agreed_settings
-    if stages is not None and stages.auto:
+    stages, agreed = worker.settings.auto_stages, worker.agreed_settings
+    if stages is not None:
         return {"method": {"stages": stages.since(max(0, round - 1)), "steps": steps}}
     if worker.has_former_method:
         return {"method": {"H": agreed["H"], "outer": agreed["outer"]}}

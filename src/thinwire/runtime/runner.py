@@ -190,7 +190,7 @@ class RoundRunner:
     def _take_method(self, method: Info) -> None:
         """Continues with the settings and the schedule that the ranks have loaded."""
         self.worker.resume_as(method)
-        if "stages" in method and (stages := self.worker.settings.stages) and stages.auto:
+        if "stages" in method and (stages := self.worker.settings.auto_stages):
             self.worker.follow(stages.then(method["stages"]))
             self.count_from(self.begun, method["steps"])
 

@@ -141,7 +141,7 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     # If the others go on without a worker, its local steps since the last round are out of date.
     steps: int = saved["local"] if fixed else 0
     worker.store(state, saved["lr"], fixed and saved.get("ahead", steps > 0))
-    if "stages" in saved and (stages := worker.settings.stages) and stages.auto:
+    if "stages" in saved and (stages := worker.settings.auto_stages):
         worker.follow(stages.then(saved["stages"]))
     if "stats" in saved:
         worker.stats.load_state_dict(saved["stats"])
