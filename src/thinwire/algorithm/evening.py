@@ -92,7 +92,10 @@ def evened(
     """
     # Two bits of each entry are sent, so bfloat16 is precise enough.
     update = torch.empty(len(delta), dtype=torch.bfloat16, device=delta.anchor.device)
-    plain, starts, hidden = replace(delta, weight=1.0), spans.offsets, []
+    plain: Difference | Tensor = replace(delta, weight=1.0)
+    if len(delta) <= BATCH["cpu"]:
+        plain = plain[:]  # In a small model one subtraction is much faster than one a tensor.
+    starts, hidden = spans.offsets, []
     for t, size in enumerate(spans.sizes):
         if outer.is_hidden(spans, t):
             hidden.append(t)
@@ -107,7 +110,7 @@ def evened(
 
     for (shape, decay), same in groupby(sorted(hidden, key=kind), kind):
         for batch in _batches(list(same), shape, update.device):
-            ends = (_ends(plain, spans, t, wholes[t]) for t in batch)
+            ends = (_ends(delta.anchor, plain, spans, t, wholes[t]) for t in batch)
             start, moved = (
                 torch.stack([each.reshape(shape[0], -1) for each in side])
                 for side in zip(*ends, strict=True)
@@ -126,13 +129,13 @@ def _batches(same: list[int], shape: tuple[int, ...], device: torch.device) -> I
 
 
 def _ends(
-    delta: Difference, spans: Spans, t: int, whole: WholeTensor | None
+    anchor: Tensor, delta: Difference | Tensor, spans: Spans, t: int, whole: WholeTensor | None
 ) -> tuple[Tensor, Tensor]:
     """Returns a tensor's values before the local steps, and those minus its values now."""
     if whole is None:
         at = slice(spans.offsets[t], spans.offsets[t + 1])
-        return delta.anchor[at], delta[at]
-    start, end = (x.detach().to(delta.anchor.device).float() for x in (whole.start, whole.end))
+        return anchor[at], delta[at]
+    start, end = (x.detach().to(anchor.device).float() for x in (whole.start, whole.end))
     return start, start - end
 
 

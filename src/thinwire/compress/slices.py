@@ -31,7 +31,7 @@ from thinwire.kernels import BLOCK, packed_bytes
 from thinwire.kernels.conventions import CHUNK
 
 LONG = 1 << 16
-"""Entries from which on a slice may have a mask; for fewer, an index takes less time."""
+"""A slice may have a mask from so many entries on, for each 8 tensors; else an index is faster."""
 SPARSE = 8
 """A slice that keeps at most one entry in so many has an index."""
 LEAST_BYTES = 1 << 21
@@ -65,7 +65,9 @@ class Slice:
     def is_dense(self) -> bool:
         """Whether it keeps so many entries that it has a mask, or keeps all and needs none."""
         at = self.layout
-        return is_sliceable(self.run.compressor) and at.d >= LONG and SPARSE * at.kept > at.d
+        # A mask is coded tensor by tensor, and an index in one call.
+        long = at.d >= LONG * max(1, (len(at.domains) - 1) // 8)
+        return is_sliceable(self.run.compressor) and long and SPARSE * at.kept > at.d
 
     @cached_property
     def kept_starts(self) -> Tensor:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.base import flat, host
 from thinwire.base.flat import Spans
@@ -406,6 +406,8 @@ def held_as(p: Tensor, held: Tensor) -> Tensor:
 
 def is_sharded(p: Tensor) -> bool:
     """Returns whether a tensor is spread over a mesh of ranks, as a DTensor."""
+    if type(p) in (nn.Parameter, Tensor):  # Asked several times a step for every parameter.
+        return False
     module = module_of_dtensor()
     return module is not None and isinstance(p, module.DTensor)
 
