@@ -24,8 +24,11 @@ Row = dict[str, Any]
 
 def rows_of(name: str, folder: Path = FOLDER) -> list[Row]:
     """Returns the stored rows of a measurement; none if it has not run."""
-    file = folder / f"{name}.json"
-    return json.loads(file.read_text(encoding="utf-8") or "[]") if file.exists() else []
+    if not (path := folder / f"{name}.json").exists():
+        return []
+    with path.open(encoding="utf-8") as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        return json.loads(file.read() or "[]")
 
 
 def find(rows: Sequence[Row], **wanted: Any) -> list[Row]:
@@ -62,8 +65,8 @@ def store(
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / f"{name}.json").open("a+", encoding="utf-8") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        rows = rows_of(name, folder)
-        rows = [row for row in rows if not find([row], **key)]
+        file.seek(0)
+        rows = [row for row in json.loads(file.read() or "[]") if not find([row], **key)]
         rows.append({**key, **found, "command": command, **origin()})
         file.truncate(0)
         file.write("[\n" + ",\n".join(sorted(map(json.dumps, rows))) + "\n]\n")

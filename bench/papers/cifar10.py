@@ -1,0 +1,124 @@
+"""The papers' methods on CIFAR-10: the recipe's script for DDP, under `thinwire run --preset`.
+
+    python bench/papers/cifar10.py --data DIR       # about two hours of one core
+
+Each method first gets its learning rate from short runs, which are scored on training images that
+they have not seen. Runs that are stored already are left out, so several processes can share the
+methods. recipes/cifar10/train.py says where to get the images.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from dataclasses import astuple
+from pathlib import Path
+
+import torch
+
+sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "scoreboard")]
+sys.path.append(str(Path(__file__).parents[2] / "recipes" / "cifar10"))
+import cifar_data
+import cifar_model
+import stored
+from papers_page import BATCH, EPOCHS, METHODS, NAME, SHORT, WORKERS
+from tuning import climb
+
+from thinwire.base.busiest import ddp_link
+
+COMMAND = "python bench/papers/cifar10.py --data DIR"
+RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
+
+
+def watch(folder: Path) -> None:
+    """Runs the recipe on decoded images, and notes the bytes so far whenever it scores."""
+    import train
+
+    def score(model: torch.nn.Module, images: cifar_data.Images) -> tuple[float, float]:
+        loss, right = cifar_model.score(model, images)
+        wrapper = torch.nn.parallel.DistributedDataParallel
+        (held,) = (each for each in gc.get_objects() if issubclass(type(each), wrapper))
+        counts = [(r.stats.link, r.stats.uplink) for r in getattr(held, "rounds", ())] or [()]
+        with (folder / "curve").open("a") as file:
+            print(json.dumps([round(right, 2), *counts[0]]), file=file)
+        return loss, right
+
+    train.load = lambda part: cifar_data.Images(*torch.load(part, mmap=True))
+    train.score = score
+    train.main()
+
+
+def decode(data: Path, folder: Path) -> None:
+    """Writes the images as tensors, since each rank of each run would else read every file."""
+    train, test = cifar_data.load(data / "train"), cifar_data.load(data / "test")
+    order = torch.randperm(len(train), generator=torch.Generator().manual_seed(0))
+    held, rest = (
+        cifar_data.Images(train.pixels[at], train.labels[at], train.classes)
+        for at in order.tensor_split([len(train) // 10])
+    )
+    for epochs, parts in ((EPOCHS, (train, test)), (SHORT, (rest, held))):
+        (folder / f"{epochs}").mkdir()
+        for name, images in zip(("train", "test"), parts, strict=True):
+            torch.save(astuple(images), folder / f"{epochs}" / name)
+
+
+def measure(method: str, epochs: int, lr: float, seed: int, images: Path) -> stored.Row:
+    """Returns the accuracy of a run's saved model, and after each epoch accuracy and bytes."""
+    options = METHODS[method]
+    prefix = [] if options is None else [sys.executable, "-m", "thinwire_cli", "run"]
+    train, test = (cifar_data.Images(*torch.load(images / name)) for name in ("train", "test"))
+    model = cifar_model.ResNet(classes=len(test.classes))
+    with tempfile.TemporaryDirectory() as folder:
+        command = [
+            *prefix, *(options or "").split(), sys.executable, "-m", "torch.distributed.run",
+            "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", WORKERS, __file__,
+            "--data", images, "--epochs", epochs, "--batch", BATCH, "--lr", lr, "--seed", seed,
+            "--out", Path(folder, "model"),
+        ]  # fmt: skip
+        given = {**os.environ, "WATCHED": folder, "OMP_NUM_THREADS": "1"}
+        subprocess.run([*map(str, command)], env=given, check=True)
+        model.load_state_dict(torch.load(Path(folder, "model")))
+        curve = [json.loads(line) for line in Path(folder, "curve").read_text().splitlines()]
+    if options is None:
+        d, steps = sum(p.numel() for p in model.parameters()), len(train) // BATCH
+        for epoch, point in enumerate(curve, 1):
+            point.extend((ddp_link(d, WORKERS, epoch * steps), 4 * d * epoch * steps))
+    found = {"accuracy": round(cifar_model.score(model, test)[1], 2)}
+    return found if epochs == SHORT else {**found, "curve": curve}
+
+
+def main() -> None:
+    p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    p.add_argument("--data", type=Path, required=True, help="the folder with train/ and test/")
+    p.add_argument("--methods", nargs="*", choices=METHODS, default=list(METHODS), metavar="NAME")
+    p.add_argument("--seeds", nargs="*", type=int, default=[0])
+    asked = p.parse_args()
+    torch.set_num_threads(1)
+    stored.origin()
+
+    def accuracy(method: str, epochs: int, lr: float, seed: int = 0) -> float:
+        key = {"method": method, "epochs": epochs, "lr": lr, "seed": seed}
+        if not stored.find(stored.rows_of(NAME), **key):
+            found = measure(**key, images=Path(folder, f"{epochs}"))
+            stored.store(NAME, COMMAND, key, found)
+        return stored.find(stored.rows_of(NAME), **key)[0]["accuracy"]
+
+    with tempfile.TemporaryDirectory() as folder:
+        decode(asked.data, Path(folder))
+        for method in asked.methods:
+            lr = climb(RATES, 0.2, lambda lr, method=method: accuracy(method, SHORT, lr))
+            for seed in asked.seeds:
+                accuracy(method, EPOCHS, lr, seed)
+    print("`python bench/pages.py` writes the page")
+
+
+if __name__ == "__main__":
+    if "WATCHED" in os.environ:
+        watch(Path(os.environ["WATCHED"]))
+    else:
+        main()

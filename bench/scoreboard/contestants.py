@@ -1,0 +1,150 @@
+"""The methods of the scoreboard, each as its own library offers it."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from standings import OUTER
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.optim import PostLocalSGDOptimizer
+from torch.optim import Optimizer
+
+import thinwire as tw
+
+Trained = Iterator[tuple[nn.Module, Optimizer]]
+_lighthouse_ports = itertools.count(29600)
+
+
+class Setting(NamedTuple):
+    """A method and what can be tuned about it.
+
+    Args:
+        method: a key of `METHODS`.
+        lr: the peak learning rate.
+        size: H, or PowerSGD's rank; 0 if the method has neither.
+        outer: the place of DiLoCo's outer step in `OUTER`.
+    """
+
+    method: str
+    lr: float
+    size: int = 0
+    outer: int = 0
+
+    @property
+    def H(self) -> int:
+        """The steps of a round, of which a run takes a whole number."""
+        return 1 if self.method == "PowerSGD" else self.size or 1
+
+
+def _wrapped(model: nn.Module) -> nn.parallel.DistributedDataParallel:
+    # Shared BatchNorm statistics, or a second bucket, would cost more round trips in every step.
+    return nn.parallel.DistributedDataParallel(
+        model, bucket_cap_mb=1000, forward_sync_buffers=False
+    )
+
+
+def ddp(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    yield _wrapped(model), optimizer
+
+
+def fp16(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    (wrapped := _wrapped(model)).register_comm_hook(None, default_hooks.fp16_compress_hook)
+    yield wrapped, optimizer
+
+
+def power_sgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    state = powerSGD_hook.PowerSGDState(None, setting.size, start_powerSGD_iter=2)
+    (wrapped := _wrapped(model)).register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    yield wrapped, optimizer
+
+
+def post_local_sgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    # With this warm-up it averages after steps H, 2 H and so on, so also after the last.
+    averager = PeriodicModelAverager(period=setting.H, warmup_steps=setting.H - 1)
+    yield model, PostLocalSGDOptimizer(optimizer, averager)
+
+
+def diloco(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    from torchft.local_sgd import DiLoCo
+
+    lr, momentum = OUTER[setting.outer]
+    outer = torch.optim.SGD(model.parameters(), lr, momentum=momentum, nesterov=True)
+    with (
+        _torchft_manager(model) as manager,
+        DiLoCo(manager, [model], optimizer, outer, setting.H, use_bucketization=True),
+    ):
+        yield model, optimizer
+
+
+@contextlib.contextmanager
+def _torchft_manager(model: nn.Module) -> Iterator[Any]:
+    from torchft.coordination import LighthouseServer
+    from torchft.manager import Manager
+    from torchft.process_group import ProcessGroupGloo
+
+    class OnInterface(ProcessGroupGloo):
+        """torchft's own listens where the host's name leads, which is loopback in a namespace."""
+
+        def _create_pg(self, store: Any, rank: int, world_size: int) -> Any:
+            gloo, kind = dist.ProcessGroupGloo, dist.ProcessGroup.BackendType.GLOO
+            options = gloo._Options()
+            options._timeout = self._timeout
+            options._devices = [gloo.create_device(interface=os.environ["GLOO_SOCKET_IFNAME"])]
+            group = dist.ProcessGroup(store, rank, world_size)
+            group._set_default_backend(kind)
+            backend = gloo(store, rank, world_size, options)
+            backend._set_sequence_number_for_group()
+            group._register_backend(torch.device("cpu"), kind, backend)
+            return group
+
+    rank, N, first = dist.get_rank(), dist.get_world_size(), os.environ["MASTER_ADDR"]
+    own, address = f"{first.rpartition('.')[0]}.{rank + 1}", f"{first}:{next(_lighthouse_ports)}"
+    lighthouse = None if rank else LighthouseServer(address, N, join_timeout_ms=1000)
+    store, long = dist.TCPStore(own, 0, is_master=True, wait_for_workers=False), timedelta(0, 300)
+    dist.barrier()
+    manager = Manager(
+        pg=OnInterface(timeout=long), load_state_dict=model.load_state_dict,
+        state_dict=model.state_dict, min_replica_size=N, use_async_quorum=False, init_sync=False,
+        timeout=long, rank=0, world_size=1, store_addr=own, store_port=store.port,
+        lighthouse_addr=f"http://{address}", replica_id=f"host{rank}", hostname=own,
+    )  # fmt: skip
+    # The first quorum connects the group. As for all methods, that is before the first step.
+    manager.start_quorum()
+    assert manager.should_commit()
+    yield manager
+    dist.barrier()
+    manager.shutdown(wait=False)
+    dist.barrier()
+    if lighthouse is not None:
+        lighthouse.shutdown()
+
+
+def thinwire(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    yield (wrapped := tw.DistributedDataParallel(model)), optimizer
+    wrapped.finish()
+
+
+def qprsgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    yield (wrapped := tw.DistributedDataParallel(model, **tw.qprsgd_ring(setting.H))), optimizer
+    wrapped.finish()
+
+
+METHODS: dict[str, Callable[[nn.Module, Optimizer, Setting], Trained]] = {
+    "DDP": ddp,
+    "DDP, fp16 hook": fp16,
+    "PowerSGD": power_sgd,
+    "post-local SGD": post_local_sgd,
+    "torchft DiLoCo": diloco,
+    "thinwire": thinwire,
+    "QPRSGD": qprsgd,
+}
+"""Each yields the module to call and the optimizer to step, and cleans up after the run."""
