@@ -42,8 +42,10 @@ AS_DDP = {("resnet-sgd", "PowerSGD"), ("resnet-sgd", "QPRSGD")}
 """These keep DDP's learning rate: their runs are costly, and follow DDP's closely."""
 STRIDE, LONGEST = 1.5, 6
 """The next run of a setting is so many times as long or as short; up to so many times DDP's."""
-PROBE, WHOLE = 3.0, 100.0
-"""The least seconds of a probe, and the most that a peer's whole run may be expected to take."""
+PROBE = 3.0
+"""The least seconds of a probe."""
+DOUBT = 1.3
+"""So short a probe can overstate a run's time by this factor, on a shared machine."""
 WARM = 4
 """Steps of a probe that are not timed: DDP builds its buckets in them, and PowerSGD starts."""
 
@@ -185,11 +187,11 @@ class Contest:
             self.bracket(setting) if method == "thinwire" else self.probe(setting)
 
     def confirm(self) -> None:
-        """Runs the fastest peer whole, until the fastest is one that has run."""
+        """Runs peers whole, until none that is only extrapolated could be the fastest."""
         while True:
             peers = [e for e in entries(self.rows(), self.line) if e.is_peer and e.seconds]
-            best = min(peers, key=lambda entry: entry.seconds)
-            if best.how != "extrapolated" or best.seconds > WHOLE:
+            best = min(peers, key=lambda e: e.seconds / (DOUBT if e.how == "extrapolated" else 1))
+            if best.how != "extrapolated":
                 return
             self.run(Setting(*best.setting), best.steps)
 

@@ -22,8 +22,8 @@ all. There is one seed, and the machine is shared, so a tenth of a time means no
   DiLoCo has one bucket and no streaming. No peer shares BatchNorm's statistics.
 - **Steps** lie between those of two runs that end either side of the target.
 - **Seconds** run from the first step to the last, without imports and connecting. thinwire's lie
-  between those of two whole runs on the line. A peer's are from a whole run if it is the fastest,
-  and else **extrapolated** from a few seconds of its steps and rounds on that line.
+  between those of two whole runs on the line. A peer's are from a whole run if it could be the
+  fastest, and else **extrapolated** from a few seconds of its steps and rounds on that line.
 - **MB** is what the busiest host's interface counted, in its busier direction.
 
 The hosts are network namespaces that share two cores, so time that a method spends on coding cannot
