@@ -15,13 +15,13 @@ import logging
 import math
 import sys
 import time
-from datetime import datetime, timezone
 from functools import cache
 from itertools import product, starmap
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any, NamedTuple
 
+import stored_tables
 import torch
 from torch import nn
 
@@ -32,7 +32,6 @@ from thinwire.hub.core import Core, UpdateRequest, UpdateResult
 from thinwire.hub.influence import Influence
 from thinwire.hub.settings import HubSettings
 from thinwire.hub.state import first_state
-from thinwire.runs import ran_on
 from thinwire.wire.body import pack
 from thinwire.wire.frame import Address, Kind, seal
 from thinwire_cli.train.mnist import load_mnist
@@ -166,7 +165,6 @@ def main() -> None:
     )
     parser.add_argument("--data", type=Path, required=True, help="folder of MNIST's IDX files")
     parser.add_argument("--quick", action="store_true", help="one seed, 80 steps, nothing written")
-    parser.add_argument("--out", type=Path, default=Path(__file__).with_name("RESULTS-bounds.md"))
     given = parser.parse_args()
     torch.set_num_threads(1)
     logging.getLogger("thinwire").setLevel(logging.ERROR)  # Each run would name its bad worker.
@@ -177,7 +175,10 @@ def main() -> None:
             found[cell] = [score(given.data, cell, seed, steps) for seed in range(seeds)]
             print(cell.task.name, *cell[1:], found[cell], flush=True)
     if not given.quick:
-        given.out.write_text(written(found) + "\n" + cost(), encoding="utf-8")
+        for task in (Mnist, Gpt):
+            command = "python bench/bounds.py --data DIR"
+            stored_tables.record("faults", task.name, command, table(found, task))
+        print(cost())
 
 
 def cost_of_round(bound: float | None, d: int = 1_000_000, rounds: int = 12) -> float:
@@ -227,14 +228,13 @@ def cost_of_update(bound: float | None, d: int = 1_000_000, workers: int = 16) -
 
 
 def cost() -> str:
-    """Returns what a bound costs, as a section."""
+    """Returns what a bound costs, in sentences."""
     plain, bounded = (1000 * cost_of_round(bound) for bound in (None, 1.0))
     # 5 % of a million entries: float32 values, and places of about 5 bits.
     line = 1000 * (N - 1) * 50_000 * (4 + 5 / 8) / 12.5e6
     slow, fast = (100 * (bounded - plain) / (plain + wire) for wire in (line, line / 10))
     hub, hub_bounded = (1e6 * cost_of_update(bound) for bound in (None, 1.0))
     return (
-        "## Cost\n\n"
         f"A round of {N} workers, a million parameters, 5 % of them sent: {plain:.1f} ms of CPU a "
         f"worker with the plain mean, {bounded:.1f} ms with a bound. The frames take {line:.0f} "
         f"ms at 100 Mbit/s and {line / 10:.0f} ms at 1 Gbit/s, so a round takes {slow:.1f} % and "
@@ -245,25 +245,14 @@ def cost() -> str:
     )
 
 
-def written(found: dict[Cell, list[float]]) -> str:
-    """Returns the results as a page."""
-    lines = [
-        "# One bad worker of eight\n",
-        f"{datetime.now(timezone.utc).date()}, `python bench/bounds.py --data DIR`, {ran_on()}.\n",
-        f"H = {H}, 5 % of the entries sent; mean and standard deviation of {SEEDS} seeds. A star "
-        "marks a result that is worse than that of the good workers alone by more than two of "
-        'their standard deviations. Shards are "alike" (iid) or "sorted" (non-iid).\n',
-    ]
-    for task in (Mnist, Gpt):
-        lines += [f"## {task.name}\n", f"{task.__doc__}\n"]
-        lines.append("| shards | workers | plain mean | `bound=1.0` | `DropAbove(2.0)` |")
-        lines.append("|---" * 5 + "|")
-        for is_sorted, who in product((False, True), (GOOD, ALL, *FAULTS)):
-            name = f"{N - 1} good ones, and one that sends {who}" if who in FAULTS else who
-            cells = [shown(found, Cell(task, is_sorted, who, bound)) for bound in BOUNDS]
-            lines.append(f"| {'sorted' if is_sorted else 'alike'} | {name} | {' | '.join(cells)} |")
-        lines.append("")
-    return "\n".join(lines)
+def table(found: dict[Cell, list[float]], task: type[Mnist | Gpt]) -> list[str]:
+    """Returns the results of a task."""
+    lines = ["| shards | workers | plain mean | `bound=1.0` | `DropAbove(2.0)` |"]
+    for is_sorted, who in product((False, True), (GOOD, ALL, *FAULTS)):
+        name = f"{N - 1} good ones, and one that sends {who}" if who in FAULTS else who
+        cells = [shown(found, Cell(task, is_sorted, who, bound)) for bound in BOUNDS]
+        lines.append(f"| {'sorted' if is_sorted else 'alike'} | {name} | {' | '.join(cells)} |")
+    return lines
 
 
 def shown(found: dict[Cell, list[float]], cell: Cell) -> str:

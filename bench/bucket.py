@@ -27,6 +27,7 @@ from statistics import median
 from typing import Any
 
 import torch
+from published import publish
 from torch import nn
 from torch.multiprocessing import get_context
 
@@ -207,7 +208,7 @@ def in_lock_step(data: Path, H: int, seed: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--data", type=Path, required=True, help="folder of the MNIST files")
-    parser.add_argument("--out", type=Path, default=Path(__file__).with_name("RESULTS-bucket.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/bucket.md"))
     given = parser.parse_args()
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
@@ -250,8 +251,7 @@ million GET requests and 0.09 per GB read:
 |---|---|---|---|---|
 | {" | ".join(f"{counts[kind]:,}" for kind in PRICES)} | {cents:.2f} |
 """
-    given.out.write_text(text, encoding="utf-8")
-    print(text)
+    publish(text, given.out)
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import torch
+from published import publish
 from torch import Tensor
 
 from thinwire import QSGD, Key, Sign, Ternary, TopK, TwoLevel
@@ -109,7 +110,7 @@ def frame_row(C: Compressor, u: Tensor) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--entries", type=int, default=25_557_032)
-    parser.add_argument("--out", type=Path, default=Path("bench/RESULTS-codes.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/codes.md"))
     chosen = parser.parse_args()
     torch.set_num_threads(1)
     cpu.warm()
@@ -150,8 +151,7 @@ def main() -> None:
         *(frame_row(TopK(density=0.015625) >> Q, v) for Q in SPARSE),
         "",
     ]
-    chosen.out.write_text("\n".join(lines))
-    print("\n".join(lines))
+    publish("\n".join(lines), chosen.out)
 
 
 if __name__ == "__main__":

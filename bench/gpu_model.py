@@ -7,7 +7,8 @@ copies reach. What the host does with frames is measured here, on one thread.
 
     python bench/gpu_model.py
 
-No time in the table was measured on a GPU. `make gpu` measures.
+It stores the tables of `qsparse_local_sgd`, and prints those of two other compressors step by step.
+No time in them was measured on a GPU. `make gpu` measures.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from datetime import datetime, timezone
 from pathlib import Path
 
 os.environ["TRITON_INTERPRET"] = "1"
 os.environ["PYTHONWARNINGS"] = "ignore::RuntimeWarning"
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+import stored_tables
 import torch
 from isal.isal_zlib import crc32
 
@@ -43,7 +44,6 @@ from thinwire.base.flat import Spans
 from thinwire.compress import slices
 from thinwire.kernels import cpu
 from thinwire.kernels.conventions import LLOYD_ROUNDS
-from thinwire.runs import ran_on
 from thinwire.wire.body import Reader, pack
 from thinwire.wire.update import read_places, write_mask
 
@@ -202,59 +202,32 @@ def default_row(n: int, name: str, asked: Counter[str]) -> tuple[str, str]:
     return first + counts, f"{first} {moved:.0f} |" + "".join(f" {1e3 * t:.0f} |" for t in seconds)
 
 
-def default_tables() -> list[str]:
+def record_the_preset() -> None:
     rows = []
     for n in (2, 5):
         with as_large_models(), impostor(interpreted=False):
             found = list(rounds_of_the_default(SHAPES, n))
         rows += [default_row(n, *each) for each in found]
-    return [
-        "## The default, `qsparse_local_sgd()`",
-        "",
-        "Counts are for one worker, and bytes are per parameter. The peak is device memory beyond "
-        "the model, the anchor and the residual. Launches include torch's operations.",
-        "",
+    counts = (
         "| workers | round | bytes to the host | bytes to the device | peak bytes | waits | copies "
-        "| launches |",
-        "|---" * 8 + "|",
-        *(counts for counts, _ in rows),
-        "",
-        f"Estimated milliseconds, with all {LLOYD_ROUNDS} rounds of Lloyd's iteration. The host "
-        "encodes the indices if more than an eighth of the entries is kept; otherwise the device "
-        "does. A GPU's column is the time of its memory traffic alone.",
-        "",
+        "| launches |"
+    )
+    times = (
         "| workers | round | bytes an entry | launches and waits | PCIe | index coding, host | "
-        f"index coding, device | {' | '.join(CARDS)} |",
-        "|---" * (7 + len(CARDS)) + "|",
-        *(times for _, times in rows),
-        "",
-    ]
+        f"index coding, device | {' | '.join(CARDS)} |"
+    )
+    for name, lines in zip(
+        ("counts", "times"), zip((counts, times), *rows, strict=True), strict=True
+    ):
+        stored_tables.record("gpu_model", name, "python bench/gpu_model.py", lines)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    default = Path(__file__).parent / "RESULTS-gpu_model.md"
-    parser.add_argument("--out", type=Path, default=default, help="where the table goes")
-    chosen = parser.parse_args()
+    argparse.ArgumentParser(description=__doc__.partition("\n")[0]).parse_args()
     torch.set_num_threads(1)
     cpu.warm()
-    lines = [
-        "# A round on a GPU, estimated",
-        "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/gpu_model.py`. **Estimated, not "
-        "measured: no GPU was available.** `make gpu` measures on a real one.\n\n"
-        f"- Launches, copies and waits are counted for a GPT-2 of {SMALL:,} parameters that is "
-        "split into chunks like a large model.\n"
-        f"- The host's work on frames is measured on {ran_on()}.\n"
-        "- Everything else is calculated from byte counts and the constants in the script.\n"
-        f"- Times are for {D:,} parameters. They exclude network time and entropy coding, as on a "
-        "fast link.",
-        "",
-        *default_tables(),
-        *(line for C in (SPARSE, DENSE) for line in table(C)),
-    ]
-    chosen.out.write_text("\n".join(lines))
-    print("\n".join(lines))
+    record_the_preset()
+    print("\n".join(line for C in (SPARSE, DENSE) for line in table(C)))
 
 
 if __name__ == "__main__":

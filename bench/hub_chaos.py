@@ -16,16 +16,14 @@ import json
 import random
 import tempfile
 import time
-from datetime import datetime, timezone
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from published import publish
+import stored_tables
 
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import HubEndpoint
-from thinwire.runs import ran_on
 from thinwire_cli.demo.train import save_digits
 from thinwire_cli.hub.demo import accuracy_of, demo_settings, final_model
 from thinwire_cli.hub.processes import HubJob, LocalHub, WorkerJob
@@ -103,7 +101,6 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=KILLS)
     parser.add_argument("--rounds", type=int, default=500, help="updates of each worker")
     parser.add_argument("--log", type=Path, default=Path("runs/hub_chaos.jsonl"))
-    parser.add_argument("--out", type=Path, default=Path("bench/RESULTS-hub_chaos.md"))
     chosen = parser.parse_args()
     chosen.log.parent.mkdir(parents=True, exist_ok=True)
     lines = chosen.log.read_text().splitlines() if chosen.log.exists() else []
@@ -122,7 +119,6 @@ def main() -> None:
     spread = max(r["accuracy"] for r in calm) - min(r["accuracy"] for r in calm)
     apart = mean(r["accuracy"] for r in wild) - mean(r["accuracy"] for r in calm)
     equal = all(r["sent"] == r["acknowledged"] == r["applied"] for r in (*calm, *wild))
-    about = ran_on()
     rows = [
         f"| {r['seed']} | {r['kills']} | {r['killed']['workers']} / {r['killed']['hub']} | "
         f"{r['sent']} | {r['acknowledged']} | {r['applied']} | {r['accuracy']:.2%} | "
@@ -130,29 +126,14 @@ def main() -> None:
         for pair in zip(calm, wild, strict=True)
         for r in pair
     ]
-    text = "\n".join(
-        [
-            "# 200 kills",
-            "",
-            f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/hub_chaos.py`, seeds "
-            f"{SEEDS.start} to {SEEDS.stop - 1}. {about}.",
-            "",
-            f"{N} workers, digits (64-512-10, d = 38,410), SignTopK 2 % up and down, gaps in [1, "
-            f"8], {chosen.rounds} updates each. Each kill is a SIGKILL, and the process is "
-            'restarted at once. "Sent", "acknowledged" and "applied" count updates.',
-            "",
-            "| seed | kills | kills of workers / of the hub | sent | acknowledged | applied | "
-            "accuracy | seconds |",
-            "|---|---|---|---|---|---|---|---|",
-            *rows,
-            "",
-            f"Ledgers {'equal' if equal else 'NOT EQUAL'} in all runs. Mean accuracy with kills "
-            f"minus that without: {apart:+.2%}. Without kills, the spread over seeds is "
-            f"{spread:.2%}.",
-            "",
-        ]
+    head = (
+        "| seed | kills | kills of workers / of the hub | sent | acknowledged | applied | accuracy "
+        "| seconds |"
     )
-    publish(text, chosen.out)
+    if chosen == parser.parse_args([]):
+        stored_tables.record("faults", "hub", "python bench/hub_chaos.py", [head, *rows])
+    else:
+        print("\n".join([head, *rows]))
     if not equal or abs(apart) > spread:
         raise SystemExit("kills changed the ledger or the accuracy; see the table")
 

@@ -28,7 +28,7 @@ from tests.hub.test_hub_fuzz import check_fuzz
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--messages", type=int, default=100_000)
-    parser.add_argument("--out", type=Path, default=Path("bench/RESULTS-hub_fuzz.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/hub_fuzz.md"))
     chosen = parser.parse_args()
     cpu.warm()  # As a hub does before it listens: compiling takes memory for good.
     began = time.monotonic()

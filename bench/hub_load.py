@@ -377,7 +377,7 @@ def main() -> None:
     parser.add_argument("--downlink", nargs="+", choices=DOWNLINKS, default=list(DOWNLINKS))
     parser.add_argument("--state", type=Path, default=Path("runs/hub_load"))
     parser.add_argument("--log", type=Path, default=Path("runs/hub_load.jsonl"))
-    parser.add_argument("--out", type=Path, default=Path("bench/RESULTS-hub_load.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/hub_load.md"))
     chosen = parser.parse_args()
     torch.set_num_threads(1)
     keep_freed()

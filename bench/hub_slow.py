@@ -59,7 +59,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--seconds", type=float, default=25.0)
     parser.add_argument("--turns", type=int, default=4)
-    parser.add_argument("--out", type=Path, default=Path("bench/RESULTS-hub_slow.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/hub_slow.md"))
     chosen = parser.parse_args()
     rows, ratios = [], []
     for step in range(chosen.turns):

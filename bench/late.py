@@ -25,6 +25,7 @@ from statistics import mean, stdev
 from typing import Any
 
 import torch
+from published import publish
 from torch import nn
 
 import thinwire as tw
@@ -132,7 +133,7 @@ def main() -> None:
     )
     parser.add_argument("--data", type=Path, required=True, help="folder of MNIST's IDX files")
     parser.add_argument("--quick", action="store_true", help="one seed, 64 steps, nothing written")
-    parser.add_argument("--out", type=Path, default=Path(__file__).with_name("RESULTS-late.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/late.md"))
     given = parser.parse_args()
     began = time.monotonic()
     seeds, steps = (1, 64) if given.quick else (SEEDS, STEPS)
@@ -149,7 +150,7 @@ def main() -> None:
             found[task.method, task.by_label, task.late, task.fragments].append(right)
             print(f"{right:.2f}", task, flush=True)
     if not given.quick:
-        given.out.write_text(written(found, time.monotonic() - began), encoding="utf-8")
+        publish(written(found, time.monotonic() - began), given.out)
 
 
 def written(found: dict[tuple[str, bool, int, int], list[float]], seconds: float) -> str:

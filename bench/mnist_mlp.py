@@ -32,6 +32,7 @@ from statistics import mean, stdev
 from typing import Any
 
 import torch
+from published import publish
 from torch import Tensor, nn
 
 from thinwire.base.busiest import ddp_link
@@ -499,7 +500,7 @@ def report(runs: Runs, base: Setting, seeds: int, command: str) -> str:
             "",
             f'{MIXED}, without correction. "Held out" is the mean held-out accuracy over seeds, '
             "which selects each variant's step size. The same comparison on quadratics over four "
-            "graphs is in [RESULTS-gossip_floor](RESULTS-gossip_floor.md).",
+            "graphs is made by bench/gossip_floor.py.",
             "",
             *mixing_table(mixings),
             "",
@@ -525,17 +526,15 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--quick", action="store_true", help="one epoch, one seed, one step size")
     parser.add_argument("--log", type=Path, default=Path("runs/mnist_mlp.jsonl"))
-    parser.add_argument("--out", type=Path, help="by default bench/, of a quick run runs/")
+    parser.add_argument("--out", type=Path, default=Path("runs/mnist_mlp.md"))
     chosen = parser.parse_args()
     torch.set_num_threads(1)
     base = Setting("vanilla", epochs=1) if chosen.quick else Setting("vanilla")
     seeds, grid = (1, (0.3,)) if chosen.quick else (chosen.seeds, GRID)
-    folder = "runs" if chosen.quick else "bench"
     command = "python bench/mnist_mlp.py --data DIR" + (" --quick" if chosen.quick else "")
     runs = Runs(chosen.log, load_mnist(chosen.data), base, grid)
     text = report(runs, base, seeds, command)
-    (chosen.out or Path(folder) / "RESULTS-mnist_mlp.md").write_text(text)
-    print(text)
+    publish(text, chosen.out)
 
 
 if __name__ == "__main__":

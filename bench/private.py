@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from published import publish
 
 import thinwire as tw
 from thinwire.base.encryption import SharedKey, encrypted_size, make_key_file
@@ -117,7 +118,7 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=20, help="of each kind and link")
     parser.add_argument("--quick", action="store_true", help="small frames, nothing written")
-    parser.add_argument("--out", type=Path, default=Path(__file__).with_name("RESULTS-private.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/private.md"))
     given = parser.parse_args()
     table = rows(given.rounds, SIZES[:1] if given.quick else SIZES)
     if given.quick:
@@ -137,7 +138,7 @@ def main() -> None:
         f"\nTo encrypt a MB takes {encrypting:.2f} ms, to decrypt it {decrypting:.2f} ms (best of "
         "30).",
     ]
-    given.out.write_text("\n".join(lines) + "\n", encoding="utf-8")
+    publish("\n".join(lines) + "\n", given.out)
 
 
 if __name__ == "__main__":

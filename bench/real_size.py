@@ -1,7 +1,7 @@
 """What a round costs at real sizes: time, peak memory, and bytes on the busiest link.
 
-    python bench/real_size.py                       # all of it: half an hour, 2 cores, 20 GB
-    python bench/real_size.py --parts rounds --sizes 124 --methods default --out here.md
+    python bench/real_size.py                       # a quarter of an hour, 2 cores, 12 GB
+    python bench/real_size.py --parts rounds --sizes 500 --methods diloco      # only prints
 
 Models have the tensors of GPT-2, at three widths. Local steps are left out: each round follows a
 random change of all weights, whose rows differ in size as those of a trained model's updates do.
@@ -22,20 +22,18 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
+import stored_tables
 import torch
 import torch.distributed as dist
-from published import publish
 from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire.base import flat
 from thinwire.exchange.traffic import Sizes
 from thinwire.kernels import cpu
-from thinwire.runs import ran_on
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
 
@@ -44,7 +42,7 @@ H, FIRST, SETTLED, LATER = 8, 4, 100, 5
 SHAPES = {12: (160, 12), 30: (320, 11), 124: (768, 12), 500: (1280, 22)}
 """Width and layers, by millions of parameters."""
 METHODS: dict[str, Callable[[], Any]] = {
-    "default": tw.qsparse_local_sgd,
+    "qsparse_local_sgd": tw.qsparse_local_sgd,
     "isoloco": lambda: {**tw.isoloco(), "outer": tw.Evened(plain=("wte", "wpe"))},
     "outer_momentum": lambda: tw.qsparse_local_sgd(outer_momentum=0.3),
     "by_tensor": lambda: tw.qsparse_local_sgd(
@@ -232,19 +230,11 @@ def groups(given: argparse.Namespace) -> list[str]:
     ]
     for way in given.ways:
         lates = (0,) if way == "hub" else (0, H)
-        peaks = [f"{ranks(2, size, 'default', way, late)['peak']:.1f}" for late in lates]
+        peaks = [f"{ranks(2, size, 'qsparse_local_sgd', way, late)['peak']:.1f}" for late in lates]
         peaks += ["refused"] * (way == "hub")
         lines.append(f"| {WAYS[way]} | {' | '.join(peaks)} |")
         print(lines[-1], file=sys.stderr)
-    return [
-        "## Peak memory in each group",
-        "",
-        f"Bytes per parameter beyond the model itself: the default, {size} M parameters, the "
-        "higher peak of two workers. They begin with different weights, so one receives the whole "
-        "model, and one worker of the bucket, a folder, also stores a state.",
-        "",
-        *lines,
-    ]
+    return lines
 
 
 def rounds(given: argparse.Namespace) -> list[str]:
@@ -265,47 +255,11 @@ def rounds(given: argparse.Namespace) -> list[str]:
         settled = statistics.median(found["times"][FIRST:])
         first = ", ".join(f"{each:.0f}" for each in copies[:FIRST])
         lines.append(
-            f"| {method} | {found['d'] / 1e6:.0f} M | {N} | {first} | "
+            f"| `{method}` | {found['d'] / 1e6:.0f} M | {N} | {first} | "
             f"{settled / found['copy']:.1f} | {settled:.2f} | {found['peak']:.1f} |"
         )
         print(lines[-1], file=sys.stderr)
-    return [
-        "## Time and memory of a round",
-        "",
-        "Each worker is a process with one thread, and the workers connect over loopback.\n\n"
-        "- **Settled** rounds come after the default's density has fallen to its final value.\n"
-        "- **Time in model copies** is a round's time divided by the time to copy the model once "
-        "in memory. The copy is timed in the same run, on all workers at once.\n"
-        "- **Peak memory** is the process's peak beyond the model itself, from before "
-        "`LocalSGD(...)` to the last round. The compiled kernels take another "
-        f"{found['fixed'] / 1e6:.0f} MB for any model.",
-        "",
-        *lines,
-    ]
-
-
-def threads(given: argparse.Namespace) -> list[str]:
-    """Returns the table of one thread against two."""
-    size, took = 124 if 124 in given.sizes else given.sizes[0], {}
-    cpu.warm()
-    for count in (1, 2):
-        torch.set_num_threads(count)
-        models = [Changing(shapes_of(size), rank) for rank in range(2)]
-        workers = [own.optimizer("default", group=tw.Seat(r, 2)) for r, own in enumerate(models)]
-        cluster, took[count] = tw.LockStep(workers), []
-        for _ in numbered(workers):
-            for own in models:
-                own.change()
-            took[count].append(seconds(cluster.sync))
-    gains = [one / two for one, two in zip(took[1], took[2], strict=True)]
-    first = ", ".join(f"{gain:.2f}" for gain in gains[:FIRST])
-    return [
-        "## Two threads",
-        "",
-        f"Two workers of {size} M parameters in one process, one after the other, so that each "
-        f"has both cores. The speed-up of two threads over one is {first} in rounds 0 to 3, "
-        f"**{statistics.median(gains[FIRST:]):.2f}** settled.",
-    ]
+    return lines
 
 
 def links(given: argparse.Namespace) -> list[str]:
@@ -320,108 +274,42 @@ def links(given: argparse.Namespace) -> list[str]:
 
     lines = [f"| workers | {' | '.join(map(str, WORKERS))} |", "|---" * (len(WORKERS) + 1) + "|"]
     for name, exchange in (
-        ("default", tw.Auto()),
+        ("`Auto()`", tw.Auto()),
         ("`Gather()`", tw.Gather()),
         ("`Server()`", tw.Server()),
     ):
         for when, own, count in ("30 rounds", C, 30), ("settled", C.settled, 1):
             cells = (fewer(exchange, own, N, count) for N in WORKERS)
             lines.append(f"| {name}, {when} | {' | '.join(cells)} |")
-    return [
-        "## Bytes on the busiest link",
-        "",
-        "Each cell says how many times fewer bytes cross the busiest link than in DDP's ring "
-        f"all-reduce, with 124 M parameters and H = {H}; the workers start from the same weights. "
-        "The bytes are calculated from each exchange's `traffic`, with the frame sizes of "
-        "normally distributed updates.",
-        "",
-        *lines,
-    ]
+    return lines
 
 
-def losses(given: argparse.Namespace) -> list[str]:
-    """Returns the table of a small GPT that is trained with real frames."""
-    from short_runs import gpt
-
-    make, loss, judge = gpt(Path())
-    torch.set_num_threads(1)
-    lines = [
-        "| workers | rounds | bits per byte, default | bits per byte, `Gather()` | fewer bytes "
-        "than DDP, default | fewer bytes than DDP, `Gather()` |",
-        "|---|---|---|---|---|---|",
-    ]
-    for N, count in given.trained:
-        found = []
-        for exchange in tw.Auto(), tw.Gather():
-            models = [make() for _ in range(N)]
-            inner = [torch.optim.AdamW(m.parameters(), 4e-3, fused=True) for m in models]
-            workers = [
-                tw.LocalSGD(m, i, group=tw.Seat(r, N), **tw.qsparse_local_sgd(H, exchange=exchange))
-                for r, (m, i) in enumerate(zip(models, inner, strict=True))
-            ]
-            cluster, draws, steps = (
-                tw.LockStep(workers),
-                torch.Generator().manual_seed(0),
-                count * H,
-            )
-            for step in range(steps):
-                lr = 4e-3 * min(20 * (step + 1) / steps, (steps - step) / (0.95 * steps))
-                for rank, (model, worker) in enumerate(zip(models, workers, strict=True)):
-                    worker.zero_grad()
-                    loss(model, rank % 4, draws).backward()
-                    worker.param_groups[0]["lr"] = lr
-                cluster.step()
-            ddp = steps * 2 * (N - 1) / N * 4 * len(workers[0].anchor)
-            with torch.no_grad():
-                busiest = max(max(worker.stats.totals()[1:]) for worker in workers)
-                found.append((judge(models[0]), ddp / busiest))
-        (own, fewer), (plain, less) = found
-        lines.append(f"| {N} | {count} | {own:.3f} | {plain:.3f} | {fewer:.0f}x | {less:.0f}x |")
-        print(lines[-1], file=sys.stderr)
-    return [
-        "## Loss with many workers",
-        "",
-        "The byte-level GPT of `short_runs.py` (0.12 M parameters), AdamW, one seed, real frames "
-        "in lock-step. Bytes are those on the busiest link. In so small a model, the headers and "
-        "scales of the many frames are a noticeable part of them.",
-        "",
-        *lines,
-    ]
-
-
-PARTS = {part.__name__: part for part in (rounds, groups, threads, links, losses)}
+PARTS = {part.__name__: part for part in (rounds, groups, links)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    parser.add_argument("--sizes", nargs="+", type=int, choices=SHAPES, default=[12, 124, 500])
+    parser.add_argument("--sizes", nargs="+", type=int, choices=SHAPES, default=[124])
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS)[:3])
     parser.add_argument(
-        "--workers", nargs="*", type=int, default=[4, 5, 16],
+        "--workers", nargs="*", type=int, default=[5],
         help="More numbers of workers for the first method; above 8 with 30 M parameters.",
     )  # fmt: skip
-    parser.add_argument(
-        "--trained", nargs="+", type=lambda text: tuple(map(int, text.split("x"))),
-        default=[(8, 60), (16, 30)], metavar="WORKERSxROUNDS", help="The runs of the small GPT.",
-    )  # fmt: skip
-    parser.add_argument(
-        "--out", type=Path, default=Path(__file__).with_name("RESULTS-real_size.md")
-    )
     given = parser.parse_args()
     if "PLACE" in os.environ:
         print(json.dumps(one_rank(given.sizes[0], given.methods[0])))
         return
-    command = " ".join(["python bench/real_size.py", *sys.argv[1:]])
-    lines = [
-        "# Rounds at real sizes",
-        "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `{command}`; {ran_on()}.",
-    ]
+    is_default = given == parser.parse_args(["--parts", *given.parts])
     for name in given.parts:
-        lines += ["", *PARTS[name](given)]
-    publish("\n".join(lines) + "\n", given.out)
+        lines = PARTS[name](given)
+        if is_default:
+            stored_tables.record(
+                "real_size", name, f"python bench/real_size.py --parts {name}", lines
+            )
+        else:
+            print("\n".join(lines))
 
 
 if __name__ == "__main__":

@@ -13,18 +13,16 @@ import json
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timezone
 from pathlib import Path
 
+import stored_tables
 import torch
 import torch.distributed as dist
-from published import publish
 from real_size import SHAPES, shapes_of, watch_peak
 from torch import nn
 
 import thinwire as tw
 from thinwire.base import host
-from thinwire.runs import ran_on
 from thinwire.snapshots.export import export
 
 N, H = 2, 2
@@ -90,27 +88,16 @@ def measure(rank: int, folder: Path, millions: int) -> None:
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--millions", type=int, choices=SHAPES, default=124, help="of parameters")
-    p.add_argument("--out", type=Path, default=Path(__file__).with_name("RESULTS-saving.md"))
     c = p.parse_args()
     with tempfile.TemporaryDirectory(prefix="thinwire-saving-") as folder:
         torch.multiprocessing.spawn(measure, (Path(folder), c.millions), N)
         ranks = [json.loads(Path(folder, f"{rank}.json").read_text()) for rank in range(N)]
-    lines = [
-        "# Memory for saving and loading",
-        "",
-        f"{datetime.now(timezone.utc):%Y-%m-%d}, `python bench/saving.py --millions {c.millions}`. "
-        f"{ran_on()}.",
-        "",
-        f"{N} workers with {ranks[0]['d'] / 1e6:.1f} M float32 parameters, plain SGD and the "
-        "default, one local step after a round. The figure is how far the peak resident memory "
-        "(`VmHWM`) rises during the operation, on the rank where it rises more.",
-        "",
-        "| operation | bytes a parameter |",
-        "|---|---|",
-        *(f"| {op} | {max(r['found'][op] for r in ranks):.1f} |" for op in ranks[0]["found"]),
-        "",
-    ]
-    publish("\n".join(lines), c.out)
+    lines = ["| operation | bytes a parameter |"]
+    lines += [f"| {op} | {max(r['found'][op] for r in ranks):.1f} |" for op in ranks[0]["found"]]
+    if c.millions == p.get_default("millions"):
+        stored_tables.record("real_size", "saving", "python bench/saving.py", lines)
+    else:
+        print("\n".join(lines))
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from statistics import mean
 from typing import Any, NamedTuple
 
 import torch
+from published import publish
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
@@ -348,13 +349,12 @@ def main() -> None:
     p.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
     p.add_argument("--rounds", nargs="+", type=int, choices=lengths, default=lengths)
     p.add_argument("--log", type=Path, default=Path("runs/short_runs.jsonl"), help="a line a run")
-    p.add_argument("--out", type=Path, help="the table; by default beside this script")
+    p.add_argument("--out", type=Path, default=Path("runs/short_runs.md"), help="the table")
     c = p.parse_args()
     torch.set_num_threads(1)
     rows = [row for row in ROWS if row.task in c.tasks and row.rounds in c.rounds]
     text = page(Runs(c.data, c.log), rows)
-    out = c.out or HERE / "RESULTS-short_runs.md"
-    out.write_text(text, encoding="utf-8")
+    publish(text, c.out)
 
 
 if __name__ == "__main__":

@@ -310,13 +310,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--log", type=Path, default=Path("runs/speedup.jsonl"))
-    parser.add_argument("--out", type=Path, default=Path("bench/RESULTS-speedup.md"))
+    parser.add_argument("--out", type=Path, default=Path("runs/speedup.md"))
     chosen = parser.parse_args()
     torch.set_num_threads(1)
     done = measure(chosen.seeds, chosen.log)
     grids = {name: grid(name, done, chosen.seeds) for name in EXCHANGES}
     table = tuned(done, chosen.seeds)
-    picture = chosen.out.with_name(chosen.out.stem.removeprefix("RESULTS-") + ".png")
+    picture = chosen.out.with_suffix(".png")
+    picture.parent.mkdir(parents=True, exist_ok=True)
     plot(grids, picture)
     about = ran_on()
     about_seeds = f"seeds 0 to {chosen.seeds - 1}, mean +- standard deviation"

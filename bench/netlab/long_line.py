@@ -1,6 +1,6 @@
 """Rounds on long lines beside one plain TCP stream, and the round trips of a start and of a round.
 
-    python bench/netlab/long_line.py              # needs root; writes RESULTS-long_line.md
+    python bench/netlab/long_line.py              # needs root; stores its tables
     python bench/netlab/long_line.py --line 4,50mbit,20ms,0,2    # hosts, rate, trip, loss, MB
 
 A round sends exact values, so that a small model sends as much as a large one does by default, and
@@ -21,7 +21,6 @@ import threading
 import time
 import warnings
 from collections.abc import Callable
-from datetime import date
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -32,10 +31,13 @@ from lab import NET, Lab
 
 import thinwire as tw
 from thinwire.base import units
-from thinwire.runs.machine import ran_on
-from thinwire_cli.output import write_atomically
 from thinwire_cli.signals import run_program
 
+sys.path.append(str(Path(__file__).parents[1]))
+import stored_tables
+
+STREAMS = "| hosts | rate | round trip | loss | MB a host | ideal | plain TCP | round | ratio |"
+TRIPS = "| workers | start | `Snapshots.resume` | a round | a round with `late=3` |"
 LINES = (
     "2,50mbit,20ms,0,4", "2,50mbit,300ms,0,4", "2,200mbit,150ms,0,8", "2,1gbit,20ms,0,35",
     "2,1gbit,150ms,0,35", "2,1gbit,300ms,0,12", "2,100mbit,100ms,0.001,4",
@@ -162,8 +164,8 @@ def main() -> int:
         host(*sys.argv[2:])
         return 0
     parser = argparse.ArgumentParser(description="Rounds on long lines beside plain TCP.")
-    parser.add_argument("--line", nargs="*", help="hosts,rate,trip,loss,MB; writes no page")
-    parser.add_argument("--trips", nargs="*", type=int, help="numbers of hosts; writes no page")
+    parser.add_argument("--line", nargs="*", help="hosts,rate,trip,loss,MB; only prints")
+    parser.add_argument("--trips", nargs="*", type=int, help="numbers of hosts; only prints")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--congestion", default="cubic")
     given = parser.parse_args()
@@ -177,31 +179,11 @@ def main() -> int:
         lines, hosts = (LINES, (2, 6)) if whole else (given.line or (), given.trips or ())
         rows = [shown(row_of_line(line, given.rounds, given.congestion)) for line in lines]
         counts = [shown(row_of_trips(N, given.rounds)) for N in hosts]
-        if whole:
-            text = page(rows, counts, given.rounds, given.congestion)
-            write_atomically(Path(__file__).with_name("RESULTS-long_line.md"), text.encode())
+        if given == parser.parse_args([]):
+            for name, lines in (("streams", [STREAMS, *rows]), ("trips", [TRIPS, *counts])):
+                stored_tables.record("lines", name, "python bench/netlab/long_line.py", lines)
 
     return run_program("long_line", work, "all hosts are removed")
-
-
-def page(rows: list[str], counts: list[str], rounds: int, congestion: str) -> str:
-    return "\n".join([
-        "# Long lines", "",
-        f"`python bench/netlab/long_line.py`, {date.today()}. All hosts share this machine: "
-        f"{ran_on()}. TCP uses {congestion} and the kernel's default buffers.", "",
-        "## A round beside one plain TCP stream", "",
-        f"Seconds, medians of {rounds}, each after a pause. A round sends exact values, and its "
-        "time includes coding. The stream carries as many bytes from each host to the next. "
-        '"Ideal" is these bytes at the full rate, and half a trip.', "",
-        "| hosts | rate | round trip | loss | MB a host | ideal | plain TCP | round | ratio |",
-        "|" + "---|" * 9, *rows, "",
-        "## Round trips", "",
-        f"A tiny model with the default preset, at {TRIP * 1e3:.0f} ms. The start is `LocalSGD()` "
-        "and its first round, after `init_process_group`. A round includes "
-        "`Snapshots.after_step()`, and counts what local steps wait.", "",
-        "| workers | start | `Snapshots.resume` | a round | a round with `late=3` |",
-        "|" + "---|" * 5, *counts, "",
-    ])  # fmt: skip
 
 
 if __name__ == "__main__":

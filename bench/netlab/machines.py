@@ -1,6 +1,6 @@
 """Two hosts of four ranks under `thinwire run`, beside two hosts of one rank: bytes and loss.
 
-    sudo python bench/netlab/machines.py      # prints the table of RESULTS-machines.md
+    sudo python bench/netlab/machines.py      # stores its table
 
 The script that the ranks run, `train`, is written for DDP. Every layout takes the same 128 rows in
 a step, so two hosts of one rank are two workers with four times the batch.
@@ -15,6 +15,8 @@ import re
 import sys
 import tempfile
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[1]))
 
 ROWS, CLASSES = 128, 16
 LAYOUTS = {"2 hosts of 1 rank": 1, "2 hosts of 4 ranks": 4}
@@ -66,6 +68,7 @@ def logged_bytes(log: str) -> float:
 
 def main() -> None:
     import jobs
+    import stored_tables
     from lab import Lab
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -73,8 +76,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=1024, help="of the hidden layers")
     asked = parser.parse_args()
     jobs.compile_kernels()
-    print("| layout | link, MB | times the first | log, MB | log / link | loss |")
-    print("|---" * 6 + "|")
+    lines = ["| layout | link, MB | times the first | log, MB | log / link | loss |"]
     first = None
     for name, each in LAYOUTS.items():
         with tempfile.TemporaryDirectory() as folder, Lab(2, None) as lab:
@@ -95,11 +97,14 @@ def main() -> None:
                 raise
             link, logged = max(*traffic.sent, *traffic.received), logged_bytes(log.read_text())
             first = first or link
-            print(
+            lines.append(
                 f"| {name} | {link / 1e6:.2f} | {link / first:.3f} | {logged / 1e6:.2f} | "
-                f"{logged / link:.3f} | {json.loads(loss.read_text()):.4f} |",
-                flush=True,
+                f"{logged / link:.3f} | {json.loads(loss.read_text()):.4f} |"
             )
+    if asked == parser.parse_args([]):
+        stored_tables.record("lines", "machines", "python bench/netlab/machines.py", lines)
+    else:
+        print("\n".join(lines))
 
 
 if __name__ == "__main__":

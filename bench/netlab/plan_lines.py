@@ -1,6 +1,6 @@
 """`thinwire plan`'s seconds of a settled round beside those measured on lines with delay and loss.
 
-    python bench/netlab/plan_lines.py                 # needs root; writes RESULTS-plan_lines.md
+    python bench/netlab/plan_lines.py                 # needs root; stores its table
     python bench/netlab/plan_lines.py --line 2:100mbit,40ms,loss=0.1%    # hosts:link; only prints
 
 The hosts are forks of this process, which saves each line the seconds in which torch loads.
@@ -12,12 +12,10 @@ import argparse
 import math
 import multiprocessing
 import os
-import shlex
 import sys
 import tempfile
 import time
 from dataclasses import dataclass
-from datetime import date
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -26,18 +24,18 @@ import jobs
 import torch
 import torch.distributed as dist
 from lab import PORT, Lab
-from rounds import METHODS, Weights
+from torch import nn
 
 import thinwire as tw
 from thinwire.base import units
-from thinwire.base.files import check_writable
 from thinwire.base.link import Link
 from thinwire.errors import ConfigError
-from thinwire.runs import ran_on
 from thinwire.simulate.plan import DEFAULT, Cost, Job, cost, options
 from thinwire.simulate.tcp import TIMEOUT
-from thinwire_cli.output import write_atomically
 from thinwire_cli.signals import run_program
+
+sys.path.append(str(Path(__file__).parents[1]))
+import stored_tables
 
 LINES = (
     "2:20mbit,10ms", "2:20mbit,150ms", "2:100mbit,40ms", "2:100mbit,40ms,loss=0.1%",
@@ -50,7 +48,15 @@ NEAR = 0.25
 LIMIT = 240.0
 """Seconds after which a line is given up."""
 FORK = multiprocessing.get_context("fork")
-RESULTS = Path(__file__).with_name("RESULTS-plan_lines.md")
+
+
+class Weights(nn.Module):
+    """A model that computes nothing: square matrices of about so many entries in all."""
+
+    def __init__(self, params: int) -> None:
+        super().__init__()
+        side = math.isqrt(params // MATRICES)
+        self.w = nn.ParameterList(torch.randn(side, side) for _ in range(MATRICES))
 
 
 @dataclass(frozen=True)
@@ -88,9 +94,10 @@ class Row:
 
 
 def optimizer_of(model: Weights) -> tw.LocalSGD:
-    """Returns the default as it is once its density has fallen to its final value."""
+    """Returns `qsparse_local_sgd` as it is once its density has fallen to its final value."""
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
-    return tw.LocalSGD(model, inner, **METHODS["settled default"])
+    settled = tw.qsparse_local_sgd()["compressor"].settled
+    return tw.LocalSGD(model, inner, **tw.qsparse_local_sgd(1, settled))
 
 
 def host(lab: Lab, rank: int, model: Weights, together: Any, marks: Any, log: int) -> None:
@@ -162,52 +169,21 @@ HEAD = (
 )
 
 
-def page(rows: list[Row], params: int, congestion: str) -> str:
-    """Returns the whole of RESULTS-plan_lines.md."""
-    command = shlex.join(["python", "bench/netlab/plan_lines.py", *sys.argv[1:]])
-    near = sum(abs(row.off) <= NEAR for row in rows)
-    lines = [
-        "# The plan beside rounds on lines with delay and loss",
-        "",
-        f"{date.today()}, `{command}`. The hosts are network namespaces that share this machine's "
-        f"cores, joined by [a relay](../README.md#the-lab). TCP has {congestion} and this "
-        f"machine's socket buffers. {ran_on()}.",
-        "",
-        f"Seconds of a settled round of the default, with {params / 1e6:.3g} M parameters. The "
-        f"plan is within {100 * NEAR:.0f} % of the measurement on {near} of {len(rows)} lines.",
-        "",
-        HEAD,
-        *map(str, rows),
-        "",
-        "- **Transfer** and **TCP** are the two parts of the column `wire` of `thinwire plan`: the "
-        "frames at the link's rate and latency, and what slow start, the send buffer and loss add.",
-        "- **Coding** is measured: the same round on as many hosts, with no rate limit or delay.",
-        "- **Plan** is the sum of the three.",
-        "- **Measured** is the median of 3 rounds, and of 5 on a line with loss. A round lasts "
-        "from the first host's start to the last host's end. Before each, the connections are "
-        "idle for 1 to 3 seconds, as during local steps.",
-    ]
-    return "\n".join(lines) + "\n"
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description="The plan beside rounds on long lines.")
     add = parser.add_argument
     add("--params", type=int, default=24_000_000, help="parameters of the model")
     add("--line", nargs="+", help="hosts and link, as 2:100mbit,40ms; the delay is one way")
     add("--congestion", default="cubic", help="TCP's control: reno, cubic (Linux's default) or bbr")
-    add("--results", type=Path, help="the page to write; by default only the whole grid has one")
     args = parser.parse_args()
 
     def work() -> None:
         lines = [parsed(line) for line in args.line or LINES]
-        results = args.results or (None if args.line else RESULTS)
-        check_writable(results)
         torch.set_num_threads(1)
         jobs.compile_kernels()
         # Loads the kernels once for all forks.
-        optimizer_of(Weights(1 << 16, MATRICES)).sync()
-        model = Weights(args.params, MATRICES)
+        optimizer_of(Weights(1 << 16)).sync()
+        model = Weights(args.params)
         d = MATRICES * math.isqrt(args.params // MATRICES) ** 2
         default = next(option for option in options() if option.name == DEFAULT)
         coding = {N: median(measured(Lab(N, None), model, 3)) for N in dict(lines)}
@@ -219,8 +195,9 @@ def main() -> int:
             took = measured(lab, model, 5 if loss else 3)
             rows.append(Row(N, link, cost(default, Job(d, 1.0, N, link)), coding[N], took))
             print(rows[-1], flush=True)
-        if results is not None:
-            write_atomically(results, page(rows, d, args.congestion).encode())
+        if args == parser.parse_args([]):
+            table = [*HEAD.splitlines(), *map(str, rows)]
+            stored_tables.record("lines", "plan", "python bench/netlab/plan_lines.py", table)
 
     return run_program("plan_lines", work, "all hosts are removed")
 

@@ -30,14 +30,14 @@ The papers' figures come from their abstracts and from public accounts of them.
 - **Qsparse-local-SGD** trained ResNet-50 on ImageNet, and kept 0.4 % of its 25.6 M entries. Ours is
   the row "Qsparse, SignTopK" below: a model 360 times smaller, a run of {EPOCHS} epochs, and 1 %
   kept, as in our TopK-SGD. Both count the uplink. The paper calculates its bits, and we count the
-  bytes of real frames, in which a header and a scale for each tensor weigh on so small a model.
+  bytes of real frames. The ratios depend on the target, and ours, {TARGET:g} %, is not theirs.
 - **On MNIST** the setting is the paper's as far as we know it: softmax regression, 15 workers, 40
   entries, H = 8. Bits are counted as in the paper, as the mean of five seeds. All methods share one
   step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
 - **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits with H = 5,
   which is a 20th of DDP's bytes. Its time is that of [the scoreboard's](scoreboard.md) ResNet,
-  extrapolated for both methods. There the line's delay counts, and five local steps save only four
-  fifths of it; the claim needs a line on which bandwidth alone counts, or a larger H.
+  extrapolated for both methods. On that line the steps alone take more than an 18th of DDP's time,
+  so the claim needs a slower line or faster steps.
 - The second paper also claims a linear speed-up in the workers and in H. On a noisy quadratic we
   see both (`bench/speedup.py`), but not the gain with H squared that its rate allows."""
 CIFAR = f"""\
@@ -47,7 +47,8 @@ are the work of Alex Krizhevsky, Vinod Nair and Geoffrey Hinton; ours were JPEG 
 with the first row and not with published accuracies.
 
 - **Learning rate:** each method's best among powers of two, in runs of {SHORT} epochs that are
-  scored on held-out training images. All else is the preset's own.
+  scored on held-out training images. All else is the preset's own. The rows "Qsparse" and
+  "Qsparse, asynchronous" have today's compressor, and SignTopK is the paper's.
 - **Accuracy** is that of the file that rank 0 saves, on the test images. There is one seed, so half
   a point means nothing. In gossip it is rank 0's own model, not the mean of all.
 - **Link** is the bytes on rank 0's link until the test accuracy first reaches {TARGET:g} %, between
@@ -103,22 +104,22 @@ def claims(rows: Sequence[Row]) -> str:
     timed = standings.fastest(rows_of(standings.NAME), "resnet-sgd", SLOW)
     sooner, lost = timed["DDP"].seconds / timed["QPRSGD"].seconds, ddp[0] - sign[0]
     over_topk, over_sgd, fewer = topk[2] / sign[2], ddp[2] / sign[2], "fewer bits to a target than"
+    slow, less = "faster convergence on a slow link", "less communication"
+    # The last figure of each line is ours as a share of theirs.
     lines = [
-        ("Qsparse, images", f"{fewer} TopK-SGD", "about 16x", f"{over_topk:.1f}x", over_topk >= 15),
-        ("", f"{fewer} SGD", "over 1000x", f"{over_sgd:.0f}x", over_sgd >= 1000),
-        ("", "accuracy lost", "about 1 point", f"{lost:.1f} points", lost <= 1.5),
-        ("Qsparse, MNIST", f"{fewer} TopK-SGD", "10x to 15x", f"{convex[0]:.1f}x", convex[0] >= 10),
-        ("", f"{fewer} SGD", "1000x", f"{convex[1]:.0f}x", convex[1] >= 1000),
-        (
-            "QPRSGD", "less communication", "90 %",
-            f"ring {ring:.0f} %, gossip {gossip:.0f} %", min(ring, gossip) >= 90,
-        ),
-        (
-            "", "faster convergence on a slow link", "up to 18.6x",
-            f"{sooner:.1f}x at {SLOW}", sooner >= 18.6,
-        ),
-    ]  # fmt: skip
-    cells = [[*line[:-1], "yes" if line[-1] else "**no**"] for line in lines]
+        ("Qsparse, images", f"{fewer} TopK-SGD", "about 16x", f"{over_topk:.1f}x", over_topk / 16),
+        ("", f"{fewer} SGD", "over 1000x", f"{over_sgd:.0f}x", over_sgd / 1000),
+        ("", "accuracy lost", "about 1 point", f"{lost:.1f} points", 1 / max(lost, 1)),
+        ("Qsparse, MNIST", f"{fewer} TopK-SGD", "10x to 15x", f"{convex[0]:.1f}x", convex[0] / 10),
+        ("", f"{fewer} SGD", "1000x", f"{convex[1]:.0f}x", convex[1] / 1000),
+        ("QPRSGD", f"{less}, ring", "90 %", f"{ring:.1f} %", 10 / (100 - ring)),
+        ("", f"{less}, gossip", "90 %", f"{gossip:.1f} %", 10 / (100 - gossip)),
+        ("", slow, "up to 18.6x", f"{sooner:.1f}x at {SLOW}, extrapolated", sooner / 18.6),
+    ]
+    cells = [
+        [*line, "yes" if share >= 1 else "**not quite**" if share >= 2 / 3 else "**no**"]
+        for *line, share in lines
+    ]
     return table(["paper", "claim", "theirs", "ours", "reached"], cells)
 
 

@@ -4,8 +4,8 @@
     sudo python bench/scoreboard/run.py --tasks gpt-adamw
 
 First the peers are tuned, on a line that costs nothing. Then each line is timed: run nothing beside
-that. Stored runs are left out, so delete a row to repeat it. DIR holds CIFAR-10, as for
-recipes/cifar10. Needs root on Linux, and torchft.
+that. Stored runs are left out. To repeat a line, delete all its rows, since times compare only
+within one run. DIR holds CIFAR-10, as for recipes/cifar10. Needs root on Linux, and torchft.
 """
 
 from __future__ import annotations

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from standings import HOSTS, LINES, OUTER, TASKS, Entry, best_other, fastest
+from standings import FIELDS, HOSTS, LINES, OUTER, TASKS, Entry, best_other, fastest
 from stored import Row, find, source, table
 
 ABOUT = f"""\
 {HOSTS} hosts train [the suite's](suite.md) GPT with AdamW, and its ResNet on CIFAR-10 with SGD. The
 target is what DDP ends at with its best learning rate. Every method may run longer or shorter than
 DDP to get there, with the schedule of the learning rate stretched to fit. The batch is the same for
-all. There is one seed, and the machine is shared, so a tenth of a time means nothing.
+all. There is one seed, and the machine is shared: an hour later, the same run can take half as
+long again. The ResNet's accuracy scatters by a point or two, which moves its steps by a third.
 
 - **thinwire** is `tw.DistributedDataParallel`, which is what `thinwire run` puts in DDP's place. It
   has DDP's learning rate, and no option.
@@ -20,16 +21,18 @@ all. There is one seed, and the machine is shared, so a tenth of a time means no
   ResNet, PowerSGD has DDP's rate and one rank. Each line shows the setting that is fastest there.
   The fp16 hook takes DDP's steps. Post-local SGD averages from the start, and
   DiLoCo has one bucket and no streaming. No peer shares BatchNorm's statistics.
-- **Steps** lie between those of two runs that end either side of the target.
+- **Steps** lie between those of two runs that end either side of the target. A peer's whole run
+  with so many steps may end a little short of the target, and still counts.
 - **Seconds** run from the first step to the last, without imports and connecting. thinwire's lie
-  between those of two whole runs on the line. A peer's are from a whole run if it could be the
-  fastest, and else **extrapolated** from a few seconds of its steps and rounds on that line.
+  between those of two whole runs on the line. A peer's are from a whole run where the table
+  says so, and else **extrapolated** from a few seconds of its steps and rounds on that line.
 - **MB** is what the busiest host's interface counted, in its busier direction.
 
 The hosts are network namespaces that share two cores, so time that a method spends on coding cannot
-hide behind local steps. The models are tiny: all their weights cross the slowest line in under half
-a second. Larger models on GPUs have many more bytes for each second of computing, which favours
-compression; [a paced run](in_time.md) has that ratio."""
+hide behind local steps. On every line, most of thinwire's time goes into those steps and into
+coding, and it takes more steps than DDP on the ResNet. The models are tiny: all their weights cross
+the slowest line in under half a second. Larger models on GPUs have many more bytes for each second
+of computing, which favours compression; [a paced run](in_time.md) has that ratio."""
 
 
 def seconds(entry: Entry) -> str:
@@ -62,7 +65,10 @@ def of_task(rows: Sequence[Row], task: str) -> str:
         for n, entry in enumerate(e for e in found.values() if e.method != "QPRSGD"):
             figures = [f"{entry.steps:.0f}", seconds(entry), f"{entry.bytes / 1e6:.3g}"]
             name = "**thinwire**" if entry.method == "thinwire" else entry.method
-            lines.append([line * (n == 0), name, settings(entry), *figures, entry.how])
+            same = dict(zip(FIELDS, entry.setting, strict=True))
+            whole = find(rows, task=task, kind="run", line=line, **same)
+            how = f"whole run, to {score(whole[0])}" if entry.how == "whole run" else entry.how
+            lines.append([line * (n == 0), name, settings(entry), *figures, how])
     return table(["line", "method", "settings", "steps", "seconds", "MB", "how"], lines)
 
 
@@ -81,7 +87,7 @@ def summary(rows: Sequence[Row]) -> str:
                 f"{seconds(other)}, {other.method}", f"**{seconds(own)}**",
                 f"{score(whole)} in {whole['seconds']:.0f} s",
             ])  # fmt: skip
-    head = "model", "line", "DDP", "the best other choice", "thinwire", "all of the script's steps"
+    head = "model", "line", "DDP", "the best other choice", "thinwire", "with DDP's steps"
     return table(head, lines)
 
 

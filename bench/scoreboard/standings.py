@@ -88,8 +88,8 @@ def entries(rows: Sequence[Row], line: str) -> Iterator[Entry]:
 
 
 def best_other(found: dict[str, Entry]) -> Entry:
-    """Returns the fastest peer among what `fastest` has found."""
-    return next(entry for entry in found.values() if entry.is_peer)
+    """Returns the fastest peer other than plain DDP, among what `fastest` has found."""
+    return next(entry for entry in found.values() if entry.is_peer and entry.method != "DDP")
 
 
 def fastest(rows: Sequence[Row], task: str, line: str) -> dict[str, Entry]:

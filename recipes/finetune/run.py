@@ -1,6 +1,6 @@
 """A pretrained GPT-2 fine-tuned by DDP, by thinwire and without an exchange: a table, a picture.
 
-    python recipes/finetune/run.py                # what is left of three seeds, then RESULTS.md
+    python recipes/finetune/run.py                # what is left of three seeds, then the table
 
 Each run is `finetune.py` under torchrun, and a line in `--out`; stopped, the same command goes on.
 As root on Linux each has a network of its own, so that nothing else is counted among its bytes.
@@ -129,10 +129,11 @@ def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--seeds", type=int, default=3, help="runs of each")
     p.add_argument("--out", type=Path, default=Path("runs/finetune.jsonl"), help="one line a run")
-    p.add_argument("--results", type=Path, default=Path(__file__).with_name("RESULTS.md"))
+    p.add_argument("--results", type=Path, help="the table; by default beside --out")
     c = p.parse_args()
     if c.seeds < 2:
         p.error("--seeds is below 2; a spread needs two at least")
+    c.results = c.results or c.out.with_suffix(".md")
     c.out.parent.mkdir(parents=True, exist_ok=True)
     try:
         for seed in range(c.seeds):

@@ -1,6 +1,6 @@
 """DDP, DiLoCo, SparseLoCo, the default and isoloco on a byte-level GPT, with equal tuning.
 
-    python recipes/gpt/compare.py           # about two hours of one core; writes RESULTS.md
+    python recipes/gpt/compare.py           # about two hours of one core; writes a table
     python recipes/gpt/compare.py --small   # without the runs at full size: one hour
 
 Every run is one log in --out. Stop at any time: the same command does what is left.
@@ -176,11 +176,8 @@ def page(runs: Comparison, small_only: bool) -> str:
             table({name: runs.confirmed(name) for name in (DDP, ISOLOCO)}),
         ]
     others = (
-        "[RESULTS-sparse.md](RESULTS-sparse.md) has the papers' methods with H = 4 and 5. It "
-        "trains the full-size model too, but **its losses are not comparable with these**. It "
-        "evaluates on other text: 256 windows from all held-out text, against 1024 windows from "
-        "the second half here. It also multiplies in bfloat16, and its DDP keeps an inner "
-        "momentum of 0.9. Compare each method with the DDP row of its own table."
+        "run.py trains the full-size model too, but **its losses are not comparable with these**: "
+        "it evaluates on other text, multiplies in bfloat16, and keeps an inner momentum of 0.9."
     )
     return "\n\n".join([*parts, others]) + "\n"
 
@@ -189,7 +186,7 @@ def main(given: Sequence[str] | None = None) -> None:
     p = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     p.add_argument("--small", action="store_true", help="leave out the runs at full size")
     p.add_argument("--out", type=Path, default=Path("runs/gpt-compare"), help="folder of logs")
-    p.add_argument("--results", type=Path, default=Path(__file__).with_name("RESULTS.md"))
+    p.add_argument("--results", type=Path, help="the table; by default RESULTS.md in --out")
     c = p.parse_args(given)
     torch.set_num_threads(1)
     try:
@@ -198,7 +195,7 @@ def main(given: Sequence[str] | None = None) -> None:
         raise SystemExit(f"gpt: {error}") from None
     except KeyboardInterrupt:
         raise SystemExit("gpt: stopped; the same command resumes") from None
-    c.results.write_text(text, encoding="utf-8")
+    (c.results or c.out / "RESULTS.md").write_text(text, encoding="utf-8")
     print(text)
 
 

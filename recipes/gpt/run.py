@@ -5,7 +5,7 @@
     python recipes/gpt/run.py --method qsparse-h4 --seed 1
 
 Every run is one log in --out. Stop at any time: the same command does what is left. Read the logs
-with `thinwire report runs/gpt/*.jsonl`. The table goes to RESULTS-sparse.md; compare.py makes the
+with `thinwire report runs/gpt/*.jsonl`. The table goes beside the logs; compare.py makes the
 one with `isoloco` and Muon.
 """
 
@@ -224,7 +224,7 @@ def publish(ended: dict[str, list[Job]], plan: Plan, command: str, out: Path) ->
         "- **Busiest link** is the most bytes that one worker sent or received, start-up "
         "included. DDP, DiLoCo and dense first steps count as ring all-reduces.\n"
         "- **Fewer bytes** is the bytes on DDP's link divided by those on the busiest link.\n\n"
-        "**These losses are not comparable with those in [RESULTS.md](RESULTS.md)**, although its "
+        "**These losses are not comparable with those of compare.py**, although its "
         "full-size model is the same. This page evaluates on 256 windows from all held-out text, "
         "and that page on 1024 windows from the second half. That page also computes in float32 "
         "and takes DDP's inner momentum from tuning a smaller model; here it is 0.9.",
@@ -248,7 +248,7 @@ def main(given: Sequence[str] | None = None) -> None:
     p.add_argument("--tokens", type=int, default=10_000_000, help="bytes that each run sees")
     p.add_argument("--data", type=Path, nargs="+", default=[], metavar="FILE", help="other text")
     p.add_argument("--out", type=Path, default=Path("runs/gpt"), help="folder of logs")
-    p.add_argument("--results", type=Path, default=Path(__file__).with_name("RESULTS-sparse.md"))
+    p.add_argument("--results", type=Path, help="the table; by default RESULTS.md in --out")
     p.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="runs at a time")
     p.add_argument("--float32", action="store_true", help="faster on a CPU without bfloat16")
     c = p.parse_args(given)
@@ -263,7 +263,8 @@ def main(given: Sequence[str] | None = None) -> None:
         elif c.all:
             ended = work(plan, c.data, c.processes)
             only = f" --only {' '.join(c.only)}" if c.only else ""
-            publish(ended, plan, f"python recipes/gpt/run.py --all{only}", c.results)
+            page = c.results or c.out / "RESULTS.md"
+            publish(ended, plan, f"python recipes/gpt/run.py --all{only}", page)
         else:
             _one_run(replace(cell, method=METHODS[c.method], seed=c.seed), c)
     except tw.ThinwireError as error:

@@ -2,7 +2,7 @@
 
     python recipes/gpt/shards.py    # 1, 2 and 4 ranks a worker, three seeds each
 
-It writes RESULTS-shards.md. The ranks of a worker take the same steps; what they select, send and
+It writes a table in --out. The ranks of a worker take the same steps; what they select, send and
 remember is theirs alone. So a run differs from the plain one by that only.
 """
 
@@ -63,7 +63,7 @@ def main() -> None:
         "",
         f"{datetime.now(timezone.utc):%Y-%m-%d}, `python recipes/gpt/shards.py`. {ran_on()}.",
         "",
-        "The model, data and method of [RESULTS-sparse.md](RESULTS-sparse.md), "
+        "The model, data and method of recipes/gpt/run.py, "
         f"{cell.method.name}, "
         f"{c.tokens / 1e6:g} M tokens, {cell.workers} workers, {cell.steps} local steps, float32. "
         "Each rank of a worker selects 3 % within its own rows of every tensor. Mean and standard "
@@ -74,7 +74,7 @@ def main() -> None:
         *rows,
         "",
     ]
-    Path(__file__).with_name("RESULTS-shards.md").write_text("\n".join(text), encoding="utf-8")
+    (c.out / "RESULTS.md").write_text("\n".join(text), encoding="utf-8")
     print("\n".join(text))
 
 

@@ -55,7 +55,6 @@ from thinwire.runs import ran_on, read_runs
 from thinwire_cli.output import Board, RunProgress, board, write_atomically
 from thinwire_cli.train.mnist import LINK, D, Digits, Progress, Setting, load_mnist, train
 
-HERE = Path(__file__).parent
 TASK = "MNIST, softmax regression"
 Runs = dict[str, tuple[str, Setting]]
 """By the log's name: the method's, and what is run."""
@@ -273,12 +272,13 @@ def asked(given: Sequence[str] | None = None) -> argparse.Namespace:
     p = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     p.add_argument("--data", type=Path, required=True, help="folder of MNIST's four IDX files")
     p.add_argument("--out", type=Path, default=Path("runs/mnist"), help="folder of logs")
-    p.add_argument("--results", type=Path, default=HERE / "RESULTS.md", help="the tables")
+    p.add_argument("--results", type=Path, help="the tables; by default RESULTS.md in --out")
     p.add_argument("--seeds", type=int, default=5)
     p.add_argument("--steps", type=int, default=2500, help="where a run gives up")
     p.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="runs at a time")
     p.add_argument("--quick", action="store_true", help="figures alone, one seed, 400 steps")
     c = p.parse_args(given)
+    c.results = c.results or c.out / "RESULTS.md"
     if c.quick:
         c.seeds, c.steps = 1, min(c.steps, 400)
     for name in ("seeds", "steps", "processes"):

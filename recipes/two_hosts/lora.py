@@ -1,6 +1,6 @@
 """SmolLM2-135M with LoRA on two hosts at 50 Mbit/s, by thinwire and by DDP: loss, time, bytes.
 
-    python recipes/two_hosts/lora.py            # about 5 minutes; writes RESULTS-lora.md
+    python recipes/two_hosts/lora.py            # about 5 minutes; writes a table in runs/
 
 Both hosts are network namespaces of this machine, as in run.py, so it needs root on Linux.
 """
@@ -13,7 +13,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-from run import AFTER, BEFORE, HERE, Lab, Run, jobs, model_folder, origin, train
+from run import AFTER, BEFORE, Lab, Run, jobs, model_folder, origin, report_file, train
 
 from thinwire.base import units
 from thinwire.base.files import check_writable, write_atomically
@@ -31,7 +31,7 @@ def on_link(run: Run, line: str, headers: int = 0) -> int:
 
 
 def compare(args: argparse.Namespace, folder: Path) -> list[str]:
-    """Trains with both methods, and returns the lines of RESULTS-lora.md."""
+    """Trains with both methods, and returns the lines of the report."""
     options = {"model": folder, "tokens": args.tokens, "steps": args.steps, "lr": args.lr}
     both, loads = [], []
     for method in ("thinwire", "ddp"):
@@ -97,7 +97,7 @@ def main() -> int:
     add("--tokens", type=int, default=64, help="tokens that a host learns in a step")
     add("--rate", default="50mbit", help="rate of the link, each way")
     add("--lr", type=float, default=1e-3, help="learning rate of both methods")
-    add("--results", type=Path, default=HERE / "RESULTS-lora.md", help="file to write")
+    add("--results", type=Path, help="file to write; by default in runs/two_hosts")
     args = parser.parse_args()
 
     def work() -> None:
@@ -107,6 +107,7 @@ def main() -> int:
         if not (find_spec("peft") and find_spec("trl")):
             raise ConfigError("this recipe needs peft and trl: pip install peft trl")
         Lab(2, units.rate(args.rate))  # Refuses now, before a download, without root, ip or tc.
+        args.results = args.results or report_file("lora")
         check_writable(args.results)
         folder = model_folder(args.model)
         jobs.compile_kernels()

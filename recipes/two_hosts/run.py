@@ -1,8 +1,8 @@
 """GPT-2 fine-tuned on two hosts at 100 Mbit/s, by thinwire and by DDP: loss, time, memory, bytes.
 
-    python recipes/two_hosts/run.py             # about 10 minutes; writes RESULTS.md and a picture
+    python recipes/two_hosts/run.py             # about 10 minutes; a table and a picture in runs/
     python recipes/two_hosts/run.py --whole     # DDP on the slow link to the end: 35 minutes more
-    python recipes/two_hosts/run.py --search    # compares learning rates; writes RESULTS-search.md
+    python recipes/two_hosts/run.py --search    # compares learning rates
 
 Both hosts are network namespaces of this machine (bench/netlab/lab.py), so it needs root on Linux.
 Each runs `train.py` with one thread.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import json
 import shlex
+import shutil
 import sys
 import tempfile
 from dataclasses import dataclass, replace
@@ -30,16 +31,18 @@ from thinwire.runs import ran_on
 from thinwire_cli.signals import run_program
 
 HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE), str(HERE.parents[1] / "bench" / "netlab")]
+sys.path += [str(HERE), *(str(HERE.parents[1] / "bench" / name) for name in ("", "netlab"))]
 
 import jobs  # noqa: E402
+import stored  # noqa: E402
+import stored_tables  # noqa: E402
 from lab import Lab  # noqa: E402
 from two_hosts_picture import Curve, draw  # noqa: E402
 
 MODEL, SMALL = "openai-community/gpt2", "distilbert/distilgpt2"
 NAMES = {"thinwire": "thinwire", "ddp": "DDP"}
 LEARNING_RATES = {"thinwire": 1e-4, "ddp": 2e-4}
-"""The best of each method in RESULTS-search.md."""
+"""The best of each method by `--search`."""
 SEARCHED = (1e-4, 2e-4, 4e-4)
 H = 8
 """Steps of a round in train.py, and of a point in the picture."""
@@ -134,7 +137,7 @@ def curve(name: str, run: Run, steps: int) -> Curve:
 
 
 def compare(args: argparse.Namespace, folder: Path) -> list[str]:
-    """Trains with both methods, draws the picture, and returns the lines of RESULTS.md."""
+    """Trains with both methods, draws the picture, and returns the lines of the report."""
     whole = {"model": folder, "tokens": args.tokens, "steps": args.steps}
     short = {**whole, "steps": FEW, "windows": 1}
     ours = train("thinwire", args.rate, lr=args.lr, **whole)
@@ -170,7 +173,7 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
         "",
         origin(),
         "",
-        f"[train.py](train.py) fine-tunes {d / 1e6:.1f} M parameters on Python's documentation: "
+        f"train.py fine-tunes {d / 1e6:.1f} M parameters on Python's documentation: "
         f"{args.steps} steps of {args.tokens} tokens on each host, AdamW, one seed. thinwire runs "
         "`tw.qsparse_local_sgd(H=8)`, and DDP has torch's defaults. Each host is a network "
         "namespace with one thread, and `tc tbf` shapes its link both ways, with no added delay.",
@@ -205,7 +208,7 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
         "- **Learning rates** "
         + (
             f"are each method's best in a small search with {SMALL} on other held-out text "
-            "([RESULTS-search.md](RESULTS-search.md))."
+            "(`--search`)."
             if tuned
             else "were given on the command line."
         ),
@@ -213,7 +216,7 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
 
 
 def search(args: argparse.Namespace, folder: Path) -> list[str]:
-    """Tries each learning rate with both methods, and returns the lines of RESULTS-search.md."""
+    """Tries each learning rate with both methods, and returns the lines of the report."""
     options = {"model": folder, "tokens": args.tokens, "steps": args.steps, "windows": 12}
     rows = []
     for method, name in NAMES.items():
@@ -227,7 +230,7 @@ def search(args: argparse.Namespace, folder: Path) -> list[str]:
         origin(),
         "",
         f"{args.model}, {args.steps} steps of {args.tokens} tokens on each host, one seed. Loss "
-        f"after training, on {options['windows']} validation windows; [RESULTS.md](RESULTS.md) "
+        f"after training, on {options['windows']} validation windows; the comparison "
         "evaluates on other windows. The search is small: no other rate was tried, even where the "
         "best one is the lowest or the highest.",
         "",
@@ -235,6 +238,19 @@ def search(args: argparse.Namespace, folder: Path) -> list[str]:
         "|---|" + "---|" * len(SEARCHED),
         *rows,
     ]
+
+
+def report_file(name: str) -> Path:
+    """Returns where a report goes by default, and makes its folder."""
+    (folder := Path("runs", "two_hosts")).mkdir(parents=True, exist_ok=True)
+    return folder / f"{name}.md"
+
+
+def store(report: str, picture: Path) -> None:
+    """Stores the table and the picture of a run with no option, for the manual."""
+    shutil.copy(picture, stored.FOLDER / "two_hosts.png")
+    table = [line for line in report.splitlines() if line.startswith("|")]
+    stored_tables.record("two_hosts", "gpt2", "python recipes/two_hosts/run.py --store", table)
 
 
 def origin(program: str = "run.py") -> str:
@@ -277,18 +293,21 @@ def main() -> int:
     add("--ddp-lr", type=float, default=LEARNING_RATES["ddp"], help="DDP's learning rate")
     add("--whole", action="store_true", help="run DDP to the end on the shaped link")
     add("--search", action="store_true", help="compare learning rates instead")
-    add("--results", type=Path, help="file to write; by default beside this program")
+    add("--results", type=Path, help="file to write; by default in runs/two_hosts")
+    add("--store", action="store_true", help="also replace the page in bench/results")
     args = parser.parse_args()
+    if args.store and len(sys.argv) > 2:
+        parser.error("--store is for the run that the page describes, so it takes no other option")
     args.model = args.model or (SMALL if args.search else MODEL)
     if args.steps is None:
         args.steps = 24 if args.search else 48
-    args.results = args.results or HERE / ("RESULTS-search.md" if args.search else "RESULTS.md")
 
     def work() -> None:
         for option, least in (("steps", FEW), ("tokens", 2)):
             if (value := getattr(args, option)) < least:
                 raise ConfigError(f"--{option} {value} is too few; give at least {least}")
         Lab(2, units.rate(args.rate))  # Refuses now, before a download, without root, ip or tc.
+        args.results = args.results or report_file("search" if args.search else "gpt2")
         check_writable(args.results)
         if not args.search and find_spec("matplotlib") is None:
             raise ConfigError("matplotlib is not installed; in a clone: pip install -e '.[report]'")
@@ -297,6 +316,8 @@ def main() -> int:
         text = "\n".join((search if args.search else compare)(args, folder)) + "\n"
         print(text, end="")
         write_atomically(args.results, text.encode())
+        if args.store:
+            store(text, args.results.with_suffix(".png"))
 
     return run_program("two_hosts", work, "both hosts are removed")
 

@@ -1,4 +1,4 @@
-"""The plan's benchmark runs rounds on a line with delay, and writes its page."""
+"""The plan's benchmark runs rounds on a line with delay, and prints its table."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ from tests.netlab.netlab_hosts import BENCH, NOTHING, left_behind, needs_relay, 
 @needs_relay
 @pytest.mark.network
 @pytest.mark.exhaustive
-def test_a_line_is_measured_and_written_beside_its_plan(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    given = "--params", 1_000_000, "--line", "2:20mbit,10ms", "--results", page
+def test_a_line_is_measured_and_printed_beside_its_plan(tmp_path: Path) -> None:
+    given = "--params", 1_000_000, "--line", "2:20mbit,10ms"
     with popen(BENCH / "plan_lines.py", *given) as process:
-        _, err = process.communicate(timeout=600)
+        out, err = process.communicate(timeout=600)
     assert process.returncode == 0, err
-    (row,) = (line for line in page.read_text().splitlines() if line.startswith("| 2 |"))
+    (row,) = (line for line in out.splitlines() if line.startswith("| 2 |"))
     cells = row.strip("| ").split(" | ")
     assert cells[:4] == ["2", "20 Mbit/s", "20 ms", "0 %"]
     transfer, measured = float(cells[5]), float(cells[9])
     assert measured >= transfer > 0
-    assert left_behind(process.pid, page) == NOTHING
+    assert left_behind(process.pid, tmp_path) == NOTHING

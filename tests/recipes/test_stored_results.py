@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import math
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -14,24 +16,66 @@ from tests.recipes import RECIPES
 
 pytest.importorskip("PIL")
 ROOT = RECIPES.parent
-sys.path += [str(ROOT / "bench"), str(ROOT / "bench" / "suite")]
-stored = importlib.import_module("stored")
-PAGES = {"suite": "suite_page", "in_time": "in_time", "evening": "evening"}
+sys.path.append(str(ROOT / "bench"))
+stored, pages, tuning = map(importlib.import_module, ("stored", "pages", "tuning"))
+standings = importlib.import_module("standings")
 
 
-def test_every_stored_file_has_a_page() -> None:
-    assert {file.stem for file in stored.FOLDER.iterdir()} == PAGES.keys()
+def test_every_stored_file_has_a_page_and_no_other_page_has_results() -> None:
+    assert {file.stem for file in stored.FOLDER.iterdir()} == pages.PAGES.keys()
+    assert [*ROOT.glob("bench/**/RESULTS*"), *RECIPES.glob("**/RESULTS*")] == []
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_a_page_is_generated_from_its_rows(name: str) -> None:
-    page = importlib.import_module(PAGES[name]).page(stored.rows_of(name))
-    assert (stored.FOLDER / f"{name}.md").read_text(encoding="utf-8") == stored.page_text(page)
+@pytest.mark.parametrize("name", pages.PAGES)
+def test_a_page_is_generated_from_rows_that_name_their_origin(name: str) -> None:
+    rows = stored.rows_of(name)
+    page = stored.page_text(pages.PAGES[name](rows))
+    assert (stored.FOLDER / f"{name}.md").read_text(encoding="utf-8") == page
+    assert all(re.fullmatch("[0-9a-f]{8}", row["commit"]) for row in rows)
+    assert all(row["command"] and row["machine"] for row in rows)
+    assert not re.search(r"\bnan\b", page)
+    assert f"results/{name}.md" in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
 
 
-def test_the_readme_has_the_suites_table() -> None:
-    table = importlib.import_module("suite_page").by_workers(stored.rows_of("suite"), "isoloco")
-    assert table in (ROOT / "README.md").read_text(encoding="utf-8")
+def test_the_readme_has_the_stored_figures() -> None:
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert pages.readme(text) == text
+    assert pages.readme(re.sub(r"\*\*\d+ s", "**1 s", text)) == text
+
+
+def test_the_search_ends_between_two_worse_values_and_scores_each_once() -> None:
+    asked = []
+    assert tuning.climb(range(9), 6, lambda n: asked.append(n) or -abs(n - 3)) == 3
+    assert sorted(asked) == [2, 3, 4, 5, 6, 7]
+    assert tuning.climb(range(9), 6, lambda n: n) == 8
+
+
+def test_the_standings_say_what_is_extrapolated_and_what_was_not_reached() -> None:
+    def row(kind, line, method, size, steps, **found):
+        setting = {"method": method, "lr": 0.1, "size": size, "outer": 0}
+        return {"task": "t", "kind": kind, "line": line, **setting, "steps": steps, **found}
+
+    local, diloco = "post-local SGD", "torchft DiLoCo"
+    rows = [
+        {"task": "t", "kind": "tuned", "method": "DDP", "quality": -2.0},
+        row("run", "", "DDP", 0, 100, loss=2.0),
+        row("probe", "slow", "DDP", 0, 10, seconds=5.0, bytes=70),
+        *(row("run", "", local, 8, n, loss=v) for n, v in ((100, 2.5), (400, 1.5))),
+        row("probe", "slow", local, 8, 8, seconds=8.0, bytes=1),
+        row("run", "slow", local, 8, 200, seconds=20.0, bytes=25, loss=2.0),
+        *(row("run", "", diloco, 8, n, loss=v) for n, v in ((100, math.nan), (400, 2.1))),
+        row("probe", "slow", diloco, 8, 8, seconds=0.1, bytes=1),
+        row("run", "slow", "thinwire", 0, 50, seconds=4.0, bytes=1, loss=2.2),
+        row("run", "slow", "thinwire", 0, 200, seconds=9.0, bytes=4, loss=1.8),
+    ]
+    found = standings.fastest(rows, "t", "slow")
+    assert [(e.method, *map(round, e[1:4]), e.how) for e in found.values()] == [
+        ("thinwire", 100, 6, 2, "between two whole runs"),
+        (local, 200, 20, 25, "whole run"),
+        ("DDP", 100, 50, 700, "extrapolated"),
+        (diloco, 0, 0, 0, "not reached"),
+    ]
+    assert standings.best_other(found).method == local
 
 
 def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path) -> None:

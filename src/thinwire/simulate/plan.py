@@ -81,8 +81,7 @@ BUFFERS = 32 << 20
 """Bytes of such a round that do not grow with the model: pieces of 2^20 entries as float32, free
 memory that is kept for reuse, and the transport's windows. Measured."""
 
-MLP = "bench/RESULTS-mnist_mlp.md"
-SHORT = "bench/RESULTS-short_runs.md"
+CIFAR = "a ResNet on CIFAR-10, beside DDP: bench/results/papers.md"
 DEFAULT = "Qsparse 5 %, default"
 """The row of `qsparse_local_sgd` with no argument but H."""
 NOTHING = "not measured here"
@@ -564,15 +563,15 @@ def options() -> tuple[Option, ...]:
             "local SGD, all-reduce",
             "H={H}, exchange=tw.AllReduce()",
             everywhere,
-            "digits MLP, H = 8: as good as DDP (README)",
+            CIFAR,
         ),
-        Option("TopK-SGD 1 %", "tw.topk_sgd()", topk_sgd(), "digits MLP: as good as DDP (README)"),
+        Option("TopK-SGD 1 %", "tw.topk_sgd()", topk_sgd(), CIFAR),
         Option("EF-SignSGD", "tw.ef_sign_sgd()", ef_sign_sgd(), NOTHING),
         Option(
             DEFAULT,
             "tw.qsparse_local_sgd(H={H})",
             qsparse_local_sgd(),
-            f"4 workers, MLPs and a small GPT, H = 8: as local SGD with the exact mean ({SHORT})",
+            "five tasks, beside DDP: bench/results/suite.md",
         ),
         Option(
             "Qsparse 5 %, gather",
@@ -584,7 +583,7 @@ def options() -> tuple[Option, ...]:
             "Qsparse 1 %, server",
             f"tw.qsparse_local_sgd(H={{H}}, {two_code}, exchange=tw.Server())",
             qsparse_local_sgd(compressor=two, exchange=Server(Feedback())),
-            f"H = 8: MLPs as local SGD with the exact mean, a small GPT 2.5 % behind ({SHORT})",
+            "H = 8: MLPs as with 5 %, a small GPT a little behind (bench/short_runs.py)",
         ),
         Option(
             "Qsparse 1 %, gather",
@@ -598,25 +597,25 @@ def options() -> tuple[Option, ...]:
             "tw.QSGD(bits=4), "
             "exchange=tw.Gather())",
             qsparse_local_sgd(compressor=four, exchange=Gather(Feedback())),
-            "digits MLP, H = 8: as good as DDP (README)",
+            "digits MLP, H = 8: as good as DDP (docs/results.md)",
         ),
         Option(
             "DiLoCo, ring",
             "tw.diloco(H={H})",
             diloco(),
-            "byte-level GPT, H = 4: 5.5 % behind in bits a byte (recipes/gpt)",
+            "torchft's, on a GPT and a ResNet: bench/results/scoreboard.md",
         ),
         Option(
             "8-bit ring",
             "tw.qprsgd_ring(H={H})",
             qprsgd_ring(),
-            f"MNIST MLP, H = 5: as good as DDP, 0.3 points behind on sorted labels ({MLP})",
+            CIFAR,
         ),
         Option(
             "8-bit gossip, ring",
             "tw.qprsgd_gossip(H={H})",
             qprsgd_gossip(),
-            f"MNIST MLP, H = 5: as good as DDP, 1.6 points behind on sorted labels ({MLP})",
+            CIFAR,
         ),
         Option("CHOCO TopK 10 %", "tw.choco_sgd(H={H})", choco_sgd(), NOTHING),
     )

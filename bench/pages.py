@@ -1,0 +1,53 @@
+"""Writes every page in bench/results from its stored rows, and the README's table and picture.
+
+python bench/pages.py      # after a measurement, or after a page's text was changed
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+sys.path += [str(Path(__file__).parent / name) for name in ("suite", "scoreboard", "papers")]
+import evening
+import in_time
+import papers_page
+import scoreboard_page
+import stored
+import stored_tables
+import suite_page
+
+PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
+    "scoreboard": scoreboard_page.page,
+    "papers": papers_page.page,
+    "suite": suite_page.page,
+    "in_time": in_time.page,
+    "evening": evening.page,
+    **{name: partial(stored_tables.page, name) for name in stored_tables.TEXTS},
+}
+
+
+def readme(text: str) -> str:
+    """Returns the README with the stored figures in its table."""
+    table = scoreboard_page.summary(stored.rows_of("scoreboard"))
+    new, found = re.subn(r"^\| model \| line \|.*(\n\|.*)*", lambda _: table, text, flags=re.M)
+    if found != 1:
+        raise SystemExit('README.md must have one table that begins with "| model | line |"')
+    return new
+
+
+def main() -> None:
+    from scoreboard_picture import draw
+
+    for name, page in PAGES.items():
+        stored.write_page(name, page(stored.rows_of(name)))
+    file = stored.ROOT / "README.md"
+    file.write_text(readme(file.read_text(encoding="utf-8")), encoding="utf-8")
+    draw(stored.rows_of("scoreboard"), stored.FOLDER / "scoreboard.png")
+
+
+if __name__ == "__main__":
+    main()

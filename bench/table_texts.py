@@ -1,0 +1,285 @@
+"""The text of each page that consists of stored tables; `python bench/pages.py` writes them."""
+
+KERNELS = """
+# Kernels beside a memory copy and plain torch
+
+The operations of a round on the host, for the 25.6 M entries of ResNet-50, drawn from N(0, 1).
+Times are medians on one thread. `thinwire bench kernels` measures other sizes on your machine.
+
+- **Copies** is the time as a multiple of `y.copy_(x)` on the same vector, timed in turns with it.
+- **Torch** is how many times slower plain torch is.
+- **Above** is how far the bytes exceed the entropy. Scaled by the l2 norm, nearly all codes are
+  zero, so a fixed width is far above it.
+- **Two threads** is how many times faster they are than one. Most kernels are bound by memory,
+  whose bandwidth this machine shares with others.
+
+"Two levels" is the quantizer of both presets.
+
+{kernels}
+"""
+
+REAL_SIZE = """
+# Rounds at real sizes
+
+The model has the tensors of GPT-2: 124 M parameters in float32. A random change of all weights
+stands for the local steps. Each worker is a process with one thread, and they connect over
+loopback.
+
+## Time and memory of a round
+
+- **Settled** rounds come after the density has fallen to its final value. Round 0 includes the
+  first write to the residual's memory.
+- **Time in model copies** is a round's time divided by the time to copy the model once in memory.
+  The copy is timed in the same run, on all workers at once.
+- **Peak memory** is the process's peak beyond the model itself, from before `LocalSGD(...)` to the
+  last round. The compiled kernels take about 100 MB more, for any model.
+
+{rounds}
+
+`outer_momentum` is `qsparse_local_sgd(outer_momentum=0.3)`.
+Nearly all of `isoloco`'s time goes into the matrix products that [even out an update](evening.md).
+
+## Peak memory in each group
+
+Bytes a parameter beyond the model itself, with `qsparse_local_sgd`: the higher peak of two workers.
+They begin with different weights, so one receives the whole model. One worker of the bucket, a
+folder, also stores a state.
+
+{groups}
+
+## Memory for saving and loading
+
+How far the peak resident memory rises during each operation, on the worker of two where it rises
+more. They run plain SGD and `qsparse_local_sgd`, and are one local step past a round.
+
+{saving}
+
+## Bytes on the busiest link
+
+How many times fewer bytes cross the busiest link than in DDP's ring all-reduce, with H = 8 and the
+presets' compressor. `Auto()` is their exchange; a bucket and a bound need `Gather()`. The workers
+start from the same weights. The bytes are calculated from each exchange's `traffic`, with the
+frame sizes of normally distributed updates.
+
+{links}
+"""
+
+GPU_MODEL = """
+# A round on a GPU, estimated
+
+**No figure here was measured on a GPU.** `make gpu` measures on yours.
+
+Launches, copies and waits of `qsparse_local_sgd` are counted on a simulated device, for a GPT-2 of
+4.4 M parameters that is split into chunks like a large model. `isoloco` adds the matrix products
+that [even out an update](evening.md).
+
+## Counts
+
+Counts are for one worker, and bytes are for each parameter. The peak is device memory beyond the
+model, the anchor and the residual. Launches include torch's operations.
+
+{counts}
+
+## Milliseconds
+
+Times are for 100 M parameters, without the network and without entropy coding. The host's work on
+indices is measured: it codes them if more than an eighth of the entries is kept, and else the
+device does. All else is calculated from byte counts and the constants in the script. A GPU's column
+is the time of its memory traffic alone.
+
+{times}
+"""
+
+SCRIPTS = """
+# Four public scripts under `thinwire run`
+
+Each script ran with the same command under DDP, and under `thinwire run` with no option. No script
+has an edit for thinwire, and no learning rate was tuned. There are two hosts with one rank each:
+network namespaces on one disk, joined by an unshaped link. One seed.
+
+Each run was killed with SIGKILL about halfway, some steps after a checkpoint, and then resumed by
+the script's own code. DiT has no such code, so it ran through. **Bytes** are what a host's
+interface counted in the busier direction, with start-up and the scripts' own collectives.
+
+{scripts}
+
+Other work shared the cores, and `H="auto"` follows the clock, so a rerun may choose another H.
+
+## The commands
+
+`HOSTS` is `--nnodes 2 --nproc_per_node 1 --node_rank R --master_addr ADDRESS --master_port PORT`.
+The part in brackets was added to resume. Where a script insists on CUDA, it was edited for the CPU,
+alike for both runs.
+
+**karpathy/nanoGPT, 3adf61e1**, on Tiny Shakespeare. For the CPU: no `set_device`, no `cuda` device,
+no `device_ids`.
+
+```sh
+thinwire run torchrun HOSTS train.py config/train_shakespeare_char.py --out_dir=OUT --device=cpu \\
+  --backend=gloo --dtype=float32 --compile=False --n_layer=4 --n_head=4 --n_embd=128 \\
+  --block_size=64 --batch_size=6 --gradient_accumulation_steps=4 --dropout=0.0 --max_iters=600 \\
+  --lr_decay_iters=600 --eval_interval=300 --eval_iters=50 --log_interval=1 \\
+  --always_save_checkpoint=True [--init_from=resume]
+```
+
+**huggingface/pytorch-image-models (timm), aa4b5850**, on CIFAR-10 (Krizhevsky, Nair and Hinton) as
+JPEG files. For the CPU: no `device_ids`.
+
+```sh
+thinwire run torchrun HOSTS train.py --data-dir cifar10 --train-split train --val-split test \\
+  --model test_resnet --num-classes 10 --input-size 3 32 32 --crop-pct 1.0 --scale 0.7 1.0 \\
+  --color-jitter 0 -b 64 -vb 250 -j 1 --epochs 2 --warmup-epochs 0 --model-ema \\
+  --model-ema-decay 0.99 --device cpu --log-interval 10 --output OUT --experiment run \\
+  [--resume OUT/run/last.pth.tar]
+```
+
+**facebookresearch/DiT, ed81ce22**, on 12,800 of CIFAR-10's training pictures. For the CPU: Gloo, no
+CUDA calls, pixels in place of the VAE's latents, and a smaller model, `DiT-T/4`, of depth 4 and
+width 128. Its saved model was scored on 1,000 test pictures.
+
+```sh
+thinwire run torchrun HOSTS train.py --data-path cifar10-part --results-dir OUT --model DiT-T/4 \\
+  --image-size 32 --num-classes 10 --epochs 1 --global-batch-size 32 --num-workers 0 \\
+  --log-every 50 --ckpt-every 400
+```
+
+**TRL 1.20.0**, with transformers 5.27.1, fine-tunes EleutherAI/pythia-14m on passages of Tiny
+Shakespeare; no code was edited. In the model's file `embed_out.weight` was renamed to
+`lm_head.weight`, without which transformers does not resume the head. `sft.yaml` names model and
+data, and sets `use_cpu`, float32, `max_length: 64`, batches of 2, `max_steps: 160`, and an
+evaluation and a checkpoint every 80 steps.
+
+```sh
+thinwire run trl sft --config sft.yaml --output_dir OUT HOSTS \\
+  [--resume_from_checkpoint OUT/checkpoint-80]
+```
+"""
+
+TWO_HOSTS = """
+# GPT-2 on two hosts at 100 Mbit/s
+
+[train.py](../../recipes/two_hosts/train.py) fine-tunes the pretrained GPT-2, 124 M parameters, on
+Python's documentation: 48 steps of 128 tokens on each host, AdamW, one seed. thinwire runs
+`qsparse_local_sgd(H=8)`, the preset for [so short a run](../../docs/tuning.md), and DDP has torch's
+defaults. Each host is a network namespace with one thread. The link has no added delay.
+
+{gpt2}
+
+![Training loss against bytes and minutes: both methods end near the same loss, thinwire after far
+fewer of both](two_hosts.png)
+
+- **Loss** is in nats a token, on 24 windows that neither training nor the search for learning rates
+  reads. The picture shows the training loss, as the mean of both hosts over 8 steps.
+- **Seconds** run from the start of the process to its end, with imports, loading and both
+  evaluations. DDP's are extrapolated from its start and 3 steps on the shaped link. Its loss,
+  memory and bytes are from a whole run on an unshaped link.
+- **Bytes** are what a host's interface counted, in the busier direction. Each host loads the model
+  from its disk. DDP then sends it once, and thinwire compares hashes.
+- **Memory** is the peak resident size of the larger process, with the libraries that a method
+  loads. A round runs when the activations are freed, and can reuse their memory.
+- **Learning rates** are each method's best of 0.0001, 0.0002 and 0.0004 with distilgpt2 on other
+  held-out text (`--search`).
+"""
+
+LINES = """
+# Rounds on long lines
+
+The hosts are network namespaces that share one machine's cores, joined by
+[a relay](../README.md#the-lab). TCP has cubic and the kernel's default buffers.
+
+## A round beside one plain TCP stream
+
+Seconds, as medians of 5, each after a pause. A round sends exact values, and its time includes
+coding. The stream carries as many bytes from each host to the next. "Ideal" is these bytes at the
+full rate, and half a trip.
+
+{streams}
+
+## Round trips
+
+A tiny model with `qsparse_local_sgd`, at 400 ms. The start is `LocalSGD()` and its first round,
+after `init_process_group`. A round includes `Snapshots.after_step()`, and counts what local steps
+wait.
+
+{trips}
+
+## `thinwire plan` beside measured rounds
+
+Seconds of a settled round of `qsparse_local_sgd`, with 24 M parameters.
+
+- **Transfer** and **TCP** are the two parts of the plan's column `wire`: the frames at the link's
+  rate and latency, and what slow start, the send buffer and loss add.
+- **Coding** is measured: the same round on as many hosts, with no rate limit or delay.
+- **Plan** is the sum of the three.
+- **Measured** is the median of 3 rounds, and of 5 on a line with loss. A round lasts from the first
+  host's start to the last host's end. Before each, the connections are idle for 1 to 3 seconds, as
+  during local steps.
+
+{plan}
+
+## A machine is one worker
+
+A script for DDP trains an MLP of 2.2 M parameters for 20 rounds, under
+`thinwire run --preset qsparse_local_sgd` on an unshaped link. Both layouts take the same 128 rows
+in a step. "Link" is the busiest direction of either host's interface, and "log" is what the last
+line of rank 0 says. The log does not count headers, connections and requests to torch's store,
+which shows in a run that sends so little.
+
+{machines}
+"""
+
+FAULTS = """
+# Faults
+
+## Random faults
+
+Four worker processes learn digits while [some are killed or stopped, and links or disks
+fail](../../docs/reliability.md#try-it-chaos). Each story is compared with the same run without
+faults. One of the 359 test images is 0.28 points. The last column says how exactly all updates are
+accounted for; in gossip that is limited by float32 sums over all rounds.
+
+{chaos}
+
+## A hub and its workers are killed
+
+Four workers learn digits through a hub, with 500 updates each. Each kill is a SIGKILL, and the
+process is restarted at once. "Sent", "acknowledged" and "applied" count updates.
+
+{hub}
+
+## Days over a bucket, in virtual time
+
+The workers run the real code, in rounds of 300 s with `wait=60`. The store is simulated: it shows
+new objects after a lag, loses 2 % of its responses, and lets old objects expire.
+
+The columns from "pause" to "error" count a story's events. A twin is a second process with the same
+rank. An error ends a worker, which is then restarted. A worker's share is that of the
+rounds that include its update, among those in which it was running and the store was healthy. The
+script checks that replicas are equal after every round, and that no update is applied twice.
+
+{bucket}
+
+## One bad worker of eight
+
+`qsparse_local_sgd` with H = 8 sends 5 % of the entries. Cells give the mean and the standard
+deviation of 3 seeds. A star marks a result that is worse than that of the good workers alone by
+more than two of their standard deviations. Shards are alike (iid) or sorted (non-iid).
+
+Accuracy in percent of an MLP (784-64-10) on MNIST, after 240 local steps of SGD:
+
+{MNIST}
+
+Bits a byte of a small GPT, after 160 local steps of AdamW:
+
+{GPT}
+"""
+
+TEXTS = {
+    "kernels": KERNELS,
+    "real_size": REAL_SIZE,
+    "gpu_model": GPU_MODEL,
+    "scripts": SCRIPTS,
+    "two_hosts": TWO_HOSTS,
+    "lines": LINES,
+    "faults": FAULTS,
+}
