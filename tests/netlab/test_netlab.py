@@ -232,14 +232,19 @@ def test_a_tool_that_is_not_there_is_named_with_its_package() -> None:
 
 LOOPBACK = """
 import sys
-from pathlib import Path
 
-import lines
+import jobs
 
 from thinwire_cli.signals import run_program
 
-lines.ROUNDS = Path(sys.argv[1])
-sys.exit(run_program("lines", lambda: lines.on_loopback([])))
+def run():
+    with jobs.together() as running:
+        for rank in range(4):
+            given = jobs.variables(rank, 4, "127.0.0.1", 0)
+            running.append(jobs.start([sys.executable, sys.argv[1]], given))
+        jobs.wait(running)
+
+sys.exit(run_program("job", run))
 """
 
 
@@ -263,5 +268,5 @@ def test_a_rank_that_fails_on_loopback_ends_the_others(tmp_path: Path) -> None:
     with program(LOOPBACK, script) as process:
         _, err = process.communicate(timeout=60)
     assert process.returncode == 2
-    assert err.splitlines()[-1] == "lines: rank 2 ended with 3"
+    assert err.splitlines()[-1] == "job: rank 2 ended with 3"
     assert running(script) == 0
