@@ -24,7 +24,7 @@ import jobs
 import torch
 import torch.distributed as dist
 from lab import PORT, Lab
-from torch import nn
+from rounds import Weights
 
 import thinwire as tw
 from thinwire.base import units
@@ -48,15 +48,6 @@ NEAR = 0.25
 LIMIT = 240.0
 """Seconds after which a line is given up."""
 FORK = multiprocessing.get_context("fork")
-
-
-class Weights(nn.Module):
-    """A model that computes nothing: square matrices of about so many entries in all."""
-
-    def __init__(self, params: int) -> None:
-        super().__init__()
-        side = math.isqrt(params // MATRICES)
-        self.w = nn.ParameterList(torch.randn(side, side) for _ in range(MATRICES))
 
 
 @dataclass(frozen=True)
@@ -182,8 +173,8 @@ def main() -> int:
         torch.set_num_threads(1)
         jobs.compile_kernels()
         # Loads the kernels once for all forks.
-        optimizer_of(Weights(1 << 16)).sync()
-        model = Weights(args.params)
+        optimizer_of(Weights(1 << 16, MATRICES)).sync()
+        model = Weights(args.params, MATRICES)
         d = MATRICES * math.isqrt(args.params // MATRICES) ** 2
         default = next(option for option in options() if option.name == DEFAULT)
         coding = {N: median(measured(Lab(N, None), model, 3)) for N in dict(lines)}
