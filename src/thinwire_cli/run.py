@@ -12,6 +12,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
+from thinwire.base.command import VARIABLE
 from thinwire.base.text import brief
 from thinwire.ddp import prefix
 from thinwire.errors import ConfigError
@@ -134,6 +135,7 @@ def _named_value(text: str) -> tuple[str, Any]:
 
 def _check(chosen: dict[str, Any]) -> None:
     """Raises a ConfigError now for what each rank would refuse once the script has loaded."""
+    from thinwire.base.encryption import read_key_file
     from thinwire.ddp.options import check_options
     from thinwire.presets import PRESETS
 
@@ -147,17 +149,21 @@ def _check(chosen: dict[str, Any]) -> None:
             f"{', '.join(dict.fromkeys((*takes, *SETTINGS)))}"
         )
     check_options(prefix.options(chosen))
+    if chosen["key"]:
+        read_key_file(chosen["key"])
 
 
 def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
     """Replaces this process by the command."""
-    startup = str(Path(prefix.__file__).with_name("startup"))
-    path = os.pathsep.join(filter(None, [startup, os.environ.get("PYTHONPATH")]))
+    startup, options = Path(prefix.__file__).with_name("startup"), json.dumps(chosen)
+    # Some launchers pass on PYTHONPATH alone, so it carries the options, too; see sitecustomize.py.
+    own = str(startup), str(startup / options.encode().hex())
+    path = os.pathsep.join(filter(None, [*own, os.environ.get("PYTHONPATH")]))
     # Python ignores these, and the command would inherit that.
     for name in ("SIGPIPE", "SIGXFSZ"):
         if hasattr(signal, name):
             signal.signal(getattr(signal, name), signal.SIG_DFL)
-    environment = {**os.environ, prefix.VARIABLE: json.dumps(chosen), "PYTHONPATH": path}
+    environment = {**os.environ, VARIABLE: options, "PYTHONPATH": path}
     try:
         os.execvpe(command[0], command, environment)
     except OSError as error:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import signal
 import sys
 from pathlib import Path
@@ -12,6 +14,7 @@ import torch
 import thinwire as tw
 import thinwire_cli
 from tests.ddp.ddp_runs import THINWIRE_RUN, command
+from thinwire.base.command import VARIABLE, key_of_run
 from thinwire.ddp import prefix
 
 
@@ -37,6 +40,21 @@ def test_a_process_that_does_not_train_imports_nothing(tmp_path: Path) -> None:
     under = python(code, PYTHONPATH=str(tmp_path)).stdout
     assert under.startswith("hidden, and still run\n")
     assert {*under.split()} ^ {*alone.split()} == {"thinwire_startup"}
+
+
+def test_options_pass_a_launcher_that_hands_on_pythonpath_alone() -> None:
+    H = tuple((first, 8, 0, 0) for first in range(40))  # Longer than the name of a file may be.
+    code = f"import os; print(os.environ[{VARIABLE!r}])"
+    done = command(*THINWIRE_RUN, "--H", H, "env", "-u", VARIABLE, sys.executable, "-c", code)
+    assert prefix.options(json.loads(done.stdout)) == tw.isoloco(H)
+
+
+def test_a_process_that_the_options_have_not_reached_stops(tmp_path: Path) -> None:
+    (tmp_path / "torch.py").touch()
+    path = f"{Path(prefix.__file__).with_name('startup')}{os.pathsep}{tmp_path}"
+    done = command(sys.executable, "-c", "import torch; print('trains')", PYTHONPATH=path)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "such as --key, have not reached this process" in done.stderr
 
 
 @pytest.mark.slow
@@ -97,7 +115,7 @@ def test_a_wrong_option_is_refused_in_one_line(words: str, told: str, capsys, mo
 )
 def test_the_default_fits_what_the_command_has_chosen(words, method, monkeypatch) -> None:
     def started(program, arguments, environment):
-        monkeypatch.setenv(prefix.VARIABLE, environment[prefix.VARIABLE])
+        monkeypatch.setenv(VARIABLE, environment[VARIABLE])
         sys.exit(0)
 
     monkeypatch.setattr("os.execvpe", started)
@@ -109,7 +127,7 @@ def test_the_default_fits_what_the_command_has_chosen(words, method, monkeypatch
 
 def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
     def started(program, arguments, environment):
-        monkeypatch.setenv(prefix.VARIABLE, environment[prefix.VARIABLE])
+        monkeypatch.setenv(VARIABLE, environment[VARIABLE])
         sys.exit(0)
 
     monkeypatch.setattr("os.execvpe", started)
@@ -121,11 +139,8 @@ def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
     ):
         with pytest.raises(SystemExit):
             thinwire_cli.main(words.split())
-    # A wrapper over some of the ranks keeps its rounds among these.
-    options = prefix.options(group="some ranks")
-    private = options.pop("group")
-    assert (type(private), private.group) == (tw.Private, "some ranks")
-    assert options == {**tw.isoloco(H=4, lr=2), "late": 1, "ranks_per_worker": 2}
+    assert key_of_run() == str(key)
+    assert prefix.options() == {**tw.isoloco(H=4, lr=2), "late": 1, "ranks_per_worker": 2}
 
 
 @pytest.mark.parametrize(

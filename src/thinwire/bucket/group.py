@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
+from thinwire.base.command import key_of_run
 from thinwire.base.store import EncryptedStore, open_store
 from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.driver import Driver
@@ -76,7 +77,7 @@ class Bucket(ListedRounds):
     ) -> None:
         if not str(where):
             raise ConfigError("Bucket was given an empty name; give a folder or a URL")
-        store = open_store(where, options, key)
+        store = open_store(where, options, key_of_run(key))
         super().__init__(rank, N, wait, every, patience, str(store))
         self._driver = Driver(store, patience)
         if isinstance(store, EncryptedStore) and rank == 0:

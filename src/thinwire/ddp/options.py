@@ -36,7 +36,7 @@ def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) 
         )
     # A teacher inside the model follows local weights. A script cannot choose, so it is only told.
     options = {
-        **(prefix.options(group=process_group, own=given) or default_for(given)),
+        **(prefix.options(own=given) or default_for(given)),
         "watch": Watch(frozen="warn"),
         **given,
     }

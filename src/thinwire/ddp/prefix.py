@@ -8,18 +8,15 @@ does.
 from __future__ import annotations
 
 import functools
-import json
-import os
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
+from thinwire.base.command import command_options, key_of_run
 from thinwire.base.log import LOG, show_log
 from thinwire.ddp import loads
 
-VARIABLE = "THINWIRE_RUN"
-"""The environment variable that holds the command's options, as JSON."""
 PATIENCE = 3
 """Backward passes after which a process says that it has found nothing to take over."""
 ALONE = (
@@ -39,33 +36,29 @@ _undo: list[Callable[[], None]] = []
 
 
 def options(
-    given: Mapping[str, Any] | None = None, group: Any = None, own: Mapping[str, Any] | None = None
+    given: Mapping[str, Any] | None = None, own: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
     """Returns the arguments of `LocalSGD` that `thinwire run` has chosen; {} without it.
 
     Args:
         given: its options; None for those in the environment.
-        group: the process group whose frames a key encrypts; None for the default one.
         own: the arguments that the script gives itself; the default method must fit them.
 
     Raises:
         ConfigError: the preset does not take these arguments.
     """
-    given = json.loads(os.environ.get(VARIABLE, "{}")) if given is None else given
+    given = command_options() if given is None else given
     if not given:
         return {}
     from thinwire.ddp.options import default_for
     from thinwire.presets import PRESETS
-    from thinwire.transport.private import Private
 
     arguments, settings = dict(given["arguments"]), given["settings"]
     if isinstance(arguments.get("H"), list):
         arguments["H"] = tuple(map(tuple, arguments["H"]))
     if given["preset"] is None:
-        chosen = {**default_for({**settings, **(own or {})}), **arguments, **settings}
-    else:
-        chosen = {**PRESETS[given["preset"]](**arguments), **settings}
-    return chosen | ({"group": Private(group, key=given["key"])} if given["key"] else {})
+        return {**default_for({**settings, **(own or {})}), **arguments, **settings}
+    return {**PRESETS[given["preset"]](**arguments), **settings}
 
 
 def in_torch(torch: Any) -> None:
@@ -109,7 +102,7 @@ def _say_nothing_found(dist: Any) -> None:
     if not dist.is_initialized() or dist.get_world_size() == 1:
         LOG.warning(ALONE)
     elif dist.get_rank() == 0:
-        LOG.warning(NOTHING)
+        LOG.warning(NOTHING + ". --key encrypts none of this" * bool(key_of_run()))
 
 
 def in_transformers(module: Any) -> None:

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from thinwire.base.arguments import in_range
+from thinwire.base.command import key_of_run
 from thinwire.base.encryption import read_key_file
 from thinwire.elastic.address import Address, host_of, in_url, own_address
 from thinwire.elastic.attempts import Elastic, Mean
@@ -103,6 +104,7 @@ class Quorum(Elastic):
         self._lighthouse, self._deadline = lighthouse, timedelta(seconds=deadline)
         self._host = None if host is None else host.strip("[]")
         self._own = Address("", None)
+        key = key_of_run(key)
         self._key = None if key is None else read_key_file(key)
         if self._key is not None:
             LOG.info(

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.arguments import of_kind
+from thinwire.base.command import key_of_run
 from thinwire.base.log import show_log, warn
 from thinwire.base.schedules import Stages, Timed, check_schedule, schedule_json, staged
 from thinwire.compress import SPARSE, Compressor, compressor_of
@@ -95,6 +96,11 @@ class HubGroup(Group):
         key: str | Path | None = None,
         patience: float = 300.0,
     ) -> None:
+        if key_of_run() is not None:
+            raise ConfigError(
+                "`thinwire run --key` cannot encrypt the rounds of a hub, which uses TLS. Start "
+                "the hub with a certificate, give HubGroup authority=, and leave out --key"
+            )
         with needs_grpc():
             from thinwire.hub.access import host_and_port, is_loopback
             from thinwire.hub.endpoint import Connection, HubEndpoint

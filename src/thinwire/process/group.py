@@ -25,6 +25,7 @@ from thinwire.replica.connect import (
     ranks_across,
     ranks_within,
     transport_of,
+    with_key,
 )
 from thinwire.replica.machines import post_machine, posted_machines
 from thinwire.replica.membership import ON_SEAT, Membership, Seat
@@ -118,7 +119,7 @@ class ProcessGroup(Group):
 
     def check(self, worker: Worker) -> None:
         exchange = worker.settings.exchange
-        if isinstance(self._ranks, Private) and isinstance(exchange, AllReduce):
+        if isinstance(with_key(self._ranks), Private) and isinstance(exchange, AllReduce):
             raise ConfigError(NO_SUMS.format(repr(exchange)))
 
     def join(self, worker: Worker) -> None:

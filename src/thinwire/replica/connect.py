@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
+from thinwire.base.command import key_of_run
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import is_known, make_group
@@ -63,32 +64,50 @@ def find_site(
         return
     members.site = site_of(given, across, ranks_within(given, site), site, not members.fixed)
     if members.site.group is not None:
-        members.inside = transport_of(members.site.group, hard, look)
+        members.inside = _transport(members.site.group, hard, look)
+
+
+def with_key(group: Ranks) -> Ranks:
+    """Returns a group of workers as `Private`, if `thinwire run --key` asks for that.
+
+    Raises:
+        ConfigError: it is `Private` already, with another key.
+    """
+    key = key_of_run(group.key if isinstance(group, Private) else None)
+    if key is None or isinstance(group, (Private, Seat)) or _is_alone(group):
+        return group
+    return Private(group, key)
+
+
+def _is_alone(group: Ranks) -> bool:
+    return group is None and not (dist.is_available() and dist.is_initialized())
 
 
 def transport_of(
-    group: Ranks,
-    hard: float | None,
-    look: Callable[[], None] = nothing_wrong,
-    framing: Framing = (HEADER, length),
+    group: Ranks, hard: float | None, look: Callable[[], None] = nothing_wrong
 ) -> Transport | None:
-    """Returns the transport of a worker in a group; None on a `Seat`.
+    """Returns the transport between a group's workers, with the run's key; None on a `Seat`.
 
     Args:
         group: as `LocalSGD` takes it.
         hard: seconds after which a wait of a process group ends with a `RoundTimeout`.
         look: called while this rank waits for others to connect; raises an error if they cannot.
-        framing: the bytes of a frame's head, and a function that returns its length from them.
     """
+    return _transport(with_key(group), hard, look)
+
+
+def _transport(
+    group: Ranks, hard: float | None, look: Callable[[], None], framing: Framing = (HEADER, length)
+) -> Transport | None:
     if isinstance(group, Seat):
         return None
     if isinstance(group, Private):
-        return group.over(transport_of(group.group, hard, look, ENCRYPTED), HEADER)
+        return group.over(_transport(group.group, hard, look, ENCRYPTED), HEADER)
     if isinstance(group, Paced):
         return group.over(*framing, hard, look)
     if isinstance(group, Transport):
         return group
-    if group is None and not (dist.is_available() and dist.is_initialized()):
+    if _is_alone(group):
         return Alone()
     return DistributedTransport(group, *framing, hard, look=look)
 

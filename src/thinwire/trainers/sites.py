@@ -18,7 +18,7 @@ from thinwire.base.arguments import whole
 from thinwire.base.log import LOG, show_log
 from thinwire.base.schedules import Timed
 from thinwire.errors import ConfigError
-from thinwire.replica.connect import group_of_ranks, ranks_across
+from thinwire.replica.connect import group_of_ranks, ranks_across, with_key
 from thinwire.replica.machines import here, numbered, ranks_by_machine
 from thinwire.replica.site import Site
 from thinwire.runtime.group import Group
@@ -90,7 +90,7 @@ def with_sites(
     apart = size is None and isinstance(settings.get("H"), Timed) and bool(settings.get("late"))
     sites = divided(machines, 1 if apart else size)
     if group.rank() == 0:
-        _log(machines, sites, size, apart, isinstance(settings.get("group"), Private))
+        _log(machines, sites, size, apart, isinstance(with_key(settings.get("group")), Private))
     if len(sites[0]) == 1:
         return dict(settings)
     ranks = dist.get_process_group_ranks(group)

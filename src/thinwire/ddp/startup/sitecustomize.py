@@ -6,7 +6,11 @@ import sys
 if __name__ == "sitecustomize":
     __import__("thinwire_startup").install()
     _here = os.path.dirname(__file__)
-    sys.path[:] = [folder for folder in sys.path if os.path.abspath(folder) != _here]
+    # The name of a folder in this one, which does not exist, holds the command's options.
+    _options = [folder for folder in sys.path if os.path.dirname(folder) == _here]
+    if _options and not os.environ.get("THINWIRE_RUN"):
+        os.environ["THINWIRE_RUN"] = bytes.fromhex(os.path.basename(_options[0])).decode()
+    sys.path[:] = [f for f in sys.path if os.path.abspath(f) not in (_here, *_options)]
     _own = sys.modules.pop(__name__)
     try:
         __import__(__name__)

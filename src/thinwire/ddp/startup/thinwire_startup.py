@@ -5,6 +5,7 @@ into PYTHONPATH, or through `thinwire.pth` if a launch script has replaced PYTHO
 nothing that Python has not loaded by then.
 """
 
+import os
 import sys
 
 AWAITED = {
@@ -43,13 +44,21 @@ class AfterImport:
 
 
 def _act(name: str, module: "Any") -> None:
+    if not (options := os.environ.get("THINWIRE_RUN")):
+        sys.exit(
+            "thinwire: the options of `thinwire run`, such as --key, have not reached this "
+            "process. Have the launcher pass on THINWIRE_RUN, or all of PYTHONPATH"
+        )
     try:
         from thinwire.ddp import prefix
     except ImportError as error:
-        sys.stderr.write(
+        text = (
             f"thinwire: {sys.executable} cannot import thinwire ({error}), so `thinwire run` "
-            "changes nothing there. Install thinwire in the environment of the script\n"
+            "changes nothing there. Install thinwire in the environment of the script"
         )
+        if __import__("json").loads(options).get("key"):
+            sys.exit(f"{text}; without it --key encrypts nothing")
+        sys.stderr.write(f"{text}\n")
         return
     getattr(prefix, AWAITED[name])(module)
 

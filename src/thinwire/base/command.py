@@ -1,0 +1,44 @@
+"""The options of `thinwire run`, as each process of its command finds them."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+from thinwire.errors import ConfigError
+
+VARIABLE = "THINWIRE_RUN"
+"""The environment variable that holds the options, as JSON."""
+
+
+def command_options() -> dict[str, Any]:
+    """Returns the options; {} if this process does not run under `thinwire run`."""
+    return dict(json.loads(os.environ.get(VARIABLE) or "{}"))
+
+
+def key_of_run(own: str | Path | None = None) -> str | Path | None:
+    """Returns the key file that must encrypt the rounds of this process; None if there is none.
+
+    Every kind of group asks here when it connects, so `--key` holds however a script makes it.
+
+    Args:
+        own: the key file that the script gives itself.
+
+    Raises:
+        ConfigError: the script and `--key` give different keys.
+    """
+    typed: str | None = command_options().get("key")
+    if typed is None or own is None:
+        return typed or own
+    # Not at the top: launchers import this module, and never need a key.
+    from thinwire.base.encryption import read_key_file
+
+    first, second = read_key_file(typed), read_key_file(own)
+    if first.fingerprint != second.fingerprint:
+        raise ConfigError(
+            f"`thinwire run --key` gives {first!r}, but the script gives {second!r}. Give both the "
+            "same key, or leave one out"
+        )
+    return own
