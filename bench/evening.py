@@ -18,8 +18,8 @@ from real_size import shapes_of
 from torch import nn
 
 import thinwire as tw
-from thinwire.algorithm.evening import evened
-from thinwire.base.flat import Difference, Spans
+from thinwire.algorithm.evening import Gain, Trained, evened
+from thinwire.base.flat import Spans, pieces
 
 NAME = "evening"
 TOKENS, CONTEXT, WIDTH, BLOCKS, WORDS = 1024, 1024, 768, 12, 50257
@@ -60,11 +60,15 @@ def local_step(device: torch.device) -> float:
 def outer_steps(device: torch.device) -> dict[str, float]:
     """Returns the seconds that each way takes for all blocks."""
     shapes = {name: shape for name, shape in shapes_of(124).items() if name.startswith("0_")}
-    spans, count = Spans(tuple(shapes), tuple(shapes.values())), len(shapes)
+    spans = Spans(tuple(shapes), tuple(shapes.values()))
     moved = torch.randn(spans.d, device=device)
-    delta = Difference(moved, [torch.zeros(shape, device=device) for shape in shapes.values()])
+    ends = [torch.zeros(shape, device=device) for shape in shapes.values()]
+    trained = [
+        Trained(anchor, end, Gain(2, end.dim() - 1), 0.01, anchor, 0.5)
+        for anchor, end in zip(pieces(moved, ends), ends, strict=True)
+    ]
     ways = {
-        "Evened": lambda: evened(delta, spans, tw.Evened(), (2, 1), [0.01] * count, [None] * count),
+        "Evened": lambda: evened(trained, device),
         "Isotropic": lambda: tw.Isotropic().shape_direction(moved, spans),
     }
     return {name: BLOCKS * seconds(way, device, times=2) for name, way in ways.items()}

@@ -40,7 +40,7 @@ from thinwire.runtime.modes import Modes
 from thinwire.runtime.runner import RoundRunner
 from thinwire.runtime.state_dict import marked
 from thinwire.transport import CommCoroutine
-from thinwire.transport.work import WorkCoroutine
+from thinwire.transport.work import WorkCoroutine, inline
 
 Closure = Callable[[], Any]
 T = TypeVar("T")
@@ -494,16 +494,15 @@ class LocalSGD(torch.optim.Optimizer):
 
     def steps(self, closure: Closure | None = None) -> CommCoroutine[Any]:
         """Like `step`, as a coroutine that the caller drives."""
-        self.runner.notice_changes()
-        loss = self._local_step(closure)
-        yield from self.runner.step_coroutine(self.runner.count_local_step())
-        return loss
+        return inline(self.steps_beside(closure))
 
     def steps_beside(self, closure: Closure | None = None) -> WorkCoroutine[Any]:
         """Like `steps`, for callers that can run a round beside local steps."""
         self.runner.notice_changes()
+        self._agreed.step_begins()
         loss = self._local_step(closure)
         yield from self.runner.steps_beside(self.runner.count_local_step())
+        self._agreed.stepped()
         return loss
 
     def join(self) -> CommCoroutine[None]:

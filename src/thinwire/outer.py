@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from glob import escape
 from typing import Any, ClassVar
 
@@ -134,6 +135,11 @@ class Evened(Outer):
     are 1.5 N^(1/4) and 1. A single worker sends its update as it is. `Isotropic` says which
     matrices are narrow. A rank that holds only a shard, as with FSDP2, evens out that shard.
 
+    These are the highest gains: each tensor's falls while it swings back and forth, as it does near
+    its optimum. And a worker trains ahead of the anchor, by up to half of what it has not sent yet.
+    Both keep the rounds stable; see docs/algorithms.md. If a run diverges all the same, the log
+    says so, and no further update is evened out or lengthened.
+
     Memory: 2 bytes a parameter during a round.
 
     Args:
@@ -254,6 +260,12 @@ class Isotropic(Outer):
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
         anchor.sub_(direction)
+
+
+@lru_cache(maxsize=16)
+def hidden_in(outer: Evened, spans: Spans) -> tuple[bool, ...]:
+    """Returns for each tensor whether it is evened out."""
+    return tuple(outer.is_hidden(spans, t) for t in range(len(spans.names)))
 
 
 def tiles_of(matrices: Tensor, tile: int = TILE) -> list[Tensor]:

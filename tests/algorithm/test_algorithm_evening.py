@@ -13,17 +13,18 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import thinwire as tw
 from tests.algorithm.test_algorithm_isotropic import matrix
 from thinwire.algorithm import evening
-from thinwire.algorithm.evening import LocalSteps, evened
-from thinwire.base.flat import Difference, Spans
+from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened
+from thinwire.base.flat import Spans
+from thinwire.outer import hidden_in
 
 
 def sent(moved: dict[str, torch.Tensor], decay: float = 0.0, start: float = 0.0, **outer):
     """Returns the update for these changes of tensors, with the gains 3 and 2."""
     spans = Spans.of_tensors(list(moved.items()))
-    anchor = torch.full((spans.d,), start)
-    delta = Difference(anchor, [start - each for each in moved.values()])
-    decays, wholes = [decay] * len(moved), [None] * len(moved)
-    update = evened(delta, spans, tw.Evened(**outer), (3.0, 2.0), decays, wholes)[:]
+    gains = [Gain(3, 1) if hidden else Gain(2) for hidden in hidden_in(tw.Evened(**outer), spans)]
+    pairs = zip(moved.values(), gains, strict=True)
+    trained = [Trained(torch.full_like(m, start), start - m, gain, decay) for m, gain in pairs]
+    update = evened(trained, torch.device("cpu")).float()
     parts = zip(moved.items(), update.split(spans.sizes), strict=True)
     return {name: part.view(each.shape) for (name, each), part in parts}
 
@@ -99,12 +100,12 @@ def test_a_billion_parameters_take_few_launches_and_no_wait(monkeypatch) -> None
     monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())
     block = [(2048, 2048)] * 4 + [(8192, 2048), (2048, 8192), (2048,), (2048,)]
     tensors = [torch.empty(shape, device="meta") for shape in [(32000, 2048), *block * 19]]
-    spans = Spans.of_tensors([(f"t{n}", t) for n, t in enumerate(tensors)])
     # A tensor on this device has no values, so reading one on the host would raise an error.
-    delta, count = Difference(torch.empty(spans.d, device="meta"), tensors), len(tensors)
+    trained = [
+        Trained(t, t, Gain(3, n and t.dim() - 1), 0.01, t, 0.3) for n, t in enumerate(tensors)
+    ]
     with Counted() as counted:
-        evened(delta, spans, tw.Evened(("t0",)), (3.0, 2.0), [0.01] * count, [None] * count)
-    assert spans.d > 1e9
+        assert len(evened(trained, torch.device("meta"), leads=True)) > 1e9
     assert counted.launches < 5000
 
 

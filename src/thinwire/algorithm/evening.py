@@ -1,7 +1,8 @@
 """How a worker evens out its own update before it compresses it; see `Evened`.
 
-    delta = w anchor + learned            w: what decoupled weight decay has taken
-    sent  = w anchor + gain even(learned)
+    start       = anchor - lead residual      where its local steps began; see replica/lead.py
+    start - end = w start + learned           w: what decoupled weight decay has taken
+    update      = w start + gain even(learned)
 
 `even` gives all singular values of a hidden matrix one size, and keeps its Frobenius norm. Only the
 compressed result reaches other workers, so nothing here has to be bit-identical between devices.
@@ -11,20 +12,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import groupby
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from thinwire.base import flat, host
-from thinwire.base.flat import Difference, Spans
+from thinwire.base import flat, host, piecewise
 from thinwire.kernels.polar import orthogonalized
-from thinwire.outer import Evened, tiles_of
+from thinwire.outer import tiles_of
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
-"""Entries of equal matrices that are evened out together: a device needs few, large launches."""
+"""Entries that are computed together: a device needs few, large launches."""
 COUPLED = ("Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "Adadelta", "RMSprop")
 """Optimizers that add weight decay to the gradient, unless a group says otherwise."""
+
+
+def is_adaptive(inner: torch.optim.Optimizer) -> bool:
+    """Returns whether an optimizer normalizes its steps, as Adam and Muon do."""
+    # An optimizer that is not known counts as SGD, which gets the smaller gains.
+    named = "muon" in type(inner).__name__.lower()
+    return named or any({"betas", "eps"} & group.keys() for group in inner.param_groups)
 
 
 @dataclass(frozen=True)
@@ -43,8 +52,7 @@ class LocalSteps:
     def of(inner: torch.optim.Optimizer, steps: int) -> LocalSteps:
         """Reads them from an optimizer, as if all steps had its present learning rates."""
         kinds, groups = [kind.__name__ for kind in type(inner).__mro__], inner.param_groups
-        # An optimizer that is not known counts as SGD, which gets the smaller gains.
-        adaptive = "muon" in kinds[0].lower() or any({"betas", "eps"} & g.keys() for g in groups)
+        adaptive = is_adaptive(inner)
         usually = "AdamW" in kinds or not set(kinds) & set(COUPLED)
         decays = {
             id(p): steps * float(group.get("lr") or 0) * float(group.get("weight_decay") or 0)
@@ -55,110 +63,165 @@ class LocalSteps:
         return LocalSteps(adaptive, decays)
 
 
-@dataclass(frozen=True, eq=False)
-class WholeTensor:
-    """A tensor of which this rank sends only some rows, although it holds all.
+class Gain(NamedTuple):
+    """What a worker does to the update of one tensor.
 
     Args:
-        start: its values when the local steps began.
-        end: its values after them.
-        rows: returns this rank's rows of a tensor of that shape.
+        factor: by which it lengthens it.
+        evenness: how far it evens it out, from 0 to 1.
     """
 
-    start: Tensor
+    factor: float = 1.0
+    evenness: float = 0.0
+
+    @staticmethod
+    def of(braked: float, risen: float, hidden: bool) -> Gain:
+        """Returns the gain that the brake and the first rounds allow.
+
+        Evening lengthens the weak directions, so it fades out as the brake takes the gain to 1.
+
+        Example:
+            >>> Gain.of(3.0, 2.0, hidden=True), Gain.of(0.5, 2.0, hidden=True)
+            (Gain(factor=2.0, evenness=1.0), Gain(factor=0.5, evenness=0.0))
+        """
+        return Gain(min(braked, risen), hidden * min(1.0, max(0.0, (braked - 1) / 0.75)))
+
+    @property
+    def lead(self) -> float:
+        """The share of its pending updates by which a worker trains ahead of the anchor."""
+        # Never further than its own steps have gone: else workers would swing against each other.
+        return 1 / max(2.0, self.factor)
+
+
+@dataclass(frozen=True, eq=False)
+class Trained:
+    """A tensor after a worker's local steps; all its fields have the shape that this rank holds.
+
+    Args:
+        anchor: its agreed values.
+        end: its values now.
+        gain: what to do to its update.
+        decay: the share of it that weight decay has taken.
+        residual: what the worker has not sent of it yet.
+        lead: the share of that by which the local steps began ahead of the anchor.
+        rows: if this rank sends only some rows, returns those of a tensor of this shape.
+    """
+
+    anchor: Tensor
     end: Tensor
-    rows: Callable[[Tensor], Tensor]
+    gain: Gain
+    decay: float = 0.0
+    residual: Tensor | None = None
+    lead: float = 0.0
+    rows: Callable[[Tensor], Tensor] | None = None
+
+    def start(self) -> Tensor:
+        """Returns where the local steps began, in float32, rounded as the model was then."""
+        if self.residual is None or not self.lead:
+            return self.anchor.to(self.end.dtype).float()
+        start = self.anchor.to(self.end.dtype, copy=True)
+        move_ahead(start, self.residual, self.lead)
+        return start.float()
+
+    def pieces(self) -> Iterator[Trained]:
+        """Yields it in pieces that are small enough for temporaries."""
+        cut = partial(piecewise.pieces, most=_at_once(self.anchor.device))
+        residuals = iter(()) if self.residual is None else cut(self.residual)
+        for anchor, end in zip(cut(self.anchor), cut(self.end), strict=True):
+            yield replace(self, anchor=anchor, end=end, residual=next(residuals, None))
 
 
-def evened(
-    delta: Difference,
-    spans: Spans,
-    outer: Evened,
-    gains: tuple[float, float],
-    decays: Sequence[float],
-    wholes: Sequence[WholeTensor | None],
-) -> Difference:
-    """Returns a pseudo-gradient whose entries are the evened update; `delta` stays as it is.
+def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
+    """Subtracts a share of a pending update from a tensor, in place."""
+    most = _at_once(pending.device)
+    views = (piecewise.pieces(flat.once_each(t, like=tensor), most) for t in (tensor, pending))
+    for own, part in zip(*views, strict=True):
+        # Two operations, which round alike everywhere: an entry that no step moves must end
+        # exactly at `Trained.start`.
+        own.sub_(part.to(own.device).float() * host.float_(share))
 
+
+def evened(tensors: Sequence[Trained], device: torch.device, leads: bool = False) -> Tensor:
+    """Returns the evened update of these tensors as one vector.
+
+    It is in bfloat16, which is precise enough for the two bits an entry that are sent.
     Memory: 2 bytes an entry, and while it runs some six float32 copies of a batch.
 
     Args:
-        delta: a worker's pseudo-gradient.
-        spans: its tensors.
-        outer: knows which tensors are hidden matrices.
-        gains: the factor on hidden matrices, and on all other tensors.
-        decays: for each tensor, the share that weight decay has taken.
-        wholes: for each tensor that is a part of a whole one on this rank, that one.
+        tensors: a worker's, after its local steps.
+        device: where their anchors are.
+        leads: also moves each `end` to where the worker trains on while this update travels: from
+            its start, by the gain's lead times the update.
     """
-    # Two bits of each entry are sent, so bfloat16 is precise enough.
-    update = torch.empty(len(delta), dtype=torch.bfloat16, device=delta.anchor.device)
-    plain: Difference | Tensor = replace(delta, weight=1.0)
-    if len(delta) <= BATCH["cpu"]:
-        plain = plain[:]  # In a small model one subtraction is much faster than one a tensor.
-    starts, hidden = spans.offsets, []
-    for t, size in enumerate(spans.sizes):
-        if outer.is_hidden(spans, t):
-            hidden.append(t)
-            continue
-        for cut in flat.cuts(size):
-            at = slice(starts[t] + cut.start, starts[t] + min(cut.stop, size))
-            update[at] = _scaled(plain[at], delta.anchor[at], gains[1], decays[t])
-
-    def kind(t: int) -> tuple[tuple[int, ...], float]:
-        whole = wholes[t]
-        return spans.shapes[t] if whole is None else tuple(whole.end.shape), decays[t]
-
-    for (shape, decay), same in groupby(sorted(hidden, key=kind), kind):
-        for batch in _batches(list(same), shape, update.device):
-            ends = (_ends(delta.anchor, plain, spans, t, wholes[t]) for t in batch)
-            start, moved = (
-                torch.stack([each.reshape(shape[0], -1) for each in side])
-                for side in zip(*ends, strict=True)
-            )
-            for tile, began in zip(tiles_of(moved), tiles_of(start), strict=True):
-                tile.copy_(_even(tile, began, gains[0], decay))
-            for t, result in zip(batch, moved.view(-1, *shape), strict=True):
-                own = result if (whole := wholes[t]) is None else whole.rows(result)
-                update[starts[t] : starts[t + 1]].view(own.shape).copy_(own)
-    return replace(delta, evened=update)
+    shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
+    update = torch.empty(sum(t.numel() for t in shapes), dtype=torch.bfloat16, device=device)
+    places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
+    for t in (t for t in tensors if not t.gain.evenness):
+        whole = places[t] if t.rows is None else torch.empty_like(t.anchor, dtype=update.dtype)
+        for piece, place in zip(t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True):
+            start = piece.start()
+            learned, still = _learned(start, piece.end.to(device).float(), t.decay)
+            place.copy_(_lengthened(piece, start, learned, still, leads))
+        if t.rows is not None:
+            places[t].copy_(t.rows(whole))
+    for batch in _batches([t for t in tensors if t.gain.evenness], device):
+        rows = len(batch[0].end)
+        start = torch.stack([t.start().reshape(rows, -1) for t in batch])
+        ends = (t.end.to(device).float().reshape(rows, -1) for t in batch)
+        learned, still = _learned(start, torch.stack(list(ends)), batch[0].decay)
+        for tile, unmoved in zip(tiles_of(learned), tiles_of(still), strict=True):
+            _even(tile, unmoved, [t.gain.evenness for t in batch])
+        for n, t in enumerate(batch):
+            whole = _lengthened(t, start[n], learned[n], still[n], leads)
+            places[t].copy_(whole if t.rows is None else t.rows(whole))
+    return update
 
 
-def _batches(same: list[int], shape: tuple[int, ...], device: torch.device) -> Iterator[list[int]]:
-    count = max(1, BATCH.get(device.type, BATCH["cuda"]) // torch.Size(shape).numel())
-    return (same[at : at + count] for at in range(0, len(same), count))
+def _at_once(device: torch.device) -> int:
+    return BATCH.get(device.type, BATCH["cuda"])
 
 
-def _ends(
-    anchor: Tensor, delta: Difference | Tensor, spans: Spans, t: int, whole: WholeTensor | None
-) -> tuple[Tensor, Tensor]:
-    """Returns a tensor's values before the local steps, and those minus its values now."""
-    if whole is None:
-        at = slice(spans.offsets[t], spans.offsets[t + 1])
-        return anchor[at], delta[at]
-    start, end = (x.detach().to(anchor.device).float() for x in (whole.start, whole.end))
-    return start, start - end
+def _batches(matrices: list[Trained], device: torch.device) -> Iterator[list[Trained]]:
+    def kind(t: Trained) -> tuple[torch.Size, float]:
+        return t.end.shape, t.decay
+
+    for (shape, _), group in groupby(sorted(matrices, key=kind), kind):
+        same, count = list(group), max(1, _at_once(device) // shape.numel())
+        yield from (same[at : at + count] for at in range(0, len(same), count))
 
 
-def _scaled(moved: Tensor, start: Tensor, gain: float, decay: float) -> Tensor:
-    """Returns decay start + gain (moved - decay start); overwrites `moved`."""
-    still = moved == 0 if decay else None
-    moved.mul_(host.float_(gain))
-    if still is not None:
-        # An optimizer does not decay a tensor that has no gradient.
-        moved.sub_(start, alpha=(gain - 1) * decay).masked_fill_(still, 0)
-    return moved
-
-
-def _even(moved: Tensor, start: Tensor, gain: float, decay: float) -> Tensor:
-    """Returns decay start + gain even(moved - decay start), for (b, r, c) matrices."""
-    # Entries that no step has moved stay as they are: a program may hold them at zero.
+def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
+    """Returns start - end without weight decay, and the entries that no step has moved."""
+    # These stay as they are: a program may hold them at zero, and an optimizer does not decay a
+    # tensor that has no gradient.
+    moved = start - end
     still = moved == 0
-    learned = moved.sub(start, alpha=decay).masked_fill_(still, 0) if decay else moved
+    return moved.sub_(start, alpha=decay).masked_fill_(still, 0) if decay else moved, still
+
+
+def _even(learned: Tensor, still: Tensor, evenness: list[float]) -> None:
+    """Evens out (b, r, c) matrices in place, each as far as its evenness says."""
     size = _norms(learned)
     X = orthogonalized(learned / size).masked_fill_(still, 0)
-    X.mul_(size.mul_(gain).div_(_norms(X)))
-    # Again, since a NaN in another rank's rows must not reach rows that were reset to the anchor.
-    return (X.add_(start, alpha=decay) if decay else X).masked_fill_(still, 0)
+    X.mul_(size.div_(_norms(X)))
+    for n, share in enumerate(evenness):
+        if share < 1:
+            X[n].lerp_(learned[n], 1 - share)
+    learned.copy_(X)
+
+
+def _lengthened(t: Trained, start: Tensor, learned: Tensor, still: Tensor, leads: bool) -> Tensor:
+    """Returns decay start + gain learned, in the tensor's shape; overwrites `learned`."""
+    update = learned.mul_(host.float_(t.gain.factor))
+    if t.decay:
+        # A gain under 1 shortens the decay, too, which would else pull the optimum towards zero.
+        update.add_(start, alpha=t.decay * min(1.0, t.gain.factor))
+    if t.decay or t.gain.evenness:
+        update.masked_fill_(still, 0)
+    if leads:
+        ahead = start.sub(update, alpha=t.gain.lead).view(t.end.shape)
+        flat.once_each(t.end).copy_(flat.once_each(ahead, like=t.end))
+    return update.view(t.end.shape)
 
 
 def _norms(X: Tensor) -> Tensor:

@@ -18,21 +18,25 @@ ENTRIES = 1 << 20
 """The most entries of a piece."""
 
 
-def pieces(tensor: Tensor) -> Iterator[Tensor]:
+def pieces(tensor: Tensor, most: int = 0) -> Iterator[Tensor]:
     """Yields views that hold a tensor's entries in row-major order; equal shapes are cut alike.
+
+    Args:
+        tensor: of any strides.
+        most: the most entries of a piece; by default `ENTRIES`.
 
     Example:
         >>> [len(piece) for piece in pieces(torch.empty(3, ENTRIES // 2, device="meta"))]
         [2, 1]
     """
-    tensor = tensor.detach()
-    if tensor.numel() <= ENTRIES:
+    tensor, most = tensor.detach(), most or ENTRIES
+    if tensor.numel() <= most:
         yield tensor
-    elif rows := ENTRIES // (tensor.numel() // len(tensor)):
+    elif rows := most // (tensor.numel() // len(tensor)):
         yield from tensor.split(rows)  # type: ignore[no-untyped-call]
     else:
         for row in tensor.unbind():
-            yield from pieces(row)
+            yield from pieces(row, most)
 
 
 def is_finite(tensor: Tensor) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -17,7 +17,7 @@ from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
-from thinwire.base.flat import Spans, unwrapped_name
+from thinwire.base.flat import ALL, Spans, unwrapped_name
 from thinwire.base.log import LOG, warn
 from thinwire.base.rng import Key
 from thinwire.base.schedules import Stages
@@ -25,11 +25,14 @@ from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import ExchangeState, RoundContext
 from thinwire.kernels.selfcheck import usable
+from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.changes import Change, TrackedModel, carried
 from thinwire.replica.copies import AgreedCopies
 from thinwire.replica.frozen import FrozenWatch, quantized_sums
+from thinwire.replica.lead import Lead
 from thinwire.replica.membership import Membership, Place
+from thinwire.replica.monitor import Monitor
 from thinwire.replica.parameters import (
     Given,
     Part,
@@ -71,6 +74,8 @@ class Worker:
         tracked: the tensors that the rounds move.
         shared: the buffers that all workers share.
         copies: the agreed values of tensors that other ranks of its site hold, too.
+        lead: which tensors are ahead of the anchor by a share of the residual.
+        monitor: follows how the anchor moves.
         spans: how this worker's part of those tensors is laid out.
         parts: the fragments of the model that take turns; one if each round moves all of it.
         state: the anchor, and what exchange and outer step keep.
@@ -125,6 +130,7 @@ class Worker:
         if isinstance(settings.compressor, ByTensor):
             settings.compressor.check([name for name, _ in named])
         self.tracked = TrackedModel(given, self.inner, site)
+        self.lead, self.monitor = Lead(site), Monitor()
         self.lay_out(self.tracked.named)
         on_device = settings.exchange.on_device and settings.outer_on == "model"
         # If the device cannot run its kernels, this shows now and not in the first round.
@@ -257,6 +263,7 @@ class Worker:
         settings.exchange.check(settings.compressor, spans)
         self.spans: Spans = spans
         self.tracked.take(named)
+        self.monitor.lay_out(spans)
         sizes = [p.numel() for _, p in named]
         self.parts: tuple[Fragment, ...] = whole_model(spans)
         if settings.state_in_parts:
@@ -278,6 +285,7 @@ class Worker:
         if (residual := self.state.exchange_state.get("residual")) is not None:
             # What was not sent yet belongs to the old weights.
             residual.zero_()
+        self.lead.leave_out([p for _, p in self.named])
 
     def forget_change(self) -> None:
         """Lets what the program has written count as learned by local steps."""
@@ -289,6 +297,7 @@ class Worker:
         self.frozen_watch.note_trained()
         if change is not self.change:
             self._keep_start(change)
+        self.lead.leave_out([p for _, p in change.left(self.named)])
         self.lay_out(change.named)
         self.copies.retain(self.moved)
         self.state, self.change = state, None
@@ -347,6 +356,7 @@ class Worker:
         # This frees the old state before the new one is made.
         self.state = RoundState(anchor, {}, {}, 0)
         self.state = self.first_state(anchor)
+        self.monitor.forget()
 
     def first_state(self, anchor: Tensor) -> RoundState:
         """Returns the state of a run that starts from these parameters."""
@@ -361,6 +371,7 @@ class Worker:
     def write(self, anchor: Tensor) -> None:
         """Writes a vector into the parameters."""
         flat.write(anchor, self.params)
+        self.lead.shares.clear()
         self.tracked.written()
 
     def write_anchor(self) -> None:
@@ -386,6 +397,17 @@ class Worker:
                 tensors.append(p)
                 wholes.append(whole)
         yield from self.site.broadcast_in_site(tensors, self.at_site, wholes)
+
+    def share_residual(self, tensors: slice = ALL) -> CommCoroutine[None]:
+        """Gives each rank of this site the residual that it needs for its `lead`."""
+        if self.site.size > 1 and isinstance(self.settings.outer, Evened):
+            moved = [p for _, p in self.named[tensors]]
+            yield from self.lead.share_in_site(moved, self.residuals()[tensors], self.at_site)
+
+    def residuals(self) -> Sequence[Tensor | None]:
+        """Returns views of the residual in the shapes of `params`; None for each without one."""
+        held = self.state.exchange_state.get("residual")
+        return [None] * len(self.named) if held is None else flat.pieces(held, self.params)
 
     def write_agreed(self) -> None:
         """Writes the agreed model into the parameters and shared buffers, without a message."""
@@ -440,6 +462,7 @@ class Worker:
     def all_sent(self) -> None:
         """Notes that the model holds no local steps any more that a round would have to send."""
         self.ahead = False
+        self.lead.shares.clear()
         self.unsent.sent()
 
     def count_round(self, refused: bool) -> None:

@@ -135,7 +135,6 @@ class AgreedModel:
 
     def __init__(self, runner: RoundRunner, given: Given, modes: Modes) -> None:
         self._runner, self._worker, self._modes = runner, runner.worker, modes
-        worker = self._worker
         self._depth = 0
         self._aside: Aside | None = None
         self._own: Own | None = None
@@ -147,7 +146,7 @@ class AgreedModel:
         self._warned: set[str] = set()
         self._laid_out: tuple[Named, dict[int, slice]] = ([], {})
         self._module = given if isinstance(given, nn.Module) else None
-        self._hooked = worker.members.is_simulated
+        self._hooked = False
         if self._module is not None:
             self._hook(self._module.modules())
 
@@ -200,6 +199,10 @@ class AgreedModel:
 
     def _hook_owners(self, even_alone: bool = False) -> None:
         """Finds the modules of parameters that were given alone, as to one of two optimizers."""
+        if self._worker.members.is_simulated and not self._worker.settings.overlaps:
+            # Each of perhaps a thousand workers would search the heap, and after a round that is
+            # on time the parameters are the agreed ones anyway.
+            return
         if not self._hooked and (self._worker.has_others or even_alone):
             own = {id(p) for _, p in self._worker.named}
             modules = objects_of(nn.Module, made_after=self._worker.named[0][1])
@@ -522,13 +525,14 @@ class AgreedModel:
 
     def step_begins(self) -> None:
         """Notes that a local step begins with the weights that the model holds now."""
-        self._writes.step_begins(self._worker.named)
+        if self._hooked or not self._worker.members.is_simulated:
+            self._writes.step_begins(self._worker.named)
 
     def stepped(self) -> None:
         """Notes a local step or a round: weights loaded later are the program's own choice."""
         self._own, self._versions_at_step = None, self._versions()
         self.was_loaded = self.scored_own = self._looked = self._own_is_lost = False
-        if not self._worker.members.is_simulated:
+        if self._hooked or not self._worker.members.is_simulated:
             self._writes.note(self._worker.named)
         self._reads_in_a_row, self._read = (self._reads_in_a_row + 1) * self._read, False
         handed, self._handed = self._handed, []

@@ -52,7 +52,7 @@ class StateTransfer:
     @staticmethod
     def of(worker: Worker, history: Any) -> StateTransfer:
         """Returns a worker's present state; it shares the worker's tensors."""
-        state = worker.state
+        state, history = worker.state, {**history, **worker.monitor.to_json()}
         return StateTransfer(history, state.anchor, state.outer, worker.shared.common)
 
     @property
@@ -168,6 +168,7 @@ def catch_up(
         else:
             round.restore(read, received.buffers)
     yield from (round or worker).broadcast_in_site()
+    yield from worker.monitor.catch_up(received.history, worker.anchor, worker.site, worker.at_site)
 
 
 def _keep_local_steps(worker: Worker, round: Round, residual: Tensor | None) -> None:

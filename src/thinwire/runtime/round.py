@@ -10,7 +10,8 @@ since are added to its result, the new anchor A':
 
     p = A' + (p - p when it began)
 
-They are part of the next pseudo-gradient, so nothing is lost.
+They are part of the next pseudo-gradient, so nothing is lost. With `Evened`, a late round first
+evens out its update, since the worker continues from a share of that; see replica/lead.py.
 
 A round that fails leaves the worker as it was. A group may attempt it more than once.
 
@@ -23,20 +24,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from functools import partial
 
 import torch
 from torch import Tensor
 
 from thinwire.algorithm import in_place
-from thinwire.algorithm.evening import LocalSteps, WholeTensor, evened
+from thinwire.algorithm.evening import LocalSteps
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.ledger import Entry, recorded
 from thinwire.algorithm.nonfinite import apply_policy, reset_nonfinite_state
 from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
 from thinwire.algorithm.stats import HeldBack, RoundReport
 from thinwire.base import flat
-from thinwire.base.flat import ALL, Difference, Spans
+from thinwire.base.flat import ALL, Difference
 from thinwire.base.schedules import Timed
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
@@ -51,6 +51,7 @@ from thinwire.replica.site import Named, all_in_site, is_sharded, local
 from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import follow_changes
+from thinwire.runtime.evened import full_gains, update_of
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
 from thinwire.wire.frame import WATCH_PART
@@ -113,6 +114,7 @@ class Round:
         next_late: how late the next round may be, as all ranks have agreed.
         place: this worker's place in the last attempt.
         steps: what the inner optimizer has done, if this worker evens out its update.
+        update: the evened update of a late round, until the round has used it.
         note: numbers that this rank sends to all others with its update; None for none.
         has_times: whether the note begins with the times of a `Pacer`.
         noted: the largest of all ranks' numbers, once the round has ended.
@@ -136,12 +138,14 @@ class Round:
     next_late: int = 0
     place: Place | None = None
     steps: LocalSteps | None = None
+    update: Tensor | None = None
     note: list[int] | None = None
     has_times: bool = False
     noted: list[int] | None = None
     report: RoundReport | None = None
     work: Work[RoundReport | None] = field(init=False)
     _views_anchor: bool = field(default=False, init=False)
+    _restored: bool = field(default=False, init=False)
 
     @staticmethod
     def of(worker: Worker, number: int, local_steps: int, late: int, called: bool) -> Round:
@@ -155,6 +159,12 @@ class Round:
                 shared.look_at_others(can_average=worker.members.fixed and worker.settings.in_step)
         elif late:
             round.shared = shared.read()
+        if late and round.steps is not None:
+            with in_place.uninterrupted():
+                round.update = update_of(
+                    worker, number, round.part.tensors, round.steps, leads=True
+                )
+            worker.tracked.written()
         if late:
             tensors = round.tensors
             round.begun = [local(t).detach().to(worker.device, copy=True) for _, t in tensors]
@@ -208,6 +218,11 @@ class Round:
         return named if self.worker.members.catches_up else named[self.part.tensors]
 
     @property
+    def replaced(self) -> slice:
+        """Those of the worker's tensors for which it has a result."""
+        return ALL if self._restored else self.part.tensors
+
+    @property
     def read(self) -> list[Tensor]:
         """This rank's parts of the parameters that it moves, as they were when it began."""
         if not self.is_late:
@@ -233,25 +248,13 @@ class Round:
 
     def learned(self) -> Difference:
         """Returns what local steps had changed in all parameters when the round began."""
-        params = self.params if self.is_late else self.worker.params
-        delta = Difference(self.worker.anchor, params, self.weight)
-        return self._evened(delta, self.worker.spans, self.worker.named)
-
-    def _evened(self, delta: Difference, spans: Spans, named: Named) -> Difference:
-        """Returns the update that this worker sends for a pseudo-gradient of these tensors."""
-        worker, steps, outer = self.worker, self.steps, self.worker.settings.outer
-        if steps is None or worker.present < 2 or not isinstance(outer, Evened):
-            return delta
-        then = {id(p): held for (_, p), held in zip(self.trained, self.begun, strict=False)}
-        wholes = [
-            None
-            if (start := worker.copies.of(p)) is None
-            else WholeTensor(start, then.get(id(p), local(p)), partial(worker.site.piece, p))
-            for _, p in named
-        ]
-        gains = outer.gains(worker.present, steps.adaptive, worker.round // len(worker.parts))
-        decays = [steps.decays.get(id(p), 0.0) for _, p in named]
-        return evened(delta, spans, outer, gains, decays, wholes)
+        worker, update = self.worker, self.update
+        if self.steps is not None and (update is None or len(worker.parts) > 1):
+            update = update_of(worker, self.number, ALL, self.steps, self.begun)
+            if update is not None and self.update is not None:
+                update[self.part.entries] = self.update
+        params = self.params if self.is_late else worker.params
+        return Difference(worker.anchor, params, self.weight, update)
 
     # Its communication, which may run in another thread than the local steps.
 
@@ -287,12 +290,24 @@ class Round:
         with in_place.uninterrupted(), self.worker.lock:
             report = self._commit(pending, share, before)
         yield from self.broadcast_in_site()
+        yield from self._watch(report.round)
         self.report = yield from self._of_site(report)
         if pending.noted is not None:
             site, at = self.worker.site, replace(self.worker.at_site, round=report.round)
             infos = yield from all_in_site({"noted": pending.noted}, site, at)
             self.noted = largest_of([info["noted"] for info in infos])
         return self.report
+
+    def _watch(self, number: int) -> CommCoroutine[None]:
+        """Shows the new anchor to the brake, and logs if the run diverges."""
+        worker, at = self.worker, replace(self.worker.at_site, round=number)
+        settings, full = worker.settings, full_gains(worker, number)
+        found = yield from worker.monitor.after_round(
+            worker.anchor, full, settings, worker.site, at
+        )
+        # On every machine, since its owner may see no other log.
+        if found and worker.site.rank == 0:
+            LOG.warning("rank %d, round %d: %s", self.ctx().rank, number, found)
 
     def _exchange_or_skip(self, exchange: Exchange) -> CommCoroutine[PendingRound | None]:
         """Runs the round; if a value is not finite, does what `Watch` is set to do.
@@ -356,8 +371,10 @@ class Round:
         return replace(pending, noted=noted)
 
     def _delta(self, began: RoundState) -> Difference:
-        delta, part = Difference(began.anchor, self.read, self.weight), self.part
-        return self._evened(delta, part.spans, self.worker.named[part.tensors])
+        update = self.update
+        if self.steps is not None and not self.is_late:
+            update = update_of(self.worker, self.number, self.part.tensors, self.steps)
+        return Difference(began.anchor, self.read, self.weight, update)
 
     def _updates(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
         settings, ctx = self.worker.settings, self.ctx()
@@ -422,6 +439,7 @@ class Round:
         """
         worker, before = self.worker, self.worker.state
         self._before_overwriting()
+        worker.monitor.before_round(before.anchor)
         if pending.exchanged is None:
             after = replace(pending.began, round=pending.began.round + 1)
         else:
@@ -436,7 +454,7 @@ class Round:
         if self.is_late or pending.skipped or worker.change is not None:
             self._write(after.anchor)
         else:
-            worker.tracked.written()
+            self._holds_anchor()
         if pending.shared is not None and self.shares_buffers:
             if self.is_late:
                 worker.shared.keep(pending.shared)
@@ -467,7 +485,18 @@ class Round:
             self.params[moved], self._views_anchor = flat.pieces(anchor, self.read), True
         else:
             flat.write(anchor, self.read)
-            self.worker.tracked.written()
+        self._holds_anchor()
+
+    def _holds_anchor(self) -> None:
+        """Notes that what it reads is the anchor now, so that a further attempt has no update."""
+        self.steps = self.update = None
+        if not self.is_late:
+            self._written()
+
+    def _written(self) -> None:
+        """Notes that the model holds its result."""
+        self.worker.lead.drop([p for _, p in self.worker.named[self.replaced]])
+        self.worker.tracked.written()
 
     def _before_overwriting(self) -> None:
         """Copies the results of earlier rounds that still wait in the anchor to be applied."""
@@ -485,6 +514,8 @@ class Round:
             buffers: (b,) float32, the model's shared buffers.
         """
         self._before_overwriting()
+        self._restored = True
+        self._holds_anchor()
         if not self.is_late:
             self.worker.restore(read(), buffers)
             return
@@ -497,10 +528,11 @@ class Round:
         """Copies the part that each rank of this site has written to the site's other ranks."""
         site, at = self.worker.site, self.worker.at_site
         tensors = self.tensors
+        yield from self.worker.share_residual(self.replaced)
         if not self.is_late:
             if site.size > 1:
                 yield from site.broadcast_in_site([t for _, t in tensors], at)
-                self.worker.copies.keep([t for _, t in tensors])
+                self._keep_copies([local(t) for _, t in tensors])
                 self.worker.tracked.written()
             return
         came = self.params
@@ -513,7 +545,15 @@ class Round:
             for (_, t), own, piece in zip(tensors, self.whole, came, strict=True):
                 site.piece(t, own).copy_(piece)
             yield from site.broadcast_in_site([t for _, t in tensors], at, self.whole)
-            self.worker.copies.keep([t for _, t in tensors], self.whole)
+            self._keep_copies(self.whole)
+
+    def _keep_copies(self, values: list[Tensor]) -> None:
+        """Keeps these values of `tensors` as agreed, but not other fragments' local steps."""
+        named = self.worker.named
+        others = {id(p) for _, p in named} - {id(p) for _, p in named[self.replaced]}
+        for (_, tensor), value in zip(self.tensors, values, strict=True):
+            if id(tensor) not in others:
+                self.worker.copies.keep([tensor], [value])
 
     def _of_site(self, report: RoundReport) -> CommCoroutine[RoundReport]:
         """Returns one report for all ranks of this site together, the same on each of them.
@@ -547,7 +587,7 @@ class Round:
                 if came is not begun:
                     flat.carry(local(p), came, begun, mend)
             self._views_anchor = False
-        worker.tracked.written()
+            self._written()
         # Later rounds still refer to this one, and must not keep its copies alive.
         self.begun[:] = [copy.new_empty(0) for copy in self.begun]
         self.params, self.whole, self.earlier = [], [], []

@@ -27,6 +27,7 @@ from thinwire.exchange.consensus import Info
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import RoundClock
 from thinwire.runtime.consistency import decide_together
+from thinwire.runtime.evened import take_lead
 from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.group import Group
 from thinwire.runtime.pacer import NUMBERS, Pacer
@@ -153,9 +154,6 @@ class RoundRunner:
         if due and worker.members.fixed:
             # Not counted, so that a resumed run has the counts of one that never stopped.
             worker.members.run_coroutine(self.compare_coroutine(), Stats())
-            if worker.site.size > 1:
-                # A rank's state has only its own rows of the agreed model.
-                worker.members.run_coroutine(worker.share_agreed(), Stats())
         self.loaded, self._compared = None, True
 
     def compare_coroutine(self) -> CommCoroutine[None]:
@@ -170,9 +168,18 @@ class RoundRunner:
             verdict = yield from self._compare(False)
         self._take_method(verdict.get("method", {}))
         loaded, self.loaded, self._compared, self._lacks = self.loaded, None, True, False
-        if "lost" not in verdict:
-            return
-        if verdict["inner"] or worker.site.size > 1 or not worker.settings.in_step:
+        if "lost" in verdict:
+            yield from self._continue_after_loss(loaded, verdict["inner"])
+        if worker.site.size > 1:
+            # A rank's state has only its own rows of the agreed model and of the residual.
+            yield from worker.share_agreed()
+            yield from worker.share_residual()
+            yield from worker.monitor.agree_in_site(worker.site, worker.at_site)
+
+    def _continue_after_loss(self, loaded: Loaded | None, inner: bool) -> CommCoroutine[None]:
+        """Continues although a rank lacks its own state, or has only that of the `inner` one."""
+        worker = self.worker
+        if inner or worker.site.size > 1 or not worker.settings.in_step:
             # Not all ranks can keep local steps, so none does.
             self.drop_local_steps()
             if loaded is not None and loaded.kind != "inner" and worker.settings.in_step:
@@ -227,10 +234,6 @@ class RoundRunner:
         self._run(self.steps_beside(self.count_local_step()))
         self.pacer.step_begins()
 
-    def step_coroutine(self, over: bool) -> CommCoroutine[None]:
-        """Like `steps_beside`, for callers that cannot run a round beside local steps."""
-        return inline(self.steps_beside(over))
-
     def steps_beside(self, over: bool) -> WorkCoroutine[None]:
         """Applies the rounds that are over, and begins those that are due.
 
@@ -246,6 +249,7 @@ class RoundRunner:
             return
         while self._on_way and self._on_way[0].left <= 0:
             yield from self._apply_oldest()
+        take_lead(worker, self.applied, [round.part for round in self._on_way])
         if not over and worker.settings.exchange.sync_mode == "scheduled":
             state = worker.state
             served = worker.settings.exchange.serve_step(
@@ -526,6 +530,7 @@ class RoundRunner:
             has_mark = any(MARK in group for group in plain["param_groups"])
             load_inner(worker.inner, copy.deepcopy(plain))
             self.resume_from_mark()
+            worker.monitor.load_state_dict(state_dict)
             self.explain_loss("", state_dict.get(ORIGIN, ""))
             if not has_mark and worker.members.is_first:
                 LOG.warning(

@@ -16,6 +16,7 @@ from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.consensus import mismatch_with_saved, newer_defaults, show, without_memory
+from thinwire.replica.monitor import MONITOR
 from thinwire.replica.parameters import unwrapped
 from thinwire.replica.site import is_sharded, local
 from thinwire.replica.worker import Worker
@@ -28,7 +29,9 @@ FORMAT = 1
 OPTIONAL = {
     "buffers",
     "layout",
+    "lead",
     "learned",
+    MONITOR,
     "param_groups",
     "stages",
     "state",
@@ -54,7 +57,10 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
     kept = Tensor.clone if copies else Tensor.detach
     worker.unsent.state_saved()
     inner, state = worker.inner, worker.state
-    names = list(worker.spans.names)
+    names, leads = (
+        list(worker.spans.names),
+        [worker.lead.shares.get(id(p)) for _, p in worker.named],
+    )
     saved: dict[str, Any] = {
         "format": FORMAT,
         "inner_class": type(inner).__name__,
@@ -73,6 +79,8 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         **({} if names == _first_names(worker) else {"layout": names}),
         **({} if (place := group.save()) is None else {GROUP: place}),
         **({} if (stages := worker.settings.stages) is None else {"stages": stages.since(0)}),
+        **({"lead": leads} if any(share is not None for share in leads) else {}),
+        **worker.monitor.state_dict(),
         **worker.shared.state_dict(copies),
     }
     # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
@@ -146,6 +154,10 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     if "stats" in saved:
         worker.stats.load_state_dict(saved["stats"])
     worker.shared.load_state_dict(saved if state.anchor is kept.anchor else None)
+    leads = zip(worker.named, saved.get("lead", ()), strict=False)
+    worker.lead.shares = {id(p): share for (_, p), share in leads if share is not None}
+    if state.round == kept.round:
+        worker.monitor.load_state_dict(saved)
     if other:
         worker.write(state.anchor)
         worker.shared.write(worker.shared.agreed)
@@ -154,6 +166,7 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
         # The model that the program loaded may be older than the group's.
         worker.shared.write(worker.shared.agreed)
         worker.run_coroutine(worker.broadcast_in_site())
+        worker.run_coroutine(worker.share_residual())
     versions = None if had_model else versions_of(worker)
     return Loaded("other" if other else "own", steps, "", saved.get(ORIGIN, ""), versions)
 

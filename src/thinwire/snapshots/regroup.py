@@ -13,6 +13,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.optimizer import LocalSGD
+from thinwire.outer import Evened
 from thinwire.replica.frozen import quantized_sums
 from thinwire.runtime.offers import ranks_named
 from thinwire.snapshots.content import (
@@ -107,7 +108,9 @@ class Regrouping:
         """Returns whether all ranks start from the anchor, without the steps since its round."""
         settings = optimizer.worker.settings
         on_way = self.old_shards != self.shards and settings.overlaps
-        return not self.exact or on_way or not (self.keeps_workers or settings.in_step)
+        # A worker's lead is a share of its residual, which other workers do not get as it was.
+        movable = settings.in_step and not isinstance(settings.outer, Evened)
+        return not self.exact or on_way or not (self.keeps_workers or movable)
 
     def losses(self, optimizer: LocalSGD) -> list[str]:
         """Returns in sentences how the resumed run differs from one that never stopped."""

@@ -1,0 +1,75 @@
+"""The lead: with `Evened`, a worker trains ahead of the anchor, towards what it has not sent yet.
+
+    local steps begin at    anchor - share (residual + the update on its way)
+
+From the anchor itself it would learn again what waits in its residual, and overshoot once all that
+is sent. A round still ends with the anchor in every model, as programs expect. The lead is added
+after the next local step, and the next update is measured from there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.evening import move_ahead
+from thinwire.replica.site import Site, local
+from thinwire.transport import CommCoroutine
+from thinwire.wire.frame import Address
+
+
+class Lead:
+    """Knows which of a worker's tensors hold their lead.
+
+    Memory: none, but 2 bytes an entry of tensors that other ranks of the site hold, too.
+
+    Attributes:
+        shares: by the identity of each tensor that holds its lead, the share of its residual.
+    """
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self.shares: dict[int, float] = {}
+        # A rank's residual has only its own rows of a tensor that it holds whole.
+        self._wholes: dict[int, Tensor] = {}
+
+    def residual_of(self, p: Tensor, rows: Tensor | None) -> Tensor | None:
+        """Returns the residual of all that this rank holds of a tensor, given that of its rows."""
+        return self._wholes.get(id(p)) if self._has_copies(p) else rows
+
+    def take(self, p: Tensor, rows: Tensor | None, share: float) -> None:
+        """Moves a tensor by a share of its residual."""
+        if (residual := self.residual_of(p, rows)) is not None:
+            move_ahead(local(p), residual, share)
+        self.shares[id(p)] = 0.0 if residual is None else share
+
+    def drop(self, tensors: Sequence[Tensor]) -> None:
+        """Notes that a round has replaced these tensors by its result."""
+        for p in tensors:
+            self.shares.pop(id(p), None)
+
+    def leave_out(self, tensors: Sequence[Tensor]) -> None:
+        """Notes that these tensors have lost their residual: they were frozen, or replaced."""
+        self.drop(tensors)
+        for p in tensors:
+            self._wholes.pop(id(p), None)
+
+    def share_in_site(
+        self, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None], at: Address
+    ) -> CommCoroutine[None]:
+        """Puts together the residuals of this site's ranks, whose copies must stay equal."""
+        shared = []
+        for p, rows in zip(tensors, residuals, strict=True):
+            if rows is not None and self._has_copies(p):
+                if id(p) not in self._wholes:
+                    self._wholes[id(p)] = torch.zeros(
+                        local(p).shape, dtype=torch.bfloat16, device=rows.device
+                    )
+                self._site.piece(p, self._wholes[id(p)]).copy_(rows)
+                shared.append(p)
+        yield from self._site.broadcast_in_site(shared, at, [self._wholes[id(p)] for p in shared])
+
+    def _has_copies(self, p: Tensor) -> bool:
+        return self._site.size > 1 and len(self._site.part(p).copies) > 1

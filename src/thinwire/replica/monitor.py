@@ -1,0 +1,207 @@
+"""Follows a sample of the anchor from round to round: for the brake, and to find divergence.
+
+The anchor is bit-identical on all workers, and the ranks of a site put their samples together. So
+all come to the same gains and the same verdict in the same round, without a message between
+workers, and a replayed run does, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor
+
+from thinwire.algorithm.brake import Brake
+from thinwire.algorithm.divergence import EVERY, Trend
+from thinwire.algorithm.sample import PerTensor, Sample, Values
+from thinwire.base import host
+from thinwire.base.flat import Spans, unwrapped_name
+from thinwire.base.schedules import H_at
+from thinwire.exchange.all_gather import all_gather
+from thinwire.outer import Adopt, Average, Evened
+from thinwire.replica.settings import Settings
+from thinwire.replica.site import Site, all_in_site
+from thinwire.transport.base import CommCoroutine, at_site
+from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
+
+MONITOR = "monitor"
+"""The key of its state in a `state_dict`, and in what a worker that was away receives."""
+AGAIN = 20
+"""Rounds until the second warning. Each further one comes after twice as long."""
+MOST_SENT = 2048
+"""The most tensors whose numbers fit into the message for a worker that was away."""
+NUMBERS = ("first", "level", "doubled", "swings")
+ENTRY = np.dtype([("place", "<i4"), ("value", "<f4")])
+
+
+class Monitor:
+    """One rank's record of how the agreed model moves.
+
+    Memory: 24 bytes on the host for each entry of the sample; 3 MB for GPT-2.
+
+    Attributes:
+        diverged: the round in which the run was first found to diverge; None if it never was.
+    """
+
+    def __init__(self) -> None:
+        self._spans = Spans((), ())
+        self.diverged: int | None = None
+        self._quiet_until = 0
+        self.forget()
+
+    def forget(self) -> None:
+        """Starts anew, for weights that have nothing to do with the last ones."""
+        self._start: Tensor | None = None
+        self._brake: Brake | None = None
+        self._trend: Trend | None = None
+
+    def lay_out(self, spans: Spans) -> None:
+        """Sets the tensors of the anchor."""
+        if spans != self._spans:
+            self._spans, self._sample = spans, Sample.of(spans)
+            self.forget()
+
+    @property
+    def factors(self) -> PerTensor:
+        """The brake's factor on each tensor's gain."""
+        return np.ones(len(self._spans.names)) if self._brake is None else self._brake.factors
+
+    def before_round(self, anchor: Tensor) -> None:
+        """Keeps the sample from which the run starts, without a wait for the device."""
+        if self._trend is None and self._start is None:
+            self._start = self._own(anchor)
+
+    def after_round(
+        self, anchor: Tensor, full: PerTensor | None, settings: Settings, site: Site, at: Address
+    ) -> CommCoroutine[str]:
+        """Follows a round's result; returns a warning if the run diverges, else "".
+
+        Args:
+            anchor: this rank's, after the round.
+            full: each tensor's gain without the brake; None if the method has no gains.
+            settings: the run's.
+            site: this rank's site; all its ranks must call this.
+            at: this rank's address there, in the finished round.
+        """
+        turns, amid = divmod(at.round + 1, settings.fragments)
+        checks, sample = not (amid or turns % EVERY), self._sample
+        if full is None and not checks:
+            return ""
+        if self._trend is None:
+            assert self._start is not None
+            start, self._start = (yield from self._whole(self._start, site, at)), None
+            self._trend = Trend.at(start, sample)
+        values, found = (yield from self._whole(self._own(anchor), site, at)), None
+        if full is not None:
+            brake = self._brake or Brake.at(self._trend.values, sample)
+            self._brake = brake.after(values, sample, full)
+        if checks:
+            steps = H_at(settings.H, turns - 1)
+            self._trend, found = self._trend.after(values, sample, turns, steps)
+        if found is None or at.round < self._quiet_until:
+            return ""
+        first = self.diverged is None
+        self.diverged = at.round if self.diverged is None else self.diverged
+        self._quiet_until = 2 * at.round - self.diverged + AGAIN
+        name = unwrapped_name(self._spans.names[found.tensor])
+        return (
+            f"the run {'diverges' if first else 'still diverges'}: the entries of tensor {name!r} "
+            f"{found.what}. {_way_out(settings, at.round, first)}"
+        )
+
+    def _own(self, anchor: Tensor) -> Tensor:
+        return anchor.index_select(0, host.constant(self._sample.index, anchor.device))
+
+    def _whole(self, own: Tensor, site: Site, at: Address) -> CommCoroutine[Values]:
+        """Returns the sample of the whole replica, given this rank's entries of it."""
+        values = np.zeros(len(self._sample), np.float32)
+        values[self._sample.own] = host.to_cpu(own).numpy()
+        if site.size > 1:
+            entries, at = np.empty(len(own), ENTRY), replace(at, part=BUFFER_PART)
+            entries["place"], entries["value"] = self._sample.own, values[self._sample.own]
+            frame, most = seal(Kind.VECTOR, at, entries.tobytes()), HEADER + 8 * len(values)
+            frames = yield from at_site(all_gather(frame, site.rank, site.size, most, far=True))
+            for rank, each in enumerate(frames):
+                entries = np.frombuffer(unseal(each, replace(at, rank=rank), Kind.VECTOR)[1], ENTRY)
+                values[entries["place"]] = entries["value"]
+        # Differences of larger values would overflow.
+        return np.nan_to_num(values).clip(-1e37, 1e37)
+
+    # Its state. It is the same on all ranks, so any rank's resumes any other.
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns its entry of a worker's state; none before it has seen a round."""
+        state: dict[str, Any] = {} if self.diverged is None else {"diverged": self.diverged}
+        if (start := self._start) is not None:
+            state["start"] = {"own": torch.tensor(self._sample.own), "values": start.clone()}
+        for part, held in (("trend", self._trend), ("brake", self._brake)):
+            if held is not None:
+                state[part] = {n: torch.from_numpy(np.array(v)) for n, v in vars(held).items()}
+        return {MONITOR: state} if state else {}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Restores it from a worker's state; it starts anew if that has none for these tensors."""
+        state = saved.get(MONITOR, {})
+        self.forget()
+        self.diverged, self._quiet_until = state.get("diverged"), 0
+        start, trend, brake = (
+            {name: host.to_cpu(t).numpy().copy() for name, t in state.get(part, {}).items()}
+            for part in ("start", "trend", "brake")
+        )
+        if start and np.array_equal(start["own"], self._sample.own):
+            self._start = torch.from_numpy(start["values"])
+        lengths = len(self._sample), len(self._spans.names)
+        if trend and (len(trend["values"]), len(trend["first"])) == lengths:
+            self._trend = Trend(int(trend.pop("round")), **trend)
+            self._brake = Brake(**brake) if brake else None
+
+    def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
+        """Starts anew unless all ranks of a site have loaded the same: they need equal gains."""
+        seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
+        infos = yield from all_in_site({"seen": seen, "diverged": self.diverged}, site, at)
+        if any(info != infos[0] for info in infos):
+            self.forget()
+            self.diverged = next((i["diverged"] for i in infos if i["diverged"] is not None), None)
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns what a worker that was away needs to continue with the gains of the others."""
+        if self._brake is None or self._trend is None:
+            return {}
+        told: dict[str, Any] = {"diverged": self.diverged}
+        if len(self.factors) <= MOST_SENT:
+            told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
+            told |= {"round": self._trend.round, "factors": self.factors.tolist()}
+        return {MONITOR: told}
+
+    def catch_up(
+        self, received: Mapping[str, Any], anchor: Tensor, site: Site, at: Address
+    ) -> CommCoroutine[None]:
+        """Continues from another worker's anchor, and from what its `to_json` has returned."""
+        told = received.get(MONITOR, {})
+        self.forget()
+        self.diverged = told.get("diverged", self.diverged)
+        if "factors" in told:
+            values = yield from self._whole(self._own(anchor), site, at)
+            self._trend = Trend(told["round"], values, *(np.array(told[n]) for n in NUMBERS))
+            self._brake = replace(Brake.at(values, self._sample), factors=np.array(told["factors"]))
+
+
+def _way_out(settings: Settings, round: int, first: bool) -> str:
+    """Returns what thinwire does about a run that diverges, and what its user can do."""
+    advice = "from an earlier checkpoint with a lower learning rate"
+    if isinstance(settings.outer, Evened) and first:
+        return (
+            f"From round {round + settings.fragments} on, all workers fall back to the plain mean: "
+            f"no update is evened out or lengthened. If the loss stays high, resume {advice}"
+        )
+    if isinstance(settings.outer, Evened):
+        return f"The plain mean has not helped. Resume {advice}, or a larger batch on each worker"
+    outer = getattr(settings.exchange, "outer", settings.outer)
+    others = [] if outer in (Average(), Adopt()) else [f"a shorter outer step than {outer!r}"]
+    others += ["late=0"] * bool(settings.late) + ["a lower H or less compression"]
+    return f"Resume {advice}, or start again with {', '.join(others)}"

@@ -1,0 +1,98 @@
+"""What a worker does around its rounds with `Evened`: its gains, its lead, its evened update."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import numpy as np
+from torch import Tensor
+
+from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened, is_adaptive
+from thinwire.algorithm.fragments import Fragment
+from thinwire.algorithm.sample import PerTensor
+from thinwire.base import flat
+from thinwire.outer import RAMP, Evened, hidden_in
+from thinwire.replica.site import local
+from thinwire.replica.worker import Worker
+
+
+def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None:
+    """Returns each tensor's gain in a round before the brake; None if updates go as they are."""
+    outer, diverged = worker.settings.outer, worker.monitor.diverged
+    if not isinstance(outer, Evened) or worker.present < 2:
+        return None
+    # Not sooner, since late rounds of the other fragments may have begun on some ranks.
+    if diverged is not None and round >= diverged + len(worker.parts):
+        return np.ones(len(worker.named))
+    gains = outer.gains(worker.present, is_adaptive(worker.inner), turn)
+    return np.where(hidden_in(outer, worker.spans), *gains)
+
+
+def gains_of(worker: Worker, round: int) -> list[Gain] | None:
+    """Returns each tensor's gain in a round; None if updates go as they are."""
+    outer, full = worker.settings.outer, full_gains(worker, round)
+    risen = full_gains(worker, round, round // len(worker.parts))
+    if full is None or risen is None or not isinstance(outer, Evened):
+        return None
+    braked = (full * worker.monitor.factors).tolist()
+    return list(map(Gain.of, braked, risen.tolist(), hidden_in(outer, worker.spans)))
+
+
+def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
+    """Gives the tensors their lead that a round has left at the anchor.
+
+    Args:
+        worker: has just taken a local step.
+        applied: the rounds whose result is in its model.
+        on_way: the fragments whose rounds are still being exchanged.
+    """
+    # After a change by the program, `named` may have tensors that no longer train.
+    if not isinstance(worker.settings.outer, Evened) or worker.change is not None:
+        return
+    numbers, named, lead = range(len(worker.named)), worker.named, worker.lead
+    free = (t for part in worker.parts if part not in on_way for t in numbers[part.tensors])
+    due = [t for t in free if id(named[t][1]) not in lead.shares]
+    if due and (gains := gains_of(worker, applied)):
+        residuals = worker.residuals()
+        for t in due:
+            lead.take(named[t][1], residuals[t], gains[t].lead)
+        worker.tracked.written()
+
+
+def update_of(
+    worker: Worker,
+    round: int,
+    tensors: slice,
+    steps: LocalSteps,
+    ends: Sequence[Tensor] = (),
+    leads: bool = False,
+) -> Tensor | None:
+    """Returns this rank's part of the evened update; None if that is anchor - parameters.
+
+    Args:
+        worker: has taken its local steps.
+        round: the round that sends the update.
+        tensors: which of the worker's tensors it covers.
+        steps: what the inner optimizer has done.
+        ends: the values of all tensors after these steps, if the model no longer holds them.
+        leads: as `evened` takes it.
+    """
+    gains, lead = gains_of(worker, round), worker.lead
+    if gains is None and not lead.shares:
+        return None
+    anchors, residuals, trained = flat.pieces(worker.anchor, worker.params), worker.residuals(), []
+    for t, (_, p) in list(enumerate(worker.named))[tensors]:
+        whole = worker.copies.of(p)
+        trained.append(
+            Trained(
+                anchor=anchors[t] if whole is None else whole,
+                end=ends[t] if ends else local(p).detach(),
+                gain=gains[t] if gains else Gain(),
+                decay=steps.decays.get(id(p), 0.0),
+                residual=lead.residual_of(p, residuals[t]),
+                lead=lead.shares.get(id(p), 0.0),
+                rows=None if whole is None else partial(worker.site.piece, p),
+            )
+        )
+    return evened(trained, worker.device, leads)
