@@ -1,7 +1,7 @@
-"""Five tasks with their DDP settings unchanged: DDP beside both presets, with 2, 4 and 16 workers.
+"""Tasks with their DDP settings unchanged: DDP beside both presets, with 2, 4 and 16 workers.
 
-    python bench/suite/run.py --cifar DIR              # about an hour of one core
-    python bench/suite/run.py --tasks lora gpt-muon
+    python bench/suite/run.py --cifar DIR              # about two hours of one core
+    python bench/suite/run.py --tasks lora linear-sgd --workers 2 4
 
 Results go to bench/results/suite.json, and suite.md is generated from them. Runs that are stored
 already are left out, so several processes can share the tasks.
@@ -20,15 +20,18 @@ import torch
 
 sys.path.append(str(Path(__file__).parent.parent))
 import stored
+import suite_tasks
 from suite_page import page
-from suite_tasks import Task, tasks
+from suite_pretrained import pythia
+from suite_small import small_tasks
+from suite_tasks import Task
 
 import thinwire as tw
 from thinwire.base.busiest import ddp_link
 
 NAME, COMMAND = "suite", "python bench/suite/run.py"
 WORKERS = (2, 4, 16)
-STAGES = ((4, 0), (4, 4), (16, 0), (32, 0), (16, 16))
+STAGES = ((4, 0), (16, 0), (16, 16))
 """The values of H and late that show what `H="auto"` may choose, beside (8, 0) and (8, 8)."""
 
 
@@ -41,15 +44,19 @@ class Run(NamedTuple):
     late: int = 0
 
 
+def tasks(cifar: Path) -> dict[str, Task]:
+    """Returns all tasks by name; none reads its data before it runs."""
+    return {**small_tasks(), **suite_tasks.tasks(cifar), "pythia": pythia()}
+
+
 def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
     """Yields the runs of a task. Seeds after the first repeat only DDP and the default."""
     if name.endswith("-long"):
         return
     yield from (Run("ddp", N, 1) for N in (WORKERS if task.has_statistics else (1,)))
-    yield from (Run("isoloco", N) for N in WORKERS)
-    yield Run("isoloco", 4, late=8)
+    yield from (Run("isoloco", N, late=late) for N in WORKERS for late in (0, 8))
     if seed == 0:
-        yield from (Run("qsparse_local_sgd", N) for N in WORKERS)
+        yield from (Run("qsparse_local_sgd", N) for N in WORKERS if task.falls and name != "pythia")
         stages = STAGES if name in ("gpt-adamw", "fine-tuning") else ()
         yield from (Run("isoloco", 4, H, late) for H, late in stages)
 
@@ -81,13 +88,16 @@ def train(task: Task, run: Run, seed: int) -> dict[str, float]:
     first.load_state_dict(models[0].state_dict())
     d = sum(p.numel() for p in first.parameters() if p.requires_grad)
     fewer = ddp_link(d, N, task.steps) / max(worker.stats.link for worker in workers)
-    return {**task.score(first), "fewer_bytes": fewer}
+    alarms = sum(each.worker.monitor.diverged is not None for each in workers)
+    return {**task.score(first), "fewer_bytes": fewer, "alarms": alarms}
 
 
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
     p.add_argument("--tasks", nargs="*", choices=tasks(Path()), help="by default all")
+    p.add_argument("--workers", nargs="+", type=int, choices=WORKERS, default=WORKERS)
+    p.add_argument("--late", nargs="+", type=int, help="only runs that are so many steps late")
     p.add_argument("--seeds", nargs="+", type=int, default=[0])
     p.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
     asked = p.parse_args()
@@ -98,8 +108,10 @@ def main() -> None:
         for seed in asked.seeds:
             for run in runs_of(name, known[name], seed):
                 key = {"task": name, **run._asdict(), "seed": seed}
-                if not stored.find(stored.rows_of(NAME, asked.out), **key):
-                    found = {n: round(v, 4) for n, v in train(known[name], run, seed).items()}
+                wanted = run.workers in (1, *asked.workers)
+                wanted &= asked.late is None or run.late in asked.late
+                if wanted and not stored.find(stored.rows_of(NAME, asked.out), **key):
+                    found = {n: float(f"{v:.5g}") for n, v in train(known[name], run, seed).items()}
                     stored.store(NAME, COMMAND, key, found, asked.out)
     stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
 

@@ -39,6 +39,7 @@ class Task:
         warm_up: the share of them in which the rate rises; it then falls linearly to 0.
         clip: the longest gradient; None for no limit.
         has_statistics: whether it has BatchNorm, so that DDP's result depends on the workers.
+        falls: False keeps the rate constant after the warm-up.
     """
 
     model: Callable[[int], nn.Module]
@@ -50,11 +51,13 @@ class Task:
     warm_up: float = 0.05
     clip: float | None = 1.0
     has_statistics: bool = False
+    falls: bool = True
 
     def rate(self, step: int) -> float:
         """Returns the factor on the peak learning rate."""
-        rise = self.warm_up * self.steps
-        return max(0.0, min((step + 1) / rise, (self.steps - step) / (self.steps - rise)))
+        rise = max(1.0, self.warm_up * self.steps)
+        later = (self.steps - step) / (self.steps - rise) if self.falls else 1.0
+        return max(0.0, min((step + 1) / rise, later))
 
     def backward(self, model: nn.Module, parts: list[Batch]) -> None:
         """Leaves the clipped mean gradient of these batches in a model."""
@@ -189,9 +192,10 @@ def images(folder: Path) -> Task:
 
 
 def tasks(cifar: Path) -> dict[str, Task]:
-    """Returns all tasks by name; none reads its data before it runs."""
+    """Returns the tasks of text and images by name; none reads its data before it runs."""
     return {
         "gpt-adamw": language(code, 4e-3, 800),
+        "gpt-constant": replace(language(code, 4e-3, 800), falls=False),
         "gpt-muon": language(code, 8e-3, 800, muon=True),
         "resnet-sgd": images(cifar),
         "fine-tuning": replace(
