@@ -158,8 +158,8 @@ class LocalSGD(torch.optim.Optimizer):
         ledger: records every update, so that you can check that none is lost; see `Ledger`.
         late: local steps that a worker takes while a round is still being exchanged. Its result is
             applied that many steps after it started, and keeps what these steps learned. 0 waits
-            for each round; "auto" takes as many steps as the rounds need, equal on all ranks. Up to
-            H / 4 this costs no accuracy.
+            for each round; "auto" measures the line as H="auto" does, and takes as many steps as
+            a slow round needs. docs/overlap.md says what it costs.
         fragments: into how many parts the model is split. Each round exchanges one part, H /
             fragments steps after the last, and needs that much less bandwidth, time and memory.
         outer_on: "cpu" keeps the anchor, the residual and the outer step's state in the host's

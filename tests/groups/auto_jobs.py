@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -24,9 +23,8 @@ def dictate_times(me: Me) -> None:
     """A step takes a second. The line is slow until round 9, then fast; ranks measure unequally."""
     ended, ticks = Pacer.round_ended, itertools.count()
 
-    def round_ended(self: Pacer, report: tw.RoundReport) -> None:
-        took = (40 / (1 + report.round) if report.round < 9 else 0.01) * (1 + me.process / 10)
-        ended(self, replace(report, took=took))
+    def round_ended(self: Pacer, round: int, coding: float, waited: float) -> None:
+        ended(self, round, 0.01, (40 / (1 + round) if round < 9 else 0.01) * (1 + me.process / 10))
 
     Pacer.round_ended, Pacer.__init__.__defaults__ = round_ended, (lambda: next(ticks),)
 
@@ -92,3 +90,15 @@ def joins_an_older_run(me: Me) -> dict[str, Any]:
         me.meet("created")
     me.meet("joined")
     return {"end": loop.train(4), "outer": type(loop.optimizer.outer).__name__}
+
+
+def chooses_lateness(me: Me, **given: Any) -> dict[str, Any]:
+    dictate_times(me)
+    loop, behind = Loop(me, wide(), **{**tw.isoloco(8), **given}), []
+    loop.optimizer.on_round = lambda _: behind.append(loop.steps + 1)
+    for _ in range(200):
+        loop.step()
+    loop.optimizer.finish()
+    stages = getattr(loop.optimizer.worker.summary, "stages", None)
+    late = [step - 8 * (round + 1) for round, step in enumerate(behind[:24])]
+    return {"end": loop.held(), "late": late, "H": stages and tuple(map(tuple, stages.chosen))}

@@ -29,7 +29,25 @@ def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     logged = tuple(map(ast.literal_eval, re.findall(r"schedule gains (.*)", log)))
     assert logged == first["H"][1:]
     assert again["end"] == first["end"]
-    assert log.count("takes H=8 and late=8. That can cost a few percent of loss") == 1
+    assert "a few percent of loss" not in log
+
+
+@pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
+def test_late_auto_follows_the_line_in_the_same_way(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        first, second = run.values(jobs.chooses_lateness, late="auto")
+        if way == "process group":
+            assert run.values(jobs.chooses_lateness, H=first["H"])[0]["end"] == first["end"]
+    assert first["end"] == second["end"]
+    assert [first["late"][round] for round in (0, 5, 23)] == [1, 8, 0]
+
+
+def test_late_auto_lets_fragments_take_turns(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        first, second = run.values(jobs.chooses_lateness, late="auto", fragments=2)
+    assert first == second
+    assert re.findall(r"late=(\d)", run.logs[0])[-1] == "1"
+    assert "late=8" in run.logs[0]
 
 
 @layouts

@@ -51,6 +51,19 @@ def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
 
 @each_trainer
 @pytest.mark.network
+def test_stages_change_inside_a_trainer_and_the_schedule_replays_it(trainer, tmp_path) -> None:
+    given = {"trainer": trainer, "steps": 161}
+    with run_of("process group", tmp_path) as run:
+        first, second = run.values(trains, settings=tw.isoloco("auto"), **given)
+        again, _ = run.values(trains, settings=tw.isoloco(first["H"]), **given)
+    assert (first["H"][1][:3], first["H"][-1][1:3]) == ((3, 8, 8), (4, 0))
+    assert (first["H"], first["rates"]) == (second["H"], rates(0, 161, 161))
+    check_learned("process group", [first["end"], second["end"]])
+    assert again["end"] == first["end"]
+
+
+@each_trainer
+@pytest.mark.network
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["bucket", "hub"])
 @pytest.mark.parametrize("data", ["sequential", "streamed"])

@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import thinwire as tw
+from tests.groups.auto_jobs import dictate_times, schedule_of
 from tests.groups.loop_jobs import values
 from tests.groups.ways import H, Me, net
 from thinwire.huggingface import ThinwireCallback
@@ -273,6 +274,7 @@ def launched(me: Me, wait: float | None = None) -> Any:
 def trains(me: Me, trainer: str, **asked: Any) -> dict[str, Any]:
     plan = Plan(**asked)
     group = launched(me, plan.wait)
+    dictate_times(me)
     task = Task(me, plan)
     folder = me.folder / (plan.folder or ("out" if group is None else f"out-{me.rank}"))
     settings = {**tw.qsparse_local_sgd(H=H), **plan.settings, "group": group}
@@ -284,7 +286,7 @@ def trains(me: Me, trainer: str, **asked: Any) -> dict[str, Any]:
         me.meet("ended", 1)
     saved = saved and values(saved[name] for name, _ in task.named_parameters())
     end = {"end": values(task.parameters()), "round": task.rounds.round}
-    return {**task.seen, **end, "saved": saved}
+    return {**task.seen, **end, "saved": saved, "H": schedule_of(task.rounds)}
 
 
 def is_given_localsgd(me: Me, callback: bool) -> dict[str, Any]:

@@ -83,7 +83,8 @@ class Trend:
         usual = max(SMALL, float(np.sqrt(np.average(size**2, weights=sample.sizes + 1))))
         limit = WILD * max(1.0, EVERY * steps / STEPS) ** 0.5
         wild = many & (move > limit * np.maximum(size, self.first).clip(min=usual))
-        swings = (self.swings + 1) * wild
+        # Weights that shrink back after a blow-up move much, too.
+        swings = (self.swings + 1) * (wild & (2 * size > sample.rms(self.values)))
         # A weight and a bias alone take the size of their targets, whatever that is.
         grows |= many & (level > EXPLODED) & (len(size) > 2)
         trend = Trend(round, values, self.first, level, doubled, swings)

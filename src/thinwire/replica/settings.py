@@ -99,10 +99,10 @@ class Settings:
         """Whether a round may be exchanged beside local steps."""
         return bool(self.late or self.stages)
 
-    def late_at(self, round: int) -> int:
-        """Returns how late a round is applied; 0 with late="auto", where it is not known before."""
+    def late_at(self, round: int, auto: int = 0) -> int:
+        """Returns how late a round is applied; `auto` is what late="auto" has chosen for it."""
         late = self.stages.at(round).late if self.stages else self.late
-        if not late or isinstance(late, str):
+        if not (late := auto if isinstance(late, str) else late):
             return 0
         # The next round of these tensors starts from this one's result.
         return min(late, H_at(self.H, round // self.fragments + 1))

@@ -393,7 +393,9 @@ class AgreedModel:
             return set()
         if self.scored_own:
             self._warn(OWN_SAVED, of_all=False)
-        if self._reads_in_a_row > 1 and self._worker.settings.stages:
+        settings = self._worker.settings
+        chooses = settings.stages or (settings.late == "auto" and not settings.timed)
+        if self._reads_in_a_row > 1 and chooses:
             # Each read would wait for a late round, which would cost loss and save no time.
             self._runner.pacer.overlaps = False
         elif self._reads_in_a_row > 1 and self._runner.is_exchanging:

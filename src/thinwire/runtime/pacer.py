@@ -1,8 +1,9 @@
-"""`H="auto"`: measures local steps and rounds, and changes the schedule on all ranks alike.
+"""`H="auto"` and `late="auto"`: measures steps and rounds, and changes the schedule on all ranks.
 
 Each rank sends its times with a round's first frames. When that round is applied, all ranks have
 the same numbers, and `choose` gives them the same stage. It begins with a round that no rank has
-begun to count, so a run with the finished schedule takes the same steps.
+begun to count, so a run with the finished schedule takes the same steps. Workers that come and go
+share no schedule: each chooses its own lateness.
 """
 
 from __future__ import annotations
@@ -11,28 +12,64 @@ import time
 from collections import deque
 from collections.abc import Callable
 from statistics import median_low
+from typing import NamedTuple
 
-from thinwire.algorithm.pacing import COSTLY, choose, delay, slowdown
-from thinwire.algorithm.stats import RoundReport
+from thinwire.algorithm.pacing import COSTLY, Cost, choose, delay, hurries, ladder, slowdown
 from thinwire.base.log import LOG
-from thinwire.base.schedules import Stage, Stages, density_turn
+from thinwire.base.schedules import H_at, Stage, Stages, density_turn
 from thinwire.compress import Compressor
 from thinwire.replica.summary import expected_bytes
 from thinwire.replica.worker import Worker
 
-NUMBERS = 6
-"""How many numbers `Pacer.note` returns."""
 SLOW = 1.25
-"""A warning names a line on which a run takes so many times as long."""
+"""A warning names the cause if a run takes so many times as long as its steps."""
 SETTLED = 448
 """After so many steps, the dense first rounds no longer count as a slow line."""
+
+
+class Times(NamedTuple):
+    """What a rank sends with a round; all ranks get the largest of each number.
+
+    Args:
+        step: microseconds of a local step.
+        coding: those for which the last round has computed.
+        waited: those for which it has waited; 0 if no round is measured.
+        minus_waited: the same negated, so that the ranks get the smallest, too.
+        size: the bytes of its update.
+        next_size: those of the next round's.
+        settled_size: those of an update once the density has stopped falling.
+        blocks: 1 if the program waits for late rounds by itself.
+        far: 1 if the line is long.
+    """
+
+    step: int = 0
+    coding: int = 0
+    waited: int = 0
+    minus_waited: int = 0
+    size: int = 0
+    next_size: int = 0
+    settled_size: int = 0
+    blocks: int = 0
+    far: int = 0
+
+    @property
+    def wire(self) -> float:
+        """The microseconds of the line itself, given the numbers of all ranks."""
+        # A rank that comes early also waits for the others. If the last to come has hardly waited,
+        # the line is fast. On a long one, though, it may have found the frames there already.
+        least, middle = -self.minus_waited, (self.waited - self.minus_waited) / 2
+        return middle if self.far else min(middle, 2 * least)
+
+
+NUMBERS = len(Times._fields)
+"""How many numbers `Pacer.note` returns."""
 
 
 class Pacer:
     """Chooses the stages of one worker's rounds.
 
     Args:
-        worker: its H is "auto"; else this does nothing.
+        worker: its H or its lateness is "auto"; else this does nothing.
         now: returns seconds. Tests give their own.
 
     Attributes:
@@ -42,16 +79,26 @@ class Pacer:
     def __init__(self, worker: Worker, now: Callable[[], float] = time.monotonic) -> None:
         self._worker, self._now = worker, now
         self._began: float | None = None
-        # Medians, so that an evaluation or the first load of a kernel does not count.
         self._steps: deque[float] = deque(maxlen=32)
-        self._seconds_a_byte: deque[float] = deque(maxlen=3)
+        self._last: tuple[int, float, float] | None = None
+        self._agreed: deque[Times] = deque(maxlen=16)
         self._bytes: dict[tuple[Compressor, int], int] = {}
         self._warned_of_loss = self._warned_of_time = False
         self.overlaps = True
+        # For late="auto", where H is the program's. A resumed run measures its line anew.
+        self._lateness = Stages((Stage(0, H_at(worker.settings.H, 0), 1),))
+        self._saw_first_round = False
 
     @property
     def _stages(self) -> Stages | None:
-        return self._worker.settings.auto_stages if self._worker.members.has_peers else None
+        settings, members = self._worker.settings, self._worker.members
+        if members.is_simulated or not members.has_peers or settings.timed:
+            return None
+        return self._lateness if settings.late == "auto" else settings.auto_stages
+
+    def late_at(self, round: int) -> int:
+        """Returns after how many local steps a round is applied."""
+        return self._worker.settings.late_at(round, self._lateness.at(round).late)
 
     def step_begins(self) -> None:
         """Notes that the program has control again, and no longer waits for a round."""
@@ -62,26 +109,23 @@ class Pacer:
         if self._began is not None:
             self._steps.append(self._now() - self._began)
 
-    def round_ended(self, report: RoundReport) -> None:
-        """Notes how long a round took."""
-        if self._stages and report.took and not (report.skipped or report.dropped):
-            self._seconds_a_byte.append(report.took / self._bytes_of(report.round))
+    def round_ended(self, round: int, coding: float, waited: float) -> None:
+        """Notes the seconds for which a round has computed, and has waited for other workers."""
+        self._last = round, coding, waited
+        self._saw_first_round |= round == 0
 
     def note(self, round: int) -> list[int]:
-        """Returns the microseconds that travel with a round; zeros until they are measured.
-
-        They are a step's, then the next round's and a settled round's, each with both signs: a
-        note gives the largest of all ranks' numbers, and so their smallest, too. The last number
-        is 1 if this rank cannot overlap.
-        """
+        """Returns the `Times` that travel with a round."""
         if not self._stages:
             return []
-        if len(self._seconds_a_byte) < 2 or not self._steps:
-            return [0] * NUMBERS
-        each = median_low(self._seconds_a_byte)
-        seconds = median_low(self._steps), *(each * self._bytes_of(r) for r in (round + 1, 1 << 30))
-        step, following, settled = (max(1, int(1e6 * s)) for s in seconds)
-        return [step, following, -following, settled, -settled, int(not self.overlaps)]
+        last, self._last = self._last, None
+        if last is None or not self._steps:
+            return list(Times())
+        # The median, so that an evaluation between two steps does not count.
+        step, coding, waited = (max(1, int(1e6 * s)) for s in (median_low(self._steps), *last[1:]))
+        sizes = map(self._bytes_of, (last[0], round + 1, 1 << 30))
+        flags = not self.overlaps, getattr(self._worker.members.transport, "far", False)
+        return list(Times(step, coding, waited, -waited, *sizes, *map(int, flags)))
 
     def decide(self, noted: list[int], first: int, position: int) -> None:
         """Changes the schedule if the ranks' times call for it.
@@ -91,48 +135,78 @@ class Pacer:
             first: the first round that may change.
             position: the local steps that the run has taken.
         """
-        step, most, minus_least, most_settled, minus_least_settled, waits = noted
-        if not (stages := self._stages) or not minus_least:
+        times, settings = Times(*noted), self._worker.settings
+        if not (stages := self._stages) or not times.minus_waited:
             return
-        # A rank that comes early waits for the others, and one that comes late finds their frames
-        # there. The middle of the two is the time of the round itself.
-        needs = (most - minus_least) / (2 * step)
-        settled = (most_settled - minus_least_settled) / (2 * step)
-        now, speaks = stages.at(first), self._worker.members.is_first
-        stage = choose(now, first, needs, settled, position, overlaps=not waits)
+        self._agreed.append(times)
+        if len(self._agreed) < 2:
+            return
+        now, cost = stages.at(first), self._cost(times.next_size, first)
+        if settings.auto_stages:
+            stage = choose(now, first, cost, ladder(position), overlaps=not times.blocks)
+            if times.next_size > times.settled_size:
+                stage = stage._replace(hurry=hurries(now, self._cost(times.settled_size, first)))
+        else:
+            now = now._replace(H=H_at(settings.H, first // settings.fragments + 1))
+            stage = choose(now, first, cost, [now.H], overlaps=not times.blocks)
+            # Rounds of several fragments are on their way at once, and one on time would pass them.
+            stage = stage._replace(late=max(stage.late, int(settings.fragments > 1)))
         if stage[1:] != now[1:]:
-            self._worker.follow(stages.then([stage]))
-            if speaks:
-                LOG.info(
-                    "a round takes %.3g s, and a step %.3g s: from round %d on, H=%d and late=%d%s."
-                    " The schedule gains %s", needs * step / 1e6, step / 1e6, first, stage.H,
-                    stage.late, ", with fewer entries" * (stage.hurry and needs > settled),
-                    tuple(stage),
-                )  # fmt: skip
-        if speaks:
-            self._warn(stage, needs, position)
+            self._follow(stages.then([stage._replace(first=first)]), cost)
+        if self._worker.members.is_first and settings.auto_stages:
+            self._warn(stage, cost, position)
 
-    def _warn(self, stage: Stage, needs: float, position: int) -> None:
-        """Warns once each if the line costs loss, and if it costs time."""
+    def _cost(self, size: int, round: int) -> Cost:
+        """Returns how long a round with updates of this size will take, judging by the last."""
+        # Early rounds differ much in size, so they are forgotten sooner. The oldest is left out:
+        # the first round of a process also connects, and loads kernels.
+        last, step = list(self._agreed)[1:][-max(3, round // 4) :], self._agreed[-1].step
+        coding = median_low(times.coding for times in last)
+        return Cost(coding / step, [times.wire * size / times.size / step for times in last])
+
+    def _follow(self, stages: Stages, cost: Cost) -> None:
+        """Takes a schedule with a new last stage, and logs that."""
+        worker, settings, times = self._worker, self._worker.settings, self._agreed[-1]
+        if settings.auto_stages:
+            worker.follow(stages)
+        else:
+            self._lateness = stages
+            plain = isinstance(settings.H, int) and settings.in_step and settings.fragments == 1
+            if plain and worker.members.fixed and self._saw_first_round and worker.summary:
+                worker.summary.stages = stages
+        if worker.members.is_first:
+            stage, step = stages.chosen[-1], times.step / 1e6
+            sparser = stage.hurry and times.next_size > times.settled_size
+            LOG.info(
+                "a step takes %.3g s, and a round %.3g s of coding and up to %.3g s on the wire: "
+                "from round %d on, H=%d and late=%d%s. The schedule gains %s",
+                step, cost.coding * step, cost.slow * step, stage.first, stage.H, stage.late,
+                ", with fewer entries" * sparser, tuple(stage),
+            )  # fmt: skip
+
+    def _warn(self, stage: Stage, cost: Cost, position: int) -> None:
+        """Warns once each if rounds cost loss, and if they cost time."""
         if delay(stage) > COSTLY and not self._warned_of_loss:
             self._warned_of_loss = True
             LOG.warning(
                 "a round takes as long as %.0f local steps, so the run takes H=%d and late=%d. "
-                "That can cost a few percent of loss, most in short runs. To wait for the line "
-                "instead, give H=8", needs, stage.H, stage.late,
+                "That can cost a few percent of loss, most in short runs. To wait for each round "
+                "instead, give H=8", cost.coding + cost.slow, stage.H, stage.late,
             )  # fmt: skip
-        slow = slowdown(stage, needs)
+        slow, waits = slowdown(stage, cost), cost.waits(stage.late)
         if slow > SLOW and position >= SETTLED and not self._warned_of_time:
             self._warned_of_time = True
             LOG.warning(
-                "workers wait for the line for %.0f %% of the time. Longer rounds would cost too "
-                "much loss this early in a run; they grow as it goes on. To wait less at that "
-                "price, give a larger H", 100 * (1 - 1 / slow),
+                "workers %s for %.0f %% of the time. Longer rounds would cost too much loss this "
+                "early in a run; they grow as it goes on. To be faster at that price, give a "
+                "larger H",
+                "wait for the line" if waits > cost.coding else "encode and decode updates",
+                100 * max(waits, cost.coding) / (stage.H * slow),
             )  # fmt: skip
 
     def _bytes_of(self, round: int) -> int:
-        worker = self._worker
-        C = worker.settings.compressor.in_round(density_turn(worker.settings.H, round))
+        worker, settings = self._worker, self._worker.settings
+        C = settings.compressor.in_round(density_turn(settings.H, round // settings.fragments))
         if (key := (C, worker.spans.d)) not in self._bytes:
             self._bytes[key] = expected_bytes(C, worker.spans)
         return self._bytes[key]

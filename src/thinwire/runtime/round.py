@@ -52,6 +52,7 @@ from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import follow_changes
 from thinwire.runtime.evened import full_gains, update_of
+from thinwire.runtime.stopwatch import Stopwatch
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
 from thinwire.wire.frame import WATCH_PART
@@ -110,8 +111,8 @@ class Round:
         whole: if it is late, the result for each of `tensors`, without the local steps since.
         earlier: the late rounds that were still on their way when it began.
         taken: local steps since it began.
-        came_after: the value of `taken` when the round ended.
-        next_late: how late the next round may be, as all ranks have agreed.
+        took: the time from its start to its end.
+        coding: the part of that in which it did not wait for other workers.
         place: this worker's place in the last attempt.
         steps: what the inner optimizer has done, if this worker evens out its update.
         update: the evened update of a late round, until the round has used it.
@@ -134,8 +135,8 @@ class Round:
     whole: list[Tensor] = field(default_factory=list)
     earlier: list[Round] = field(default_factory=list)
     taken: int = 0
-    came_after: int = 0
-    next_late: int = 0
+    took: Stopwatch = field(default_factory=Stopwatch)
+    coding: Stopwatch = field(default_factory=Stopwatch)
     place: Place | None = None
     steps: LocalSteps | None = None
     update: Tensor | None = None
@@ -160,7 +161,7 @@ class Round:
         elif late:
             round.shared = shared.read()
         if late and round.steps is not None:
-            with in_place.uninterrupted():
+            with in_place.uninterrupted(), round.took.running(), round.coding.running():
                 round.update = update_of(
                     worker, number, round.part.tensors, round.steps, leads=True
                 )
@@ -279,24 +280,32 @@ class Round:
         """
         self.place = place
         before, exchange = self.worker.stats.counters(), exchange or self.worker.settings.exchange
-        pending = yield from self._exchange_or_skip(exchange)
+        pending = yield from self.coding.between_requests(self._exchange_or_skip(exchange))
         if pending is None:
             # All ranks have first taken over what the program has changed in the model.
             pending = yield from self._exchange_or_skip(exchange)
         assert pending is not None
         if confirm is not None:
             pending = yield from confirm(pending)
+        with self.coding.running():
+            self.report = yield from self._conclude(pending, share, before)
+        return self.report
+
+    def _conclude(
+        self, pending: PendingRound, share: float, before: tuple[int, ...]
+    ) -> CommCoroutine[RoundReport]:
+        """Commits the round, and shares its result and its report inside this site."""
         # A program that catches Ctrl-C and saves must not find half of a round applied.
         with in_place.uninterrupted(), self.worker.lock:
             report = self._commit(pending, share, before)
         yield from self.broadcast_in_site()
         yield from self._watch(report.round)
-        self.report = yield from self._of_site(report)
+        report = yield from self._of_site(report)
         if pending.noted is not None:
             site, at = self.worker.site, replace(self.worker.at_site, round=report.round)
             infos = yield from all_in_site({"noted": pending.noted}, site, at)
             self.noted = largest_of([info["noted"] for info in infos])
-        return self.report
+        return report
 
     def _watch(self, number: int) -> CommCoroutine[None]:
         """Shows the new anchor to the brake, and logs if the run diverges."""
@@ -367,6 +376,9 @@ class Round:
     def _with_note(
         self, updates: CommCoroutine[PendingRound], note: list[int]
     ) -> CommCoroutine[PendingRound]:
+        if not self.worker.members.fixed:
+            # Workers that come and go decide alone, each with the ranks of its site.
+            return replace((yield from updates), noted=note)
         pending, noted = yield from note_beside(updates, note, self.ctx())
         return replace(pending, noted=noted)
 

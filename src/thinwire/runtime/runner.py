@@ -21,12 +21,11 @@ from typing import Any, TypeVar
 
 from thinwire.algorithm.stats import RoundReport, Stats
 from thinwire.base.log import LOG
-from thinwire.base.schedules import H_at, Timed
+from thinwire.base.schedules import Timed
 from thinwire.errors import ConfigError, TransportError
 from thinwire.exchange.consensus import Info
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import RoundClock
-from thinwire.runtime.consistency import decide_together
 from thinwire.runtime.evened import take_lead
 from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.group import Group
@@ -50,9 +49,7 @@ from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Await, Begin, Work, WorkCoroutine, WorkThread, inline
 
 R = TypeVar("R")
-LOOKS_BACK = 8
-"""For late="auto": how many of the last rounds decide how late the next ones may be."""
-SAVED = ("lr", "local_steps", "left", "taken", "next_late")
+SAVED = ("lr", "local_steps", "left", "taken")
 """The numbers of a round on its way that `state_dict` holds, besides its own."""
 
 
@@ -75,7 +72,7 @@ class RoundRunner:
         noted: the largest of all ranks' numbers in the last round that was applied with any.
         local: local steps since the last round began.
         clock: measures the time since then, for `Timed`.
-        pacer: measures steps and rounds, for `H="auto"`.
+        pacer: measures steps and rounds, for `H="auto"` and `late="auto"`.
         loaded: what this rank has loaded, until the ranks have compared that.
     """
 
@@ -91,11 +88,8 @@ class RoundRunner:
         self.local, self.clock, self.pacer = 0, RoundClock(), Pacer(worker)
         self._on_way: deque[Round] = deque()
         self._position = Position()
-        # For late="auto": the local steps this rank's last rounds needed, and what all agreed on.
-        self._needed: deque[int] = deque([1], maxlen=LOOKS_BACK)
-        self._agreed_late, self._loaded = 1, False
         self.loaded: Loaded | None = None
-        self._compared = self._lacks = self._trainer_counts = False
+        self._loaded = self._compared = self._lacks = self._trainer_counts = False
         self._origin = origin_of(worker) if worker.members.fixed else ""
         # Neither function refers to this object: else it, and its connections, would not be freed
         # at once.
@@ -360,9 +354,7 @@ class RoundRunner:
         if isinstance(H, Timed) and late:
             # A late round needs two steps: one that begins it, and one that applies it.
             return H.at_most if H.at_most >= 2 * self.worker.settings.fragments else 0
-        return (
-            self._agreed_late if isinstance(late, str) else self.worker.settings.late_at(self.begun)
-        )
+        return self.pacer.late_at(self.begun)
 
     def _begin(self, late: int, called: bool = False) -> WorkCoroutine[None]:
         """Begins a round; if `late` is 0, also finishes and applies it."""
@@ -401,32 +393,14 @@ class RoundRunner:
             self._position.steps -= failed.local_steps
 
     def _communicate(self, round: Round) -> CommCoroutine[RoundReport | None]:
-        try:
+        with round.took.running():
             yield from self.group.run(round)
-            if self._agrees_on_late:
-                yield from self._agree_on_late(round)
-            return round.report
-        finally:
-            round.came_after = round.taken
-
-    @property
-    def _agrees_on_late(self) -> bool:
-        """Whether all ranks apply late rounds after the same number of steps."""
-        settings = self.worker.settings
-        return settings.late == "auto" and not isinstance(settings.H, Timed)
-
-    def _agree_on_late(self, round: Round) -> CommCoroutine[None]:
-        """Agrees with all ranks how late the next rounds may be: as late as the slowest needs."""
-        worker, settings = self.worker, self.worker.settings
-        most = H_at(settings.H, (round.number + 1) // settings.fragments)
-        own = {"needs": max(self._needed)}
-        verdict = yield from decide_together(worker, own, most_needed, worker.round)
-        round.next_late = min(max(1, int(verdict["needs"])), most)
+        return round.report
 
     def _apply_oldest(self) -> WorkCoroutine[None]:
         """Waits for the oldest round on its way, and applies it with the local steps since."""
         worker, round = self.worker, self._on_way[0]
-        there, waited = round.work.is_completed(), self._thread.waited
+        waited = self._thread.waited
         yield Await(round.work)
         try:
             report = round.work.wait()
@@ -434,20 +408,16 @@ class RoundRunner:
             self._drop(round)
             raise
         self._on_way.popleft()
-        if self._agrees_on_late:
-            self._agreed_late = round.next_late
         noted, times = round.noted or [], NUMBERS * round.has_times
         round.report, self.noted = report, noted[times:] or self.noted
         round.apply()
-        if report is not None:
-            self.pacer.round_ended(report)
+        if report is not None and round.has_times and not (report.skipped or report.dropped):
+            coding = round.coding.seconds
+            self.pacer.round_ended(round.number, coding, round.took.seconds - coding)
         if noted[:times]:
             # The local steps of the next round have begun, unless they have waited for this one.
             self.pacer.decide(noted[:times], self.begun + round.is_late, self.position)
         if round.is_late:
-            # If local steps had to wait for the round, it needed more than it got; how many is not
-            # known.
-            self._needed.append(round.came_after + 1 if there else 2 * round.taken)
             report = report and replace(report, waited=self._thread.waited - waited)
             if len(worker.parts) == 1:
                 worker.unsent.sent_all_but(round.taken)
@@ -582,8 +552,3 @@ class RoundRunner:
         worker.store(replace(worker.first_state(worker.anchor), round=round))
         self._position, self._loaded = Position(), True
         self.loaded = Loaded("inner", self.local, why)
-
-
-def most_needed(infos: list[Info]) -> Info:
-    """Returns the most local steps that any rank's rounds need."""
-    return {"needs": max((int(info.get("needs", 1)) for info in infos), default=1)}
