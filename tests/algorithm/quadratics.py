@@ -24,7 +24,9 @@ class Quadratic(nn.Module):
         draws = torch.Generator().manual_seed(1000 * step + worker)
         for p, best in zip(self.parameters(), self.optima, strict=True):
             error = p.detach() - best + 0.002 * torch.randn(p.shape, generator=draws)
-            p.grad = (error * torch.linspace(0.25, 1, SIDE)).to(p.dtype)
+            p.grad = (
+                (error * torch.linspace(0.25, 1, SIDE)).to(p.dtype) if p.requires_grad else None
+            )
 
     def loss(self) -> float:
         """Returns the squared error of the saved model; 1 at the start."""

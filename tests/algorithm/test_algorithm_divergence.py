@@ -62,6 +62,7 @@ def test_learning_is_not_divergence(size) -> None:
 
 def test_a_linear_model_may_have_large_targets() -> None:
     assert first_finding(lambda r: 1e6 * (1 - 0.9**r), tensors=2) is None
+    assert first_finding(lambda r: 0.05 if r < 30 else 5.0, tensors=2) is None
 
 
 def test_the_ranks_of_a_site_hold_each_entry_of_the_sample_once() -> None:
@@ -110,3 +111,13 @@ def test_the_default_falls_back_on_all_ranks_and_recovers(layout, caplog, monkey
 def test_the_default_says_so_again_if_the_plain_mean_does_not_help(caplog) -> None:
     Cluster("too fast", **tw.isoloco(4)).train(200)
     assert "The plain mean has not helped. Resume from an earlier checkpoint" in caplog.text
+
+
+def test_larger_weights_that_the_program_loads_have_not_grown(caplog) -> None:
+    cluster = Cluster("exact", **tw.isoloco(2))
+    for size in (1, 5, 30):
+        for model in cluster.models:
+            model.optima = [size * best for best in model.optima]
+            model.load_state_dict(dict(zip(("matrix", "vector"), model.optima, strict=True)))
+        cluster.train(12)
+    assert "diverges" not in caplog.text

@@ -12,8 +12,8 @@ import thinwire as tw
 from tests.algorithm.test_algorithm_evening import cluster_of
 from thinwire.algorithm.pacing import Cost, choose, hurries, ladder, slowdown
 from thinwire.base.schedules import Stage, Stages, staged
+from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.pacer import Pacer, Times
-from thinwire.runtime.stopwatch import Stopwatch
 
 START = Stage(0, 8, 0)
 NEEDS = (0.01, 0.3, 1, 2.5, 7, 8, 11, 30, 100, 5000)
@@ -74,6 +74,10 @@ def test_a_program_that_waits_for_each_round_gets_no_overlap() -> None:
 def test_it_plans_for_slow_rounds_but_not_for_a_single_one() -> None:
     costs = Cost(0, [2] * 12 + [6] * 4), Cost(0, [2] * 15 + [6])
     assert [choose(START, 99, cost, [8]).late for cost in costs] == [7, 3]
+
+
+def test_the_waits_of_all_fragments_count() -> None:
+    assert choose(Stage(0, 32, 1), 3, Cost(0, [3.9], rounds=8), [32]).late == 5
 
 
 @pytest.mark.parametrize(

@@ -123,3 +123,30 @@ def test_a_lockstep_with_late_rounds_saves_the_agreed_model() -> None:
         saved = nn.utils.parameters_to_vector(model.state_dict().values())
         assert torch.equal(saved, cluster.workers[0].anchor)
         assert not torch.equal(saved, own)
+
+
+def test_layers_that_train_in_turns_keep_their_brakes(monkeypatch) -> None:
+    monkeypatch.setattr(tw.Evened, "gains", lambda *_: (4.0, 3.0))
+
+    def train(cluster: Cluster, rounds: range) -> Cluster:
+        for round in rounds:
+            for model in cluster.models:
+                model.vector.requires_grad_(round % 2 == 0)
+            cluster.train(4)
+        return cluster
+
+    first = train(Cluster("exact", **tw.isoloco(4)), range(10))
+    second = Cluster("exact", **tw.isoloco(4)).load(first)
+    assert torch.equal(*(train(each, range(10, 60)).held() for each in (first, second)))
+    assert first.models[0].loss() < 0.01
+
+
+def test_a_cleared_residual_does_not_return_by_another_fragments_lead() -> None:
+    cluster = Cluster("adam", **tw.isoloco(2), fragments=2, clear_residual_at_drop=0.5).train(10)
+    for drops in (False, True):
+        for worker in cluster.workers:
+            worker.param_groups[0]["lr"] *= 0.1 if drops else 1
+            worker.zero_grad()
+        for _ in range(2):
+            cluster.all.step()
+        assert (float(cluster.workers[0].residual.abs().max()) < 1e-6) == drops

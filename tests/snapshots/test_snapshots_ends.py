@@ -256,8 +256,11 @@ def test_another_number_of_workers_resumes_in_the_middle_of_a_round(tmp_path) ->
     before.close()
     other = Kept(tmp_path, 3, start=1, **METHOD)
     assert other.resumed == [tw.Resumed(6, 1, 2)] * 3
-    for rank, model in enumerate(other.nets):
-        same_bits(model.state_dict(), before.nets[rank % 2].state_dict())
+    old, new = (
+        [shell.worker.state_of(net) for shell, net in zip(run.shells, run.nets, strict=True)]
+        for run in (before, other)
+    )
+    same_bits(new, [*old, old[0]])
     other.close()
     same = Kept(tmp_path, **METHOD)
     assert same.done == 6

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from thinwire.algorithm.sample import FEWEST, PerTensor, Sample, Values
 
@@ -26,8 +27,8 @@ SMALL = 0.02
 WILD, IN_A_ROW, STEPS = 0.7, 4, 100
 """A swing is `WILD` times the weights' size. Beyond `STEPS` local steps between two checks the
 limit rises: with time, weight decay replaces sound weights, too."""
-EXPLODED = 10
-"""Doublings that no layer of a deep model survives."""
+EXPLODED = 1000
+"""No layer of a deep model survives growth to so many times the size where doublings begin."""
 NEVER = -1.0
 
 
@@ -43,16 +44,16 @@ class Trend:
     """What the checks have seen of each tensor. A size is the root mean square of its entries.
 
     Args:
-        round: of the last check; -1 before the first.
-        values: the sample of the anchor then.
+        values: the sample of the anchor at the last check.
+        checked: the round of that check.
         first: the sizes at the start.
         level: the most doublings that each has reached.
         doubled: (4, T), the rounds at which it passed its last four whole levels.
         swings: the checks in a row at which it had swung.
     """
 
-    round: int
     values: Values
+    checked: PerTensor
     first: PerTensor
     level: PerTensor
     doubled: PerTensor
@@ -62,7 +63,8 @@ class Trend:
     def at(values: Values, sample: Sample) -> Trend:
         """Returns the trend of a run that starts from this sample of the anchor."""
         none = np.zeros(len(sample.counts))
-        return Trend(-1, values, sample.rms(values), none - 1, np.full((4, len(none)), NEVER), none)
+        doubled = np.full((4, len(none)), NEVER)
+        return Trend(values, none + NEVER, sample.rms(values), none - 1, doubled, none)
 
     def after(
         self, values: Values, sample: Sample, round: int, steps: int
@@ -85,9 +87,12 @@ class Trend:
         wild = many & (move > limit * np.maximum(size, self.first).clip(min=usual))
         # Weights that shrink back after a blow-up move much, too.
         swings = (self.swings + 1) * (wild & (2 * size > sample.rms(self.values)))
-        # A weight and a bias alone take the size of their targets, whatever that is.
-        grows |= many & (level > EXPLODED) & (len(size) > 2)
-        trend = Trend(round, values, self.first, level, doubled, swings)
+        if len(size) > 2:
+            grows |= many & (size > EXPLODED * base)
+        else:
+            # A weight and a bias alone take the size of their targets, and may do so in one jump.
+            grows &= self.level > 1
+        trend = Trend(values, np.full(len(size), float(round)), self.first, level, doubled, swings)
         if not (found := grows | (swings >= IN_A_ROW)).any():
             return trend, None
         t = int(np.where(found, size / base, -1).argmax())
@@ -95,15 +100,13 @@ class Trend:
             return trend, Finding(t, f"have grown from about {self.first[t]:.2g} to {size[t]:.2g}")
         return trend, Finding(t, f"are about {size[t]:.2g}, and keep swinging by {move[t]:.2g}")
 
-    def _doublings(
-        self, level: PerTensor, round: int
-    ) -> tuple[PerTensor, np.typing.NDArray[np.bool_]]:
+    def _doublings(self, level: PerTensor, round: int) -> tuple[PerTensor, NDArray[np.bool_]]:
         """Returns `doubled` at these levels, and which tensors grow exponentially."""
         doubled, grows = self.doubled.copy(), np.zeros(len(level), np.bool_)
         # Until the first check, weights may be on their way to a far optimum.
-        for t in np.flatnonzero((np.floor(level) > self.level) & (self.round >= 0)):
+        for t in np.flatnonzero((np.floor(level) > self.level) & (self.checked != NEVER)):
             passed = np.arange(np.floor(self.level[t]), np.floor(level[t])) + 1
-            rounds = np.interp(passed, (self.level[t], level[t]), (self.round, round))
+            rounds = np.interp(passed, (self.level[t], level[t]), (self.checked[t], round))
             doubled[:, t] = np.append(doubled[:, t], rounds)[-4:]
             a, b, c = np.diff(doubled[:, t])
             # Steady learning takes longer for each doubling. A slow first one belongs to an earlier

@@ -40,10 +40,12 @@ class Cost(NamedTuple):
     Args:
         coding: what its own processor does: evening, compressing, decoding and applying.
         wire: the waits for the line, one for each of the last rounds.
+        rounds: how many rounds there are in H steps: one for each fragment.
     """
 
     coding: float
     wire: Sequence[float]
+    rounds: int = 1
 
     @property
     def slow(self) -> float:
@@ -52,7 +54,7 @@ class Cost(NamedTuple):
 
     @property
     def line_is_fast(self) -> bool:
-        """Whether the waits are so short that they may be for other workers' coding."""
+        """Whether the waits are short enough to be explained by workers that code more slowly."""
         return self.slow <= self.coding / 2
 
     def waits(self, late: int) -> float:
@@ -74,7 +76,7 @@ def slowdown(stage: Stage, cost: Cost) -> float:
         >>> slowdown(Stage(0, H=8, late=2), Cost(coding=0.0, wire=[1.0, 10.0]))
         1.5
     """
-    return 1 + (cost.coding + cost.waits(stage.late)) / stage.H
+    return 1 + cost.rounds * (cost.coding + cost.waits(stage.late)) / stage.H
 
 
 def ladder(position: int) -> list[int]:

@@ -52,9 +52,16 @@ class Lead:
 
     def leave_out(self, tensors: Sequence[Tensor]) -> None:
         """Notes that these tensors have lost their residual: they were frozen, or replaced."""
-        self.drop(tensors)
-        for p in tensors:
-            self._wholes.pop(id(p), None)
+        gone = {id(p) for p in tensors}
+        self.shares = {t: share for t, share in self.shares.items() if t not in gone}
+        self._wholes = {t: whole for t, whole in self._wholes.items() if t not in gone}
+
+    def give_up(self, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None]) -> None:
+        """Takes the lead out of these tensors again, before their residual is cleared."""
+        for p, rows in zip(tensors, residuals, strict=True):
+            if id(p) in self.shares:
+                self.take(p, rows, -self.shares[id(p)])
+        self.leave_out(tensors)
 
     def share_in_site(
         self, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None], at: Address

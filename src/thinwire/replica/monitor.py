@@ -2,18 +2,21 @@
 
 The anchor is bit-identical on all workers, and the ranks of a site put their samples together. So
 all come to the same gains and the same verdict in the same round, without a message between
-workers, and a replayed run does, too.
+workers, and a replayed run does, too. A worker that was away gets the gains and the verdict of the
+others, but not their earlier moves; so its gains may differ for a while, which harms no replica.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import torch
 from isal.isal_zlib import crc32
+from numpy.typing import NDArray
 from torch import Tensor
 
 from thinwire.algorithm.brake import Brake
@@ -35,14 +38,16 @@ AGAIN = 20
 """Rounds until the second warning. Each further one comes after twice as long."""
 MOST_SENT = 2048
 """The most tensors whose numbers fit into the message for a worker that was away."""
-NUMBERS = ("first", "level", "doubled", "swings")
+NUMBERS = ("checked", "first", "level", "doubled", "swings")
+Record = dict[str, NDArray[Any]]
+"""One tensor's part of the fields of a `Trend` and a `Brake`."""
 ENTRY = np.dtype([("place", "<i4"), ("value", "<f4")])
 
 
 class Monitor:
     """One rank's record of how the agreed model moves.
 
-    Memory: 24 bytes on the host for each entry of the sample; 3 MB for GPT-2.
+    Memory: some 40 bytes on the host for each entry of the sample; 6 MB for GPT-2.
 
     Attributes:
         diverged: the round in which the run was first found to diverge; None if it never was.
@@ -59,20 +64,65 @@ class Monitor:
         self._start: Tensor | None = None
         self._brake: Brake | None = None
         self._trend: Trend | None = None
+        # By name, the records of tensors that are frozen, or whose model has just changed.
+        self._aside: dict[str, Record] = {}
 
     def lay_out(self, spans: Spans) -> None:
-        """Sets the tensors of the anchor."""
-        if spans != self._spans:
-            self._spans, self._sample = spans, Sample.of(spans)
-            self.forget()
+        """Sets the tensors of the anchor, also after a program has written to them.
+
+        Each keeps its record: a script may freeze layers in turns, or clip weights in every round.
+        """
+        self._aside = self._aside | {
+            name: {field: view.copy() for field, view in record.items()}
+            for name, record in self._records(self._trend, self._brake)
+        }
+        self._start = self._brake = self._trend = None
+        self._spans, self._sample = spans, Sample.of(spans)
+
+    def _names(self) -> Iterator[str]:
+        # A program may pass the parameters of two models, each with a "weight".
+        seen: Counter[str] = Counter()
+        for name in map(unwrapped_name, self._spans.names):
+            seen[name] += 1
+            yield f"{name} {seen[name]}"
+
+    def _records(self, trend: Trend | None, brake: Brake | None) -> Iterator[tuple[str, Record]]:
+        """Yields each tensor's name, and views of its part of these."""
+        if trend is None:
+            return
+        ends = self._sample.counts.cumsum()
+        for t, name in enumerate(self._names()):
+            one, entries = slice(t, t + 1), slice(ends[t] - self._sample.counts[t], ends[t])
+            record = {field: getattr(trend, field)[..., one] for field in NUMBERS}
+            record["values"] = trend.values[entries]
+            if brake is not None:
+                record |= {"factors": brake.factors[one], "earlier": brake.earlier[:, entries]}
+            yield name, record
+
+    def _begin(self, start: Values, brakes: bool) -> tuple[Trend, Brake | None]:
+        """Returns the state at this sample of the anchor, with the records that were set aside."""
+        trend = Trend.at(start.copy(), self._sample)
+        brake = Brake.at(start, self._sample) if brakes else None
+        for name, record in self._records(trend, brake) if self._aside else ():
+            kept = self._aside.get(name, record)
+            low, high = sorted(float(abs(each["values"]).max()) for each in (kept, record))
+            # Weights of another size were loaded, and have not grown to it.
+            fields = ("factors", "earlier") if high > 4 * low else kept
+            for field in record.keys() & kept.keys() & {*fields}:
+                if record[field].shape == kept[field].shape:
+                    record[field][:] = kept[field]
+        return trend, brake
 
     @property
     def factors(self) -> PerTensor:
         """The brake's factor on each tensor's gain."""
-        return np.ones(len(self._spans.names)) if self._brake is None else self._brake.factors
+        aside, brake = self._aside, self._brake
+        if brake is not None:
+            return brake.factors
+        return np.array([aside.get(name, {}).get("factors", [1.0])[0] for name in self._names()])
 
     def before_round(self, anchor: Tensor) -> None:
-        """Keeps the sample from which the run starts, without a wait for the device."""
+        """Keeps the sample from which the run starts, unless it has one."""
         if self._trend is None and self._start is None:
             self._start = self._own(anchor)
 
@@ -92,11 +142,14 @@ class Monitor:
         checks, sample = not (amid or turns % EVERY), self._sample
         if full is None and not checks:
             return ""
+        own, found = self._own(anchor), None
+        both = own[None] if self._start is None else torch.stack([own, self._start])
+        values, start = yield from self._whole(both, site, at)
         if self._trend is None:
-            assert self._start is not None
-            start, self._start = (yield from self._whole(self._start, site, at)), None
-            self._trend = Trend.at(start, sample)
-        values, found = (yield from self._whole(self._own(anchor), site, at)), None
+            self._trend, self._brake = self._begin(start, full is not None)
+            self._start = None
+            frozen = sorted(self._aside.keys() - self._names())
+            self._aside = {name: self._aside[name] for name in frozen}
         if full is not None:
             brake = self._brake or Brake.at(self._trend.values, sample)
             self._brake = brake.after(values, sample, full)
@@ -115,33 +168,38 @@ class Monitor:
         )
 
     def _own(self, anchor: Tensor) -> Tensor:
-        return anchor.index_select(0, host.constant(self._sample.index, anchor.device))
+        index = host.constant(self._sample.index, anchor.device)
+        return host.to_cpu(anchor.index_select(0, index))
 
     def _whole(self, own: Tensor, site: Site, at: Address) -> CommCoroutine[Values]:
-        """Returns the sample of the whole replica, given this rank's entries of it."""
-        values = np.zeros(len(self._sample), np.float32)
-        values[self._sample.own] = host.to_cpu(own).numpy()
+        """Returns two samples of the whole replica, given this rank's entries of one or two."""
+        n = len(self._sample)
+        values = np.zeros(2 * n, np.float32)
+        places = np.concatenate([self._sample.own + n * row for row in range(len(own))])
+        values[places] = own.numpy().ravel()
         if site.size > 1:
-            entries, at = np.empty(len(own), ENTRY), replace(at, part=BUFFER_PART)
-            entries["place"], entries["value"] = self._sample.own, values[self._sample.own]
+            entries, at = np.empty(len(places), ENTRY), replace(at, part=BUFFER_PART)
+            entries["place"], entries["value"] = places, values[places]
             frame, most = seal(Kind.VECTOR, at, entries.tobytes()), HEADER + 8 * len(values)
             frames = yield from at_site(all_gather(frame, site.rank, site.size, most, far=True))
             for rank, each in enumerate(frames):
                 entries = np.frombuffer(unseal(each, replace(at, rank=rank), Kind.VECTOR)[1], ENTRY)
                 values[entries["place"]] = entries["value"]
         # Differences of larger values would overflow.
-        return np.nan_to_num(values).clip(-1e37, 1e37)
+        return np.nan_to_num(values).clip(-1e37, 1e37).reshape(2, n)
 
     # Its state. It is the same on all ranks, so any rank's resumes any other.
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns its entry of a worker's state; none before it has seen a round."""
+        """Returns its entry of a worker's state."""
         state: dict[str, Any] = {} if self.diverged is None else {"diverged": self.diverged}
         if (start := self._start) is not None:
-            state["start"] = {"own": torch.tensor(self._sample.own), "values": start.clone()}
+            state["start"] = _tensors({"own": self._sample.own}) | {"values": start.clone()}
+        if aside := self._aside:
+            state["aside"] = {name: _tensors(record) for name, record in aside.items()}
         for part, held in (("trend", self._trend), ("brake", self._brake)):
             if held is not None:
-                state[part] = {n: torch.from_numpy(np.array(v)) for n, v in vars(held).items()}
+                state[part] = _tensors(vars(held))
         return {MONITOR: state} if state else {}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -149,21 +207,20 @@ class Monitor:
         state = saved.get(MONITOR, {})
         self.forget()
         self.diverged, self._quiet_until = state.get("diverged"), 0
-        start, trend, brake = (
-            {name: host.to_cpu(t).numpy().copy() for name, t in state.get(part, {}).items()}
-            for part in ("start", "trend", "brake")
-        )
+        start, trend, brake = (_arrays(state.get(part, {})) for part in ("start", "trend", "brake"))
+        self._aside = {name: _arrays(record) for name, record in state.get("aside", {}).items()}
         if start and np.array_equal(start["own"], self._sample.own):
             self._start = torch.from_numpy(start["values"])
         lengths = len(self._sample), len(self._spans.names)
         if trend and (len(trend["values"]), len(trend["first"])) == lengths:
-            self._trend = Trend(int(trend.pop("round")), **trend)
+            self._trend = Trend(**trend)
             self._brake = Brake(**brake) if brake else None
 
     def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
         """Starts anew unless all ranks of a site have loaded the same: they need equal gains."""
         seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
-        infos = yield from all_in_site({"seen": seen, "diverged": self.diverged}, site, at)
+        own = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
+        infos = yield from all_in_site(own, site, at)
         if any(info != infos[0] for info in infos):
             self.forget()
             self.diverged = next((i["diverged"] for i in infos if i["diverged"] is not None), None)
@@ -175,7 +232,7 @@ class Monitor:
         told: dict[str, Any] = {"diverged": self.diverged}
         if len(self.factors) <= MOST_SENT:
             told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
-            told |= {"round": self._trend.round, "factors": self.factors.tolist()}
+            told |= {"factors": self.factors.tolist()}
         return {MONITOR: told}
 
     def catch_up(
@@ -186,9 +243,17 @@ class Monitor:
         self.forget()
         self.diverged = told.get("diverged", self.diverged)
         if "factors" in told:
-            values = yield from self._whole(self._own(anchor), site, at)
-            self._trend = Trend(told["round"], values, *(np.array(told[n]) for n in NUMBERS))
+            values, _ = yield from self._whole(self._own(anchor)[None], site, at)
+            self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))
             self._brake = replace(Brake.at(values, self._sample), factors=np.array(told["factors"]))
+
+
+def _tensors(arrays: Record) -> dict[str, Tensor]:
+    return {name: torch.from_numpy(array.copy()) for name, array in arrays.items()}
+
+
+def _arrays(tensors: Mapping[str, Tensor]) -> Record:
+    return {name: host.to_cpu(tensor).numpy().copy() for name, tensor in tensors.items()}
 
 
 def _way_out(settings: Settings, round: int, first: bool) -> str:
@@ -203,5 +268,5 @@ def _way_out(settings: Settings, round: int, first: bool) -> str:
         return f"The plain mean has not helped. Resume {advice}, or a larger batch on each worker"
     outer = getattr(settings.exchange, "outer", settings.outer)
     others = [] if outer in (Average(), Adopt()) else [f"a shorter outer step than {outer!r}"]
-    others += ["late=0"] * bool(settings.late) + ["a lower H or less compression"]
-    return f"Resume {advice}, or start again with {', '.join(others)}"
+    others += ["late=0"] * bool(settings.late) + ["a lower H", "less compression"]
+    return f"Resume {advice}, or start again with one of these: {'; '.join(others)}"

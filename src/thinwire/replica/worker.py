@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
-from copy import deepcopy
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from copy import copy, deepcopy
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -269,6 +270,17 @@ class Worker:
         if settings.state_in_parts:
             self.parts = fragments_of(spans, sizes, settings.fragments)
 
+    @contextmanager
+    def restored_on_error(self) -> Iterator[None]:
+        """Undoes a change of the tensors that the rounds move, if the `with` block fails."""
+        named, before = self.named, (self.state, copy(self.lead), copy(self.monitor))
+        try:
+            yield
+        except BaseException:
+            self.lay_out(named)
+            self.state, self.lead, self.monitor = before
+            raise
+
     def note_change(self, change: Change) -> None:
         """Keeps a change by the program, which the next round reports to the other workers."""
         self.change = change
@@ -357,6 +369,7 @@ class Worker:
         self.state = RoundState(anchor, {}, {}, 0)
         self.state = self.first_state(anchor)
         self.monitor.forget()
+        self.monitor.before_round(anchor)
 
     def first_state(self, anchor: Tensor) -> RoundState:
         """Returns the state of a run that starts from these parameters."""

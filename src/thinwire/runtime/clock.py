@@ -1,14 +1,18 @@
-"""Decides when rounds by the clock (`Timed`) are due, on each worker or for all ranks of a site."""
+"""The clocks of rounds: when one is due with `Timed`, and for how long one has computed."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
 
 from thinwire.errors import ConfigError
 from thinwire.replica.site import all_in_site
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
+
+R = TypeVar("R")
 
 
 class RoundClock:
@@ -56,3 +60,44 @@ def _left_in_site(worker: Worker, left: int) -> CommCoroutine[int]:
     """Returns how many local steps are left, as the first rank of this site sees it."""
     infos = yield from all_in_site({"left": left}, worker.site, worker.at_site)
     return int(infos[0]["left"])
+
+
+class Stopwatch:
+    """Adds up the seconds for which it runs, to tell coding from waiting.
+
+    Args:
+        now: returns seconds.
+    """
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now, self.seconds = now, 0.0
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Runs during a `with` block."""
+        began = self._now()
+        try:
+            yield
+        finally:
+            self.seconds += self._now() - began
+
+    def between_requests(self, coroutine: CommCoroutine[R]) -> CommCoroutine[R]:
+        """Runs a coroutine, and stands still while its requests are carried out."""
+        resume: Callable[[Any], Any] = coroutine.send
+        answer: Any = None
+        try:
+            while True:
+                with self.running():
+                    ask = resume(answer)
+                answer = None  # It may hold large frames.
+                try:
+                    resume, answer = coroutine.send, (yield ask)
+                except Exception as error:
+                    resume, answer = coroutine.throw, error
+                del ask
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+        finally:
+            answer = None  # An error refers to this frame, which would keep both alive.
+            coroutine.close()

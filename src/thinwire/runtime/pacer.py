@@ -32,12 +32,12 @@ class Times(NamedTuple):
 
     Args:
         step: microseconds of a local step.
-        coding: those for which the last round has computed.
-        waited: those for which it has waited; 0 if no round is measured.
+        coding: microseconds for which the last round has computed.
+        waited: microseconds for which it has waited; 0 if no round is measured.
         minus_waited: the same negated, so that the ranks get the smallest, too.
         size: the bytes of its update.
-        next_size: those of the next round's.
-        settled_size: those of an update once the density has stopped falling.
+        next_size: the bytes of the next round's.
+        settled_size: the bytes of an update once the density has stopped falling.
         blocks: 1 if the program waits for late rounds by itself.
         far: 1 if the line is long.
     """
@@ -162,7 +162,8 @@ class Pacer:
         # the first round of a process also connects, and loads kernels.
         last, step = list(self._agreed)[1:][-max(3, round // 4) :], self._agreed[-1].step
         coding = median_low(times.coding for times in last)
-        return Cost(coding / step, [times.wire * size / times.size / step for times in last])
+        wire = [times.wire * size / times.size / step for times in last]
+        return Cost(coding / step, wire, self._worker.settings.fragments)
 
     def _follow(self, stages: Stages, cost: Cost) -> None:
         """Takes a schedule with a new last stage, and logs that."""

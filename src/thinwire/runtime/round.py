@@ -13,7 +13,7 @@ since are added to its result, the new anchor A':
 They are part of the next pseudo-gradient, so nothing is lost. With `Evened`, a late round first
 evens out its update, since the worker continues from a share of that; see replica/lead.py.
 
-A round that fails leaves the worker as it was. A group may attempt it more than once.
+A round that fails leaves the worker's state as it was. A group may attempt it more than once.
 
 Source: Streaming DiLoCo (arXiv 2501.18512), with tau = late and alpha = 0.
 Differs: training continues from the new anchor plus the steps since; the paper mixes models.
@@ -50,9 +50,9 @@ from thinwire.replica.shared_link import added, of_machine
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
 from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
+from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.consistency import follow_changes
 from thinwire.runtime.evened import full_gains, update_of
-from thinwire.runtime.stopwatch import Stopwatch
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
 from thinwire.wire.frame import WATCH_PART
@@ -386,6 +386,9 @@ class Round:
         update = self.update
         if self.steps is not None and not self.is_late:
             update = update_of(self.worker, self.number, self.part.tensors, self.steps)
+        elif update is not None and any(other._restored for other in self.earlier):
+            # When that round caught up, it put these local steps into the residual.
+            update.zero_()
         return Difference(began.anchor, self.read, self.weight, update)
 
     def _updates(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
@@ -475,6 +478,9 @@ class Round:
             if (statistics := self.statistics) is not None and not pending.skipped:
                 statistics.sent()
         if pending.cleared:
+            if not self.is_late:
+                # Other fragments would else send their lead as something learned.
+                worker.lead.give_up([p for _, p in worker.named], worker.residuals())
             before = _without_residual(before)
         worker.store(self.part.into(before, after), self.lr)
         if worker.settings.ledger is not None and pending.entry is not None:
@@ -500,7 +506,7 @@ class Round:
         self._holds_anchor()
 
     def _holds_anchor(self) -> None:
-        """Notes that what it reads is the anchor now, so that a further attempt has no update."""
+        """Marks its update as used, so that a further attempt sends none."""
         self.steps = self.update = None
         if not self.is_late:
             self._written()

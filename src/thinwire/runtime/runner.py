@@ -171,7 +171,12 @@ class RoundRunner:
             yield from worker.monitor.agree_in_site(worker.site, worker.at_site)
 
     def _continue_after_loss(self, loaded: Loaded | None, inner: bool) -> CommCoroutine[None]:
-        """Continues although a rank lacks its own state, or has only that of the `inner` one."""
+        """Continues although some rank lacks its own state.
+
+        Args:
+            loaded: what this rank has loaded.
+            inner: whether some rank has loaded only the inner optimizer's state.
+        """
         worker = self.worker
         if inner or worker.site.size > 1 or not worker.settings.in_step:
             # Not all ranks can keep local steps, so none does.
@@ -385,7 +390,8 @@ class RoundRunner:
     def _drop(self, failed: Round) -> None:
         """Forgets the rounds on their way after one has failed, for those after it fail, too.
 
-        What local steps have learned is still in the model. If they waited, the round is due again.
+        What local steps have learned is still in the model; of a late evened update, the lead's
+        share is. If they waited, the round is due again.
         """
         self._on_way.clear()
         if not failed.is_late:
@@ -500,7 +506,8 @@ class RoundRunner:
             has_mark = any(MARK in group for group in plain["param_groups"])
             load_inner(worker.inner, copy.deepcopy(plain))
             self.resume_from_mark()
-            worker.monitor.load_state_dict(state_dict)
+            if self.loaded is not None and self.loaded.kind == "inner":
+                worker.monitor.load_state_dict(state_dict)
             self.explain_loss("", state_dict.get(ORIGIN, ""))
             if not has_mark and worker.members.is_first:
                 LOG.warning(

@@ -80,7 +80,8 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         **({} if (place := group.save()) is None else {GROUP: place}),
         **({} if (stages := worker.settings.stages) is None else {"stages": stages.since(0)}),
         **({"lead": leads} if any(share is not None for share in leads) else {}),
-        **worker.monitor.state_dict(),
+        # `torch.distributed.checkpoint` asks older files for all keys that a new worker has.
+        **(worker.monitor.state_dict() if state.round else {}),
         **worker.shared.state_dict(copies),
     }
     # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
@@ -272,18 +273,13 @@ def _first_names(worker: Worker) -> list[str]:
 @contextmanager
 def _laid_out_as(worker: Worker, saved: dict[str, Any]) -> Iterator[None]:
     """Makes rounds move the tensors that they moved when `saved` was made; undone on an error."""
-    before, named = worker.state, worker.named
     names = _first_names(worker)
     if isinstance(saved, dict):
         names = saved.get("layout", names)
-    if names != list(worker.spans.names):
-        worker.take_change(worker.tracked.change_to(names, worker.device))
-    try:
+    with worker.restored_on_error():
+        if names != list(worker.spans.names):
+            worker.take_change(worker.tracked.change_to(names, worker.device))
         yield
-    except BaseException:
-        worker.lay_out(named)
-        worker.store(before)
-        raise
 
 
 def check(saved: dict[str, Any], own: dict[str, Any], exchange: Exchange) -> None:

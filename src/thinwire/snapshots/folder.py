@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Protocol
 
+from thinwire.base.command import key_of_run
 from thinwire.base.files import Content, NoLocks, content_of, lock, open_lock_of_machine
 from thinwire.base.store import Backend, FolderStore, UrlStore, open_backend
 from thinwire.errors import ConfigError, SnapshotError
@@ -243,7 +244,11 @@ class Folder(ABC):
 def folder_of(where: str | Path) -> Folder:
     """Returns the folder at a path of this machine, or at a URL of fsspec."""
     store = open_backend(where)
-    return Local(store) if isinstance(store, FolderStore) else Remote(store)
+    if isinstance(store, FolderStore):
+        return Local(store)
+    if key_of_run() is not None:
+        LOG.warning("--key does not encrypt snapshots: whoever may read %s has the model", store)
+    return Remote(store)
 
 
 class Local(Folder):

@@ -6,7 +6,7 @@ import sys
 if __name__ == "sitecustomize":
     __import__("thinwire_startup").install()
     _here = os.path.dirname(__file__)
-    # The name of a folder in this one, which does not exist, holds the command's options.
+    # PYTHONPATH has a dummy entry below this folder, whose name is the command's options in hex.
     _options = [folder for folder in sys.path if os.path.dirname(folder) == _here]
     if _options and not os.environ.get("THINWIRE_RUN"):
         os.environ["THINWIRE_RUN"] = bytes.fromhex(os.path.basename(_options[0])).decode()
