@@ -75,24 +75,34 @@ def train(steps: int, file: Path) -> None:
     dist.destroy_process_group()
 
 
-def measure(steps: int, mbit: float) -> stored.Row:
-    """Runs the script with thinwire on a slow line; for 0, with DDP on one that costs nothing."""
-    import jobs
+def on_line(script: list[str], mbit: float, limit: float) -> tuple[str, int]:
+    """Runs a script with thinwire on a slow line; for 0, with DDP on one that costs nothing.
+
+    Returns:
+        Its output, and the bytes that the busiest host has sent.
+    """
     from lab import Lab
 
     lab = Lab(HOSTS, 1e6 * mbit, trip=TRIP) if mbit else Lab(HOSTS, None)
     prefix = ["-m", "thinwire_cli", "run", sys.executable] if mbit else []
-    with tempfile.TemporaryDirectory() as folder, lab:
-        file, log = Path(folder, "looks"), Path(folder, "log")
+    with tempfile.NamedTemporaryFile("r") as log, lab:
         try:
-            script = [*prefix, __file__, "--train", f"{steps}", str(file)]
-            lab.job(script, {}, torchrun=False, log=log, limit=60 + 4 * steps * STEP)
-        except jobs.JobFailed:
-            sys.stderr.write(log.read_text())
-            raise
-        found, told = json.loads(file.read_text()), log.read_text()
-    sys.stderr.write(told)
-    return found | {"H": "".join(re.findall(r"give this as H: (.*)", told))}
+            traffic = lab.job([*prefix, *script], {}, False, limit, Path(log.name))
+        finally:
+            sys.stderr.write(output := log.read())
+    return output, max(traffic.sent)
+
+
+def schedule_in(log: str) -> str:
+    """Returns the schedule that a run has logged at its end."""
+    return "".join(re.findall(r"give this as H: (.*)", log))
+
+
+def measure(steps: int, mbit: float) -> stored.Row:
+    """Returns the looks of a run on that line, and the schedule that it chose."""
+    with tempfile.NamedTemporaryFile("r") as file:
+        log, _ = on_line([__file__, "--train", f"{steps}", file.name], mbit, 120 + 4 * steps * STEP)
+        return json.load(file) | {"H": schedule_in(log)}
 
 
 def page(rows: list[stored.Row]) -> list[str]:
@@ -128,7 +138,7 @@ def page(rows: list[stored.Row]) -> list[str]:
         "table has its median in the second half. The model is scored after "
         f"{', '.join(f'{100 * share:.0f}' for share in LOOKS)} % of the steps.",
         stored.table(head, lines),
-        "Workers also wait for rounds that take longer than the median. The dense first rounds "
+        "Workers wait for rounds that take longer than H steps. The dense first rounds "
         "cost the same time in any run, so they weigh more in a short one.",
     ]
 

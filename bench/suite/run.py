@@ -102,6 +102,7 @@ def main() -> None:
     p.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
     asked = p.parse_args()
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # Some processors compute with them a hundred times as slowly.
     stored.origin()
     known = tasks(asked.cifar)
     for name in known if asked.tasks is None else asked.tasks:

@@ -71,12 +71,21 @@ def test_the_brake_stops_a_swing_and_lets_go_when_the_tensor_travels(period) -> 
     sample, full = Sample.of(Spans.of(1024)), np.array([4.0])
     phases = np.linspace(0, 2 * np.pi, 1024, dtype=np.float32)
     brake = Brake.at(np.sin(phases), sample)
-    for round in range(1, 2 * period + 4):
+    for round in range(1, 2 * period + 10):
         brake = brake.after(np.sin(phases + 2 * np.pi * round / period), sample, full)
     assert brake.factors * full < 0.5
     for _ in range(40):
         brake = brake.after(brake.values + 1, sample, full)
     assert brake.factors == 1
+
+
+def test_a_single_overshoot_does_not_stop_a_tensor() -> None:
+    sample, full, ones = Sample.of(Spans.of(64)), np.array([4.0]), np.ones(64, np.float32)
+    brake, gains = Brake.at(0 * ones, sample), []
+    for place in (1, 2, 3, 4, 5, 4.5, 4.2, 4.1, 4.0):
+        brake = brake.after(place * ones, sample, full)
+        gains.append(brake.factors[0] * 4)
+    assert 0.5 < min(gains) < 1
 
 
 def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:

@@ -22,8 +22,11 @@ WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
 """Each average follows the one before it at this rate: they are 4, 7, 14 and 29 rounds old."""
 MARGINS = (-0.015, 0.015, 0.035, 0.035)
 """Added to their cosines. Weight decay slowly undoes old moves in a sound run, too."""
-DOWN, UP = 1.5, 0.5
+DOWN, UP = 3.0, 0.3
 """The RATE for a negative and for a positive cosine."""
+GENTLY = 0.05
+"""Below a gain of 1, it falls at this share of the rate: after a single overshoot, a tensor must
+still be able to come back."""
 PULL = 0.1
 """Below a gain of 1, c gets this times -ln(gain) added: mere noise must not stop a tensor."""
 LOWEST = 0.01
@@ -47,7 +50,7 @@ class Brake:
         ...     travels = travels.after(n * ones, sample, np.array([3.0]))
         ...     swings = swings.after(n % 2 * ones, sample, np.array([3.0]))
         >>> travels.factors, swings.factors.round(2)
-        (array([1.]), array([0.23]))
+        (array([1.]), array([0.3]))
     """
 
     factors: PerTensor
@@ -76,8 +79,11 @@ class Brake:
         cosines = sample.dots(self.earlier, move) / (lengths + TINY)
         # The cosine of n entries is uncertain by 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
-        c -= PULL * np.log(self.factors * full).clip(max=0)
-        factors = self.factors * np.exp(np.where(c < 0, DOWN, UP) * c * moved)
+        level = np.log(self.factors * full)
+        c -= PULL * level.clip(max=0)
+        step = np.where(c < 0, DOWN, UP) * c * moved
+        below_one = (step + level.clip(min=0)).clip(max=0)
+        factors = self.factors * np.exp(step - (1 - GENTLY) * below_one)
         earlier, follows = self.earlier.copy(), sample.spread(moved.astype(np.float64))
         for age, weight in enumerate(WEIGHTS):
             earlier[age] += weight * follows * ((earlier[age - 1] if age else move) - earlier[age])

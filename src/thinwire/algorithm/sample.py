@@ -28,7 +28,7 @@ class Sample:
         sizes: the entries of each whole tensor.
         counts: how many of them the sample has; an empty tensor has one, which stays 0.
         own: the places in the sample of those entries that this rank's anchor holds.
-        index: their places in that anchor, int64.
+        index: their places in that anchor.
 
     Example:
         >>> sample = Sample.of(Spans(("weight", "bias"), ((100, 100), (3,))))
@@ -55,7 +55,8 @@ class Sample:
         place = first + (k * 2654435761 >> 7) % np.maximum(1, end - first)
         own = np.flatnonzero((low[t] <= place) & (place < high[t]))
         index = (np.array(spans.offsets)[t] + place - low[t])[own]
-        return Sample(sizes, counts, own, torch.from_numpy(index))
+        narrow = index.astype(np.int32) if spans.d < 1 << 31 else index
+        return Sample(sizes, counts, own, torch.from_numpy(narrow))
 
     def __len__(self) -> int:
         return int(self.counts.sum())
