@@ -146,7 +146,7 @@ def test_layers_that_train_in_turns_keep_their_brakes(monkeypatch) -> None:
 
     first = train(Cluster("exact", **tw.isoloco(4)), range(10))
     second = Cluster("exact", **tw.isoloco(4)).load(first)
-    assert torch.equal(*(train(each, range(10, 60)).held() for each in (first, second)))
+    assert torch.equal(*(train(each, range(10, 100)).held() for each in (first, second)))
     assert first.models[0].loss() < 0.01
 
 

@@ -12,6 +12,7 @@ import thinwire as tw
 from tests.groups.contract import REFUSED, cell
 from tests.groups.test_contract import check_learned, check_one_model
 from tests.groups.ways import H, Job, run_of
+from thinwire.base.encryption import make_key_file
 
 pytestmark = [
     pytest.mark.xdist_group("contract of trainers"),
@@ -47,6 +48,15 @@ def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
         assert (each["rates"], each["round"]) == (rates(0, STEPS), 21)
     assert way == "process group" or seen[0]["draws"][0] != seen[1]["draws"][0]
     assert "identical" not in "".join(run.logs)
+
+
+@each_trainer
+@pytest.mark.network
+def test_the_commands_key_encrypts_the_rounds_of_a_scripts_own_plug_in(trainer, tmp_path) -> None:
+    make_key_file(key := tmp_path / "run.key")
+    job = Job("tests.groups.trainer_jobs", "trains_with_key")
+    with run_of("process group", tmp_path) as run:
+        assert min(run.values(job, key=str(key), trainer=trainer)) > STEPS // H
 
 
 @each_trainer

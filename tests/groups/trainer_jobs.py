@@ -23,6 +23,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import thinwire as tw
 from tests.groups.auto_jobs import dictate_times, schedule_of
+from tests.groups.key_jobs import with_key
 from tests.groups.loop_jobs import values
 from tests.groups.ways import H, Me, net
 from thinwire.huggingface import ThinwireCallback
@@ -287,6 +288,10 @@ def trains(me: Me, trainer: str, **asked: Any) -> dict[str, Any]:
     saved = saved and values(saved[name] for name, _ in task.named_parameters())
     end = {"end": values(task.parameters()), "round": task.rounds.round}
     return {**task.seen, **end, "saved": saved, "H": schedule_of(task.rounds)}
+
+
+def trains_with_key(me: Me, key: str, **asked: Any) -> int:
+    return with_key(me, trains, [key] * me.N, **asked)
 
 
 def is_given_localsgd(me: Me, callback: bool) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 A round's time is coding, on the worker's own processor, and waiting for the wire. Longer rounds
 spread both over more steps. Late rounds hide only the wire, since coding competes with the steps.
 
-Both cost loss, and a step of lateness at most as much as a step of H (bench/results/suite.md). So a
+Both cost loss, and a step of lateness about as much as a step of H (bench/results/suite.md). So a
 stage's delay is H + late. `choose` finds the fastest stage that is allowed. If others are nearly as
 fast, it takes the one with the least delay.
 """
