@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 sys.path += [str(Path(__file__).parent / name) for name in ("suite", "scoreboard", "papers")]
+import cifar_line
 import evening
 import in_time
 import papers_page
@@ -25,6 +26,7 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "papers": papers_page.page,
     "suite": suite_page.page,
     "in_time": in_time.page,
+    "cifar_line": cifar_line.page,
     "evening": evening.page,
     **{name: partial(stored_tables.page, name) for name in stored_tables.TEXTS},
 }

@@ -138,6 +138,9 @@ def page(rows: list[stored.Row]) -> list[str]:
         "table has its median in the second half. The model is scored after "
         f"{', '.join(f'{100 * share:.0f}' for share in LOOKS)} % of the steps.",
         stored.table(head, lines),
+        "If the cores cannot keep that pace, DDP's time is over the steps' nominal one, and the "
+        "line weighs less than on a faster machine. A model that has DDP's loss at the first look "
+        "may have reached it sooner.",
         "Workers wait for rounds that take longer than H steps. The dense first rounds "
         "cost the same time in any run, so they weigh more in a short one.",
     ]

@@ -13,18 +13,32 @@ TASKS = {
     "resnet-sgd": "ResNet, SGD",
     "fine-tuning": "fine-tuning",
     "lora": "LoRA",
+    "pythia": "Pythia-14m",
+    "gpt-constant": "GPT, constant rate",
+    "linear-sgd": "linear, SGD",
+    "linear-fast": "linear, SGD at ten times the rate",
+    "linear-adam": "linear, Adam, little noise",
+    "surrogate": "two layers, Adam",
+    "sparse-table": "sparse table, SparseAdam",
+    "unlike-half": "half of the data by class",
+    "unlike-all": "all data by class",
 }
 ABOUT = """\
 Each task keeps the settings that it has under DDP: the learning rate, its schedule, and the batch
 of all workers together. Figures are the held-out loss against DDP's with the same seeds, and for
-the ResNet points of accuracy. The method was chosen on other seeds and other held-out data.
+the ResNet points of accuracy. The method was tuned on most of these tasks, with other seeds.
 
 - **GPT:** 117,376 parameters learn Python's standard library as bytes, in 800 steps of 32 windows.
 - **ResNet:** 70,378 parameters learn CIFAR-10 for four epochs, 128 images a step.
-- **Fine-tuning and LoRA:** that GPT, pretrained on code, learns English prose in 200 steps."""
+- **Fine-tuning and LoRA:** that GPT, pretrained on code, learns English prose in 200 steps.
+- **Pythia-14m,** which EleutherAI has pretrained, learns Python's documentation in 128 steps.
+- **The tasks after it keep a constant rate.** Except for the GPT they have made-up data, 2,080 to
+  10,408 parameters, and 400 or 800 steps: regressions, ratings, and a classifier of 16 classes.
+  Its data are dealt to the workers by class, so each of 16 workers has about one."""
+WORKERS = (2, 4, 16)
 
 
-def against_ddp(rows: Sequence[Row], task: str, **run: object) -> str:
+def against_ddp(rows: Sequence[Row], task: str, score: str = "loss", **run: object) -> str:
     """Returns how a run compares with DDP's of the same seeds; "" if it has not run."""
     pairs = [
         (own, ddp)
@@ -37,56 +51,60 @@ def against_ddp(rows: Sequence[Row], task: str, **run: object) -> str:
     seeds = f" ({len(pairs)} seeds)" * (len(pairs) > 1)
     if "accuracy" in pairs[0][0]:
         return f"{mean(own['accuracy'] - ddp['accuracy'] for own, ddp in pairs):+.1f} points{seeds}"
-    return f"{100 * mean(own['loss'] / ddp['loss'] - 1 for own, ddp in pairs):+.1f} %{seeds}"
+    return f"{100 * mean(own[score] / ddp[score] - 1 for own, ddp in pairs):+.1f} %{seeds}"
 
 
 def of_ddp(rows: Sequence[Row], task: str) -> str:
     own = [row for row in find(rows, task=task, method="ddp") if row["workers"] in (1, 4)]
     if own and "accuracy" in own[0]:
         return f"{mean(row['accuracy'] for row in own):.1f} % right"
-    return f"{mean(row['loss'] for row in own):.3f} bits a byte" if own else ""
+    return f"{mean(row['loss'] for row in own):.4g}" if own else ""
 
 
-def by_workers(rows: Sequence[Row], method: str) -> str:
-    lines = [
-        [
-            name,
-            *(against_ddp(rows, task, method=method, workers=N, H=8, late=0) for N in (2, 4, 16)),
-        ]
-        for task, name in TASKS.items()
-    ]
-    return table(["task", "2 workers", "4 workers", "16 workers"], lines)
+def by_workers(rows: Sequence[Row], method: str, lates: Sequence[int]) -> str:
+    runs = [{"method": method, "workers": N, "H": 8, "late": n} for N in WORKERS for n in lates]
+    lines = []
+    for task, name in TASKS.items():
+        if own := find(rows, task=task, method=method):
+            lines.append([name, *(against_ddp(rows, task, **run) or "not run" for run in runs)])
+        if own and "other_text" in own[0]:
+            forgets = (against_ddp(rows, task, "other_text", **run) or "not run" for run in runs)
+            lines.append(["what it forgets: loss on other text", *forgets])
+    head = (f"{run['workers']}{', late' if run['late'] else ' workers'}" for run in runs)
+    return table(["task", *head], lines)
 
 
 def by_stage(rows: Sequence[Row]) -> str:
     own = find(rows, method="isoloco", workers=4)
-    stages = sorted({(row["H"], row["late"]) for row in own}, key=lambda s: s[0] + 3 * s[1])
+    tasks = [task for task in TASKS if any(row["H"] != 8 for row in find(own, task=task))]
     lines = [
         [
-            *map(str, (H, late, H + 3 * late)),
-            *(against_ddp(rows, t, method="isoloco", workers=4, H=H, late=late) for t in TASKS),
+            *map(str, (H, late, H + late)),
+            *(against_ddp(rows, t, method="isoloco", workers=4, H=H, late=late) for t in tasks),
         ]
-        for H, late in stages
+        for H, late in sorted({(row["H"], row["late"]) for row in own})
     ]
-    return table(["H", "late", "delay", *TASKS.values()], lines)
+    return table(["H", "late", "delay", *map(TASKS.get, tasks)], lines)
 
 
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     fewer = [row["fewer_bytes"] for row in find(rows, method="isoloco", H=8)] or [0]
+    alarms = [bool(row["alarms"]) for row in find(rows, method="isoloco")]
     return [
-        "# Five tasks with DDP's own settings",
+        "# Fourteen tasks with DDP's own settings",
         source(rows),
         ABOUT,
-        table(["task", "DDP"], [[name, of_ddp(rows, task)] for task, name in TASKS.items()]),
+        table(["task", "DDP's loss"], [[name, of_ddp(rows, task)] for task, name in TASKS.items()]),
         "## `isoloco(H=8)`",
-        by_workers(rows, "isoloco"),
+        "A late round is applied 8 steps after it began.",
+        by_workers(rows, "isoloco", (0, 8)),
         f"Its busiest link carries {min(fewer):.0f} to {max(fewer):.0f} times fewer bytes than "
-        "DDP's.",
+        f"DDP's. {sum(alarms)} of its {len(alarms)} runs set off the warning of divergence.",
         "## `qsparse_local_sgd(H=8)`",
-        by_workers(rows, "qsparse_local_sgd"),
+        by_workers(rows, "qsparse_local_sgd", (0,)),
         "## Longer and later rounds",
-        '`isoloco` with 4 workers. The delay is H + 3 late; `H="auto"` keeps H within 8 in runs '
+        '`isoloco` with 4 workers. The delay is H + late; `H="auto"` keeps H within 8 in runs '
         "of this length.",
         by_stage(rows),
     ]
