@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import thinwire as tw
 from tests.algorithm.test_algorithm_isotropic import matrix
 from thinwire.algorithm import evening
-from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened
+from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened, is_adaptive
 from thinwire.base.flat import Spans
 from thinwire.outer import hidden_in
 
@@ -85,8 +85,8 @@ def test_a_value_that_is_not_finite_does_not_vanish(broken) -> None:
 )
 def test_only_decoupled_decay_counts(kind, adaptive, decay) -> None:
     p = nn.Parameter(torch.ones(2, 2))
-    steps = LocalSteps.of(getattr(torch.optim, kind)([p], lr=0.1, weight_decay=0.1), 8)
-    assert (steps.adaptive, steps.decays.get(id(p), 0)) == (adaptive, pytest.approx(decay))
+    steps = LocalSteps.of(inner := getattr(torch.optim, kind)([p], lr=0.1, weight_decay=0.1), 8)
+    assert (is_adaptive(inner), steps.decays.get(id(p), 0)) == (adaptive, pytest.approx(decay))
 
 
 def test_a_billion_parameters_take_few_launches_and_no_wait(monkeypatch) -> None:

@@ -41,11 +41,9 @@ class LocalSteps:
     """What the inner optimizer has done in a round.
 
     Args:
-        adaptive: whether it normalizes its steps, as Adam and Muon do.
         decays: by the identity of each parameter, the share of it that weight decay has taken.
     """
 
-    adaptive: bool
     decays: dict[int, float]
 
     @staticmethod
@@ -60,7 +58,7 @@ class LocalSteps:
             if adaptive and group.get("decoupled_weight_decay", usually)
             for p in group["params"]
         }
-        return LocalSteps(adaptive, decays)
+        return LocalSteps(decays)
 
 
 class Gain(NamedTuple):

@@ -40,7 +40,7 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
-    """Gives the tensors their lead that a round has left at the anchor.
+    """Adds the lead to each tensor that a round has left at the anchor.
 
     Args:
         worker: has just taken a local step.

@@ -390,8 +390,8 @@ class RoundRunner:
     def _drop(self, failed: Round) -> None:
         """Forgets the rounds on their way after one has failed, for those after it fail, too.
 
-        What local steps have learned is still in the model; of a late evened update, the lead's
-        share is. If they waited, the round is due again.
+        What local steps have learned is still in the model. If they waited, the round is due again.
+        With `Evened`, a late round that fails loses the part of its update beyond the lead.
         """
         self._on_way.clear()
         if not failed.is_late:

@@ -57,10 +57,8 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
     kept = Tensor.clone if copies else Tensor.detach
     worker.unsent.state_saved()
     inner, state = worker.inner, worker.state
-    names, leads = (
-        list(worker.spans.names),
-        [worker.lead.shares.get(id(p)) for _, p in worker.named],
-    )
+    names = list(worker.spans.names)
+    leads = [worker.lead.shares.get(id(p)) for _, p in worker.named]
     saved: dict[str, Any] = {
         "format": FORMAT,
         "inner_class": type(inner).__name__,
