@@ -25,7 +25,12 @@ from thinwire.base.watch import Watch
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
-from thinwire.internals.torch import allow_hooks, may_compile, never_compiled
+from thinwire.internals.torch import (
+    allow_hooks,
+    may_compile,
+    never_compiled,
+    save_duplicates_of_one_rank,
+)
 from thinwire.outer import Outer
 from thinwire.process.group import as_group
 from thinwire.process.traffic import ProgramTraffic
@@ -115,7 +120,7 @@ class LocalSGD(torch.optim.Optimizer):
     Args:
         model_or_params: a module (its parameters that require a gradient), or parameters, or
             (name, parameter) pairs. Tied weights count once; frozen ones are left alone. Any
-            floating dtype; what is sent and agreed is float32.
+            floating or complex dtype; what is sent and agreed is float32.
         optimizer: the inner optimizer over exactly those parameters. Its state stays local.
         H: local steps per round; or "auto", which measures steps and rounds in a process group,
             chooses H and `late`, and logs them as a schedule that replays the run; or a schedule
@@ -279,6 +284,9 @@ class LocalSGD(torch.optim.Optimizer):
         _NEWEST[self.inner] = ref(self)
         hook = self.inner.register_step_post_hook(partial(_stepped, ref(self)))
         finalize(self, hook.remove)
+        if len(self.runner.group.global_ranks) > 1:
+            # Whenever the state is read: a program may import that module only to save.
+            self.inner.register_state_dict_pre_hook(lambda _: save_duplicates_of_one_rank())
         for name in (*STATE_HOOKS, *self._modes.names):
             setattr(self, name, getattr(self.inner, name))
         self._frozen_groups = True
@@ -525,8 +533,7 @@ class LocalSGD(torch.optim.Optimizer):
         self._agreed.step_begins()
 
     def _local_step(self, closure: Closure | None) -> Any:
-        self.traffic.before_step(closure)
-        loss = self._inner_step(closure)
+        loss = self._inner_step(self.traffic.before_step(closure))
         self._after_inner_step()
         # Learning-rate schedulers wrap only `step`, and read this flag to see that it was called.
         self._opt_called = True
@@ -534,6 +541,7 @@ class LocalSGD(torch.optim.Optimizer):
 
     def _after_inner_step(self) -> None:
         self.traffic.after_step()
+        self.worker.inner_stepped(self.runner.applied)
         if self.traffic.heavy:
             # Ranks that average their gradients have identical updates from different batches.
             self.runner.group.skip_first_checksum()

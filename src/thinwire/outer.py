@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from glob import escape
+from math import prod
 from typing import Any, ClassVar
 
 import torch
@@ -133,7 +134,11 @@ class Evened(Outer):
     The gain is 2 N^(1/4) with an optimizer that normalizes its steps, such as AdamW or Muon, and
     N^(1/4) for vectors, embeddings and narrow matrices, which are not evened out. With SGD the two
     are 1.5 N^(1/4) and 1. A single worker sends its update as it is. `Isotropic` says which
-    matrices are narrow. A rank that holds only a shard, as with FSDP2, evens out that shard.
+    matrices are narrow. Experts that are stacked in one tensor count as a matrix each. A rank that
+    holds only a shard, as with FSDP2, evens out that shard.
+
+    thinwire tries the optimizer on a small copy of the model. If its steps depend on where the
+    weights are, as Prodigy's do, it gets the plain mean, and the log says so.
 
     These are the highest gains: each tensor's falls while it swings back and forth, as it does near
     its optimum. And a worker trains ahead of the anchor, by up to half of what it has not sent yet.
@@ -162,11 +167,11 @@ class Evened(Outer):
     def for_model(self, model: nn.Module) -> Outer:
         return replace(self, plain=_with_tables(self.plain, model))
 
-    def is_hidden(self, spans: Spans, t: int) -> bool:
+    def is_hidden(self, spans: Spans, t: int, convolution: bool = False) -> bool:
         """Returns whether this tensor is evened out."""
-        return bool(spans.sizes[t]) and not (
-            _is_plain(spans, t, self.plain) or _is_narrow(spans, t)
-        )
+        if not spans.sizes[t] or _is_plain(spans, t, self.plain):
+            return False
+        return is_stack(spans.shapes[t], convolution) or not _is_narrow(spans, t)
 
     def gains(self, N: int, adaptive: bool, turn: int) -> tuple[float, float]:
         """Returns the factor on the updates of hidden matrices, and on all others.
@@ -263,9 +268,21 @@ class Isotropic(Outer):
 
 
 @lru_cache(maxsize=16)
-def hidden_in(outer: Evened, spans: Spans) -> tuple[bool, ...]:
-    """Returns for each tensor whether it is evened out."""
-    return tuple(outer.is_hidden(spans, t) for t in range(len(spans.names)))
+def hidden_in(
+    outer: Evened, spans: Spans, convolutions: frozenset[int] = frozenset()
+) -> tuple[bool, ...]:
+    """Returns for each tensor whether it is evened out, given the numbers of convolutions."""
+    return tuple(outer.is_hidden(spans, t, t in convolutions) for t in range(len(spans.names)))
+
+
+def is_stack(shape: tuple[int, ...], convolution: bool) -> bool:
+    """Returns whether a tensor holds several hidden matrices, one for each of its leading indices.
+
+    Example:
+        >>> is_stack((8, 256, 64), convolution=False), is_stack((1, 197, 768), convolution=False)
+        (True, False)
+    """
+    return not convolution and prod(shape[:-2]) > 1 and not _are_narrow(*shape[-2:])
 
 
 def tiles_of(matrices: Tensor, tile: int = TILE) -> list[Tensor]:
@@ -315,6 +332,10 @@ def _is_narrow(spans: Spans, t: int) -> bool:
     # A shard counts with the rows of the whole tensor.
     columns = spans.sizes[t] // spans.shapes[t][0]
     rows = (spans.shares[t][2] if spans.shares else spans.sizes[t]) // columns
+    return _are_narrow(rows, columns)
+
+
+def _are_narrow(rows: int, columns: int) -> bool:
     return min(rows, columns) < NARROWEST or max(rows, columns) > LONGEST * min(rows, columns)
 
 

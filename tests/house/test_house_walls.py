@@ -32,7 +32,7 @@ LIVE = (
     "transport.work", "transport.groups", "transport.places", "transport.waits",
     "transport.process_group", "transport.board", "transport.lanes", "transport.lines",
     "transport.emulated", "base.network",
-    "process.group", "ddp.ending",
+    "process.group", "ddp.ending", "ddp.in_step", "replica.miniature", "replica.probe",
     "base.command", "ddp.startup.sitecustomize", "ddp.startup.thinwire_startup",
     "runtime.clock", "runtime.pacer",
     "replica.machines",

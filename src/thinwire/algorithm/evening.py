@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby
+from itertools import groupby, product
 from typing import NamedTuple
 
 import torch
@@ -25,40 +25,18 @@ from thinwire.outer import tiles_of
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 """Entries that are computed together: a device needs few, large launches."""
-COUPLED = ("Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "Adadelta", "RMSprop")
-"""Optimizers that add weight decay to the gradient, unless a group says otherwise."""
 
 
-def is_adaptive(inner: torch.optim.Optimizer) -> bool:
-    """Returns whether an optimizer normalizes its steps, as Adam and Muon do."""
-    # An optimizer that is not known counts as SGD, which gets the smaller gains.
-    named = "muon" in type(inner).__name__.lower()
-    return named or any({"betas", "eps"} & group.keys() for group in inner.param_groups)
-
-
-@dataclass(frozen=True)
-class LocalSteps:
-    """What the inner optimizer has done in a round.
+class LocalSteps(NamedTuple):
+    """What has happened to the model in a round, apart from what it has learned.
 
     Args:
         decays: by the identity of each parameter, the share of it that weight decay has taken.
+        written: the identities of the parameters that the program has written to.
     """
 
     decays: dict[int, float]
-
-    @staticmethod
-    def of(inner: torch.optim.Optimizer, steps: int) -> LocalSteps:
-        """Reads them from an optimizer, as if all steps had its present learning rates."""
-        kinds, groups = [kind.__name__ for kind in type(inner).__mro__], inner.param_groups
-        adaptive = is_adaptive(inner)
-        usually = "AdamW" in kinds or not set(kinds) & set(COUPLED)
-        decays = {
-            id(p): steps * float(group.get("lr") or 0) * float(group.get("weight_decay") or 0)
-            for group in groups
-            if adaptive and group.get("decoupled_weight_decay", usually)
-            for p in group["params"]
-        }
-        return LocalSteps(decays)
+    written: frozenset[int]
 
 
 class Gain(NamedTuple):
@@ -103,6 +81,8 @@ class Trained:
         residual: what the worker has not sent of it yet.
         lead: the share of that by which the local steps began ahead of the anchor.
         rows: if this rank sends only some rows, returns those of a tensor of this shape.
+        stacked: whether it holds a matrix for each index of its leading axes, as experts do.
+        written: whether the program has written to it; no lead may take that back.
     """
 
     anchor: Tensor
@@ -112,6 +92,8 @@ class Trained:
     residual: Tensor | None = None
     lead: float = 0.0
     rows: Callable[[Tensor], Tensor] | None = None
+    stacked: bool = False
+    written: bool = False
 
     def start(self) -> Tensor:
         """Returns where the local steps began, in float32, rounded as the model was then."""
@@ -127,6 +109,15 @@ class Trained:
         residuals = iter(()) if self.residual is None else cut(self.residual)
         for anchor, end in zip(cut(self.anchor), cut(self.end), strict=True):
             yield replace(self, anchor=anchor, end=end, residual=next(residuals, None))
+
+    def matrices(self, place: Tensor) -> Iterator[tuple[Trained, Tensor]]:
+        """Yields each matrix of a stack, with its part of a tensor of this shape."""
+        for at in product(*map(range, self.end.shape[:-2])):
+            residual = None if self.residual is None else self.residual[at]
+            one = replace(
+                self, anchor=self.anchor[at], end=self.end[at], residual=residual, rows=None
+            )
+            yield one, place[at]
 
 
 def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
@@ -154,15 +145,31 @@ def evened(tensors: Sequence[Trained], device: torch.device, leads: bool = False
     shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
     update = torch.empty(sum(t.numel() for t in shapes), dtype=torch.bfloat16, device=device)
     places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
-    for t in (t for t in tensors if not t.gain.evenness):
-        whole = places[t] if t.rows is None else torch.empty_like(t.anchor, dtype=update.dtype)
-        for piece, place in zip(t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True):
-            start = piece.start()
-            learned, still = _learned(start, piece.end.to(device).float(), t.decay)
-            place.copy_(_lengthened(piece, start, learned, still, leads))
+    matrices = {}
+    for t, own in places.items():
+        evens = t.gain.evenness and t.end.numel()
+        if evens and not t.stacked:
+            matrices[t] = own
+            continue
+        whole = own if t.rows is None else torch.empty_like(t.anchor, dtype=update.dtype)
+        if evens:
+            _even_all(dict(t.matrices(whole)), device, leads)
+        else:
+            for piece, place in zip(
+                t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True
+            ):
+                start = piece.start()
+                learned, still = _learned(start, piece.end.to(device).float(), t.decay)
+                place.copy_(_lengthened(piece, start, learned, still, leads))
         if t.rows is not None:
-            places[t].copy_(t.rows(whole))
-    for batch in _batches([t for t in tensors if t.gain.evenness], device):
+            own.copy_(t.rows(whole))
+    _even_all(matrices, device, leads)
+    return update
+
+
+def _even_all(places: dict[Trained, Tensor], device: torch.device, leads: bool) -> None:
+    """Writes the evened update of each matrix to its place."""
+    for batch in _batches(list(places), device):
         rows = len(batch[0].end)
         start = torch.stack([t.start().reshape(rows, -1) for t in batch])
         ends = (t.end.to(device).float().reshape(rows, -1) for t in batch)
@@ -172,7 +179,6 @@ def evened(tensors: Sequence[Trained], device: torch.device, leads: bool = False
         for n, t in enumerate(batch):
             whole = _lengthened(t, start[n], learned[n], still[n], leads)
             places[t].copy_(whole if t.rows is None else t.rows(whole))
-    return update
 
 
 def _at_once(device: torch.device) -> int:
@@ -216,7 +222,7 @@ def _lengthened(t: Trained, start: Tensor, learned: Tensor, still: Tensor, leads
         update.add_(start, alpha=t.decay * min(1.0, t.gain.factor))
     if t.decay or t.gain.evenness:
         update.masked_fill_(still, 0)
-    if leads:
+    if leads and not t.written:
         ahead = start.sub(update, alpha=t.gain.lead).view(t.end.shape)
         flat.once_each(t.end).copy_(flat.once_each(ahead, like=t.end))
     return update.view(t.end.shape)

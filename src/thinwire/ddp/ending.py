@@ -2,7 +2,8 @@
 
 Under DDP a rank ends without the others: it may have failed, or rank 0 may evaluate for an hour. A
 rank that began a round would then wait for ever. So the ranks first meet in the store, for a
-limited time. The first verdict that is written there holds for all.
+limited time. The first verdict that is written there holds for all. Meanwhile a rank takes part
+in the rounds of those that still train; see in_step.py.
 """
 
 from __future__ import annotations
@@ -12,14 +13,18 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from thinwire.ddp.in_step import GLANCE, InStep
 from thinwire.ddp.rounds import Rounds
 from thinwire.internals.torch import is_known, store_of
 
-GLANCE = 0.02
-"""Seconds between two reads of the store."""
+AT_DESTROY, AT_EXIT = 30.0, 5.0
+"""Seconds that a rank which has ended waits for the others to run a last round. DDP would not wait
+at all, and a rank that exits may have failed."""
 
 
-def all_can_finish(running: Sequence[Rounds], group: Any, name: str, patience: float) -> bool:
+def all_can_finish(
+    running: Sequence[Rounds], group: Any, name: str, patience: float, in_step: InStep | None
+) -> bool:
     """Returns whether to call `finish()`; the same on all ranks that come in time.
 
     Args:
@@ -27,18 +32,43 @@ def all_can_finish(running: Sequence[Rounds], group: Any, name: str, patience: f
         group: its process group.
         name: tells the wrapper from all others in the store.
         patience: seconds to wait for the other ranks.
+        in_step: the wrapper's.
     """
     failed = has_failed()
     if not running or not running[0].worker.members.fixed:
         return bool(running) and not failed
     if not is_known(group):
         return False
+    store, key, N = store_of(group), f"thinwire/end/{name}", group.size()
     # The script may yet save what it has scored or put into the model, so that must stay.
-    able = not failed and all(r.worker.ahead and not r.is_settled for r in running)
+    settled = not failed and any(rounds.is_settled for rounds in running)
     try:
-        return _agree(store_of(group), f"thinwire/end/{name}", group.size(), able, patience)
+        # A rank that exits amid its steps has probably failed, and must not keep the job alive.
+        stays = settled or patience == AT_DESTROY
+        came = not failed and _all_come(store, key, N, patience, in_step, stays)
+        able = came and not settled and all(rounds.worker.ahead for rounds in running)
+        return _agree(store, key, N, able, patience)
     except RuntimeError:
         return False  # The rank that ran the store has ended.
+
+
+def _all_come(
+    store: Any, key: str, N: int, patience: float, in_step: InStep | None, stays: bool
+) -> bool:
+    """Returns whether all ranks end in time; takes part in one round, or in all if it `stays`."""
+    if in_step is None:
+        return True
+    in_step.collective_begins()
+    patience = max(patience, 3 * in_step.period * stays)
+    came, began, joins = store.add(f"{key}/came", 1), time.monotonic(), True
+    while came < N:
+        if joins and in_step.join_awaited():
+            began, joins = time.monotonic(), stays
+        if (waited := time.monotonic() - began) > patience or store.check([key]):
+            return False
+        time.sleep(min(1.0, GLANCE + waited / 8))
+        came = store.add(f"{key}/came", 0)
+    return True
 
 
 def _agree(store: Any, key: str, N: int, able: bool, patience: float) -> bool:

@@ -16,8 +16,12 @@ from torch import Tensor, nn
 
 from thinwire.base import flat, host, piecewise
 from thinwire.base.log import LOG
+from thinwire.ddp.in_step import FIRST_STEP
 from thinwire.ddp.loads import KEY, LOADED
+from thinwire.ddp.skips import Skips
 from thinwire.errors import ConfigError
+from thinwire.internals.torch import unseen_by_autograd
+from thinwire.replica.held import steps_taken
 from thinwire.replica.parameters import Part, tensors_of
 from thinwire.replica.site import Site, is_sharded, local
 from thinwire.replica.summary import sampled
@@ -71,8 +75,10 @@ class Rounds(PluggedIn):
         with trainable, _keeping_weights(optimizer, saved is not None, self):
             super().__init__(part, optimizer, **settings)
             evaluation.add(self, part.wrapped)
+            self.skips, self._joined = Skips(self.worker.named[0][1]), 0
+            self._hooks.append(self.skips)
         unmarked = self.runner.loaded is None and self.worker.members.fixed and saved is None
-        loaded = optimizer not in _FOLLOWED and _has_stepped(optimizer)
+        loaded = optimizer not in _FOLLOWED and steps_taken(optimizer)
         _FOLLOWED.add(optimizer)
         if unmarked and loaded and self.worker.members.is_first:
             LOG.warning(
@@ -95,6 +101,37 @@ class Rounds(PluggedIn):
     def _begin_step(self, call: str) -> None:
         with _trainable(self.inner):
             super()._begin_step(call)
+
+    def _step_done(self) -> None:
+        for _ in range(self.skips.stepped() * self.worker.members.fixed):
+            self.runner.local_step_done()
+        self._joined = 0
+        super()._step_done()
+
+    def join_round(self, round: int) -> bool:
+        """Takes part in a round that others wait for; returns False if it has begun that one."""
+        worker = self.worker
+        if round < self.runner.begun or self.is_stepping or not worker.settings.in_step:
+            return False
+        self._joined += 1
+        # The first such round may only make up for a step that was skipped.
+        if self._joined == 2 and worker.site.rank == 0:
+            LOG.warning(
+                "worker %d has stopped training after round %d, and others have not. It takes part "
+                "in their rounds until they stop, too. If the script decides by a score, such as "
+                "that of a moving average, average the score over the ranks first",
+                worker.members.rank, self.runner.begun - 1,
+            )  # fmt: skip
+        self.skips.forget()
+        self._evaluation.put_back()
+        moved = [*(p for _, p in worker.named), *worker.shared.whole]
+        # The script may be between its forward and its backward pass, or in an evaluation.
+        with torch.inference_mode(False), self._modes.training(), self._agreed.others_set_aside():
+            with unseen_by_autograd(moved):
+                self.idle_round()
+            self._agreed.stepped()
+        self._evaluation.watch()
+        return True
 
     def detach(self) -> None:
         """Detaches from the optimizer, and from the script's evaluations."""
@@ -139,7 +176,7 @@ class Rounds(PluggedIn):
             own = {**self.runner.state_dict(copies=False), **self._agreed.learned(copies=False)}
         own = {name: value for name, value in own.items() if name not in OF_INNER}
         exact = all(p.dtype == torch.float32 for _, p in self.worker.named)
-        if exact and self.worker.settings.in_step:
+        if exact and "written" not in own and self.worker.settings.in_step:
             own[MODEL] = self._checksum(self._whole(own.pop("anchor")))
         if self.worker.site.rank:
             own[SHARD] = self.worker.site.rank
@@ -168,6 +205,8 @@ class Rounds(PluggedIn):
 
         If it does not fit, the optimizer's own part stays, and the log says why.
         """
+        # What was posted before may name a round that is now to come again.
+        self.runner.on_wait(FIRST_STEP)
         state = {name: value for name, value in saved.items() if name not in (MODEL, SHARD)}
         try:
             state["anchor"] = self._anchor_of(saved)
@@ -208,8 +247,9 @@ class Rounds(PluggedIn):
             same = self._checksum(anchor) == saved.get(MODEL)
             anchor = anchor if size == 1 else flat.read(params, device=worker.device)
         else:
-            same = len(anchor) == sum(p.numel() for p in params) and all(
-                map(piecewise.equal, flat.pieces(anchor.to(worker.device), params), params)
+            held = saved["written"]["start"] if "written" in saved else anchor
+            same = len(held) == sum(p.numel() for p in params) and all(
+                map(piecewise.equal, flat.pieces(held.to(worker.device), params), params)
             )
         if not same:
             raise ConfigError("the model holds other weights than those that were saved with it")
@@ -229,12 +269,6 @@ def _keeping_weights(
             for p, before in zip(params, kept, strict=False):
                 if not piecewise.equal(before.to(p.device), p):
                     p.copy_(before)
-
-
-def _has_stepped(optimizer: torch.optim.Optimizer) -> bool:
-    # Adagrad has a state from the start, at step 0.
-    held = next(iter(optimizer.state.values()), None)
-    return isinstance(held, dict) and bool(held) and bool(held.get("step", 1))
 
 
 def _trainable(optimizer: torch.optim.Optimizer) -> AbstractContextManager[None]:

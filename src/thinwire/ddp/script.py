@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import functools
 import os
+from threading import current_thread, main_thread
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -21,10 +22,18 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base.heap import objects_of
 from thinwire.base.log import LOG, show_log, warn
 from thinwire.ddp import loads, prefix
-from thinwire.ddp.ending import all_can_finish, has_failed
+from thinwire.ddp.ending import AT_DESTROY, AT_EXIT, all_can_finish, has_failed
+from thinwire.ddp.in_step import FIRST_STEP, InStep, wait_for
 from thinwire.ddp.rounds import Rounds
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.internals.torch import before_destroy, default_store, never_compiled
+from thinwire.internals.torch import (
+    Waiter,
+    before_destroy,
+    default_store,
+    in_backward,
+    never_compiled,
+    watch_collectives,
+)
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
 from thinwire.replica.machines import numbered
 from thinwire.replica.parameters import Part
@@ -39,9 +48,6 @@ from thinwire.trainers.start import share_start
 from thinwire.trainers.wrapper import site_join_of, tell_joined_ranks
 from thinwire.transport.board import Board
 
-AT_DESTROY, AT_EXIT = 30.0, 5.0
-"""Seconds that a rank which has ended waits for the others to run a last round. DDP would not wait
-at all, and a rank that exits may have failed."""
 LOADING = 20.0
 """Seconds that a rank which has loaded a checkpoint waits for its site's other ranks to load it."""
 
@@ -91,6 +97,8 @@ class Wrapped:
         start: the bytes that the ranks have exchanged to start from the same weights.
         name: tells this wrapping from all others in the store; "" if there are no other ranks.
         site_loads: set in a site if no rank had loaded a checkpoint at the DDP line.
+        in_step: lets a rank that waits take part in the rounds of the others, in a process group.
+        numbered: all rounds that it has had, in the same order on all ranks.
     """
 
     def __init__(self, wrapper: Any, options: dict[str, Any]) -> None:
@@ -100,6 +108,8 @@ class Wrapped:
         self.hooks: list[Any] = []
         self.start, self.name = Stats(), ""
         self.site_loads: SiteLoads | None = None
+        self.in_step: InStep | None = None
+        self.numbered: list[ref[Rounds]] = []
         named = [*self.module.named_parameters(), *self.module.named_buffers()]
         self.ignored = {id(t) for name, t in named if name in wrapper.parameters_to_ignore}
         if not wrapper.broadcast_buffers:
@@ -124,7 +134,7 @@ class Wrapped:
         """Returns the identities of the parameters that all ranks share."""
         return {id(p) for p in self.module.parameters()} - self.ignored
 
-    def _before_forward(self) -> None:
+    def _before_forward(self, inputs: Any) -> None:
         whole = script()
         if self not in whole.wrapped:
             return
@@ -132,9 +142,10 @@ class Wrapped:
         asks = None if self.rounds else self.site_loads
         if trains and (asks is None or asks.all_have(bool(loads.LOADED))):
             whole.take_loaded()
+        whole.evaluation.called(self.module, inputs)
         if self.rounds:
-            whole.evaluation.called(self.module)
             for rounds in self.rounds if trains else ():
+                rounds.skips.forward_begins()
                 rounds.continue_from_other_weights()
         else:
             # Until it has rounds, nobody knows whether this module trains in eval mode.
@@ -194,6 +205,7 @@ class Script:
         register_optimizer_step_pre_hook(lambda optimizer, *_: meet(optimizer))
         _before_scaler_step(meet)
         loads.watch(torch.optim.Optimizer)
+        watch_collectives(self._collective_begins)
         before_destroy(functools.partial(self.end, AT_DESTROY))
         atexit.register(self.end, AT_EXIT)
 
@@ -233,6 +245,10 @@ class Script:
             if (everyone := process_group_of(group)) is not None:
                 machines = numbered([machine for machine, _ in described])
                 wrapped.start.leave_out(near_of(machines, everyone.rank()))
+            if everyone is wrapped.process_group:
+                join = functools.partial(self._join, ref(wrapped))
+                wrapped.in_step = InStep(everyone, wrapped.name, join)
+        self.evaluation.watch_early(wrapped.module)
         self.wrapped.append(wrapped)
         self._unrelated.clear()
         return wrapped
@@ -244,10 +260,34 @@ class Script:
             self._meet(optimizer)
         while self._behind:
             # The others begin their rounds now, and a collective of the script may come next.
-            wrapped = self._behind.pop(0)
-            for optimizer in objects_of(torch.optim.Optimizer, wrapped.module):
-                if wrapped.params() & _held_by(innermost(optimizer)).keys():
-                    self._meet(optimizer)
+            for optimizer in _optimizers_of(self._behind.pop(0)):
+                self._meet(optimizer)
+
+    def _collective_begins(self, group: Any, method: str, _: Any) -> Waiter | None:
+        """Counts a collective of all ranks of a wrapper, and returns what waits for it."""
+        own = [w.in_step for w in self.wrapped if w.in_step and w.process_group is group]
+        if not own or method.startswith(("send", "recv")) or current_thread() is not main_thread():
+            return None
+        for each in own:
+            each.collective_begins()
+        return None if in_backward() else functools.partial(wait_for, wrappers=own)
+
+    def _join(self, weak: ref[Wrapped], number: int, round: int) -> bool:
+        """Takes part in a round of a wrapper's optimizer, if this rank has not begun it."""
+        wrapped = weak()
+        assert wrapped is not None
+        if number < len(wrapped.numbered):
+            rounds = wrapped.numbered[number]()
+            return rounds is not None and rounds in self.rounds and rounds.join_round(round)
+        # This rank has skipped the optimizer's very first step, at which the rounds are made.
+        new = [each for each in _optimizers_of(wrapped) if rounds_of(each) is None]
+        if len(new) != 1 or round != FIRST_STEP:
+            return False
+        self._meet(new[0])
+        if (made := rounds_of(new[0])) is not None:
+            made.runner.notice_changes()
+            made.runner.compare_start()
+        return made is not None
 
     def _meet(self, optimizer: torch.optim.Optimizer) -> None:
         """Gives rounds to an optimizer that trains a wrapped module, and what it has loaded."""
@@ -318,7 +358,15 @@ class Script:
         first = not any(rounds in self.rounds for each in own for rounds in each.rounds)
         ignored = set[int]().union(*(each.ignored for each in own))
         part = Part([each.module for each in own], ignored, optimizer, first)
+        in_step, number = own[0].in_step, len(own[0].numbered)
+        if in_step is not None:
+            in_step.post(number, FIRST_STEP)
         rounds = Rounds(part, optimizer, wrappers, self.evaluation, **own[0].options)
+        own[0].numbered.append(ref(rounds))
+        if in_step is not None:
+            rounds.runner.on_begin.append(in_step.round_begins)
+            if rounds.worker.site.rank == 0:
+                rounds.runner.on_wait = functools.partial(in_step.post, number)
         rounds.compare_with([hook for each in own for hook in each.hooks])
         for each in own:
             each.rounds = [*(old for old in each.rounds if old in self.rounds), rounds]
@@ -353,7 +401,9 @@ class Script:
             running = [rounds for rounds in wrapped.rounds if rounds in self.rounds]
             try:
                 self.evaluation.put_back()
-                finish = all_can_finish(running, wrapped.process_group, wrapped.name, patience)
+                finish = all_can_finish(
+                    running, wrapped.process_group, wrapped.name, patience, wrapped.in_step
+                )
                 if has_failed():
                     # A late round might wait for a rank that is gone.
                     self.wrapped.remove(wrapped)
@@ -373,6 +423,11 @@ def script() -> Script:
 
 def _held_by(optimizer: torch.optim.Optimizer) -> dict[int, Tensor]:
     return {id(p): p for group in optimizer.param_groups for p in group["params"]}
+
+
+def _optimizers_of(wrapped: Wrapped) -> list[torch.optim.Optimizer]:
+    found = dict.fromkeys(map(innermost, objects_of(torch.optim.Optimizer, wrapped.module)))
+    return [each for each in found if wrapped.params() & _held_by(each).keys()]
 
 
 def _before_scaler_step(meet: Any) -> None:

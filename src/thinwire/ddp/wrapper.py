@@ -79,7 +79,7 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Calls the module; if this is an evaluation, with the weights that all ranks agree on."""
         if self._wrapped is not None:
-            self._wrapped.before_forward()
+            self._wrapped.before_forward((inputs, kwargs))
         return wrapper.forward(self, *inputs, **kwargs)
 
     def train(self, mode: bool = True) -> Any:

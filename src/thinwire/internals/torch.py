@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import sys
+import threading
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from importlib import import_module
 from importlib.util import find_spec
-from types import FrameType
+from types import FrameType, MethodType
 from typing import Any, TypeVar, cast
 from weakref import ref
 
@@ -52,6 +53,42 @@ def subtract_each(minuends: Sequence[Tensor], given: Sequence[Tensor]) -> None:
 def zero_each(tensors: Sequence[Tensor]) -> None:
     """Fills each tensor with zeros."""
     _for_each("zero_", tensors)
+
+
+def norm_each(tensors: Sequence[Tensor]) -> Tensor:
+    """Returns the norms of tensors of one device and dtype, (T,) float32."""
+    dtype = torch.promote_types(tensors[0].dtype, torch.float32)
+    norms = TORCH.need(torch, "_foreach_norm", "notice when a program changes weights")
+    return torch.stack(norms(list(tensors), 2, dtype)).float()
+
+
+@contextmanager
+def unseen_by_autograd(tensors: Sequence[Tensor]) -> Iterator[None]:
+    """Lets a block write to tensors that a graph still needs for its backward pass."""
+    keep = TORCH.need(torch.autograd, "_unsafe_preserve_version_counter", "run a round amid a step")
+    with ExitStack() as kept:
+        for tensor in tensors:
+            kept.enter_context(keep(tensor))
+        yield
+
+
+@contextmanager
+def untraced() -> Iterator[None]:
+    """Keeps a block out of what `torch.jit.trace` records."""
+    purpose = "put the agreed weights into a model that is traced"
+    state = TORCH.need(torch._C, "_get_tracing_state", purpose)()
+    put = TORCH.need(torch._C, "_set_tracing_state", purpose)
+    put(None)
+    try:
+        yield
+    finally:
+        put(state)
+
+
+def is_transformed(tensor: Tensor) -> bool:
+    """Returns whether `vmap` or the like has made a tensor, which must not outlive it."""
+    functorch = TORCH.need(torch._C, "_functorch", "tell a rollout from an evaluation")
+    return bool(functorch.is_functorch_wrapped_tensor(tensor))
 
 
 def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
@@ -137,12 +174,14 @@ class BeforeCall:
 
     Args:
         module: the module.
-        notify: gets the module that is called; give it to `never_compiled` first.
+        notify: gets the module that is called, and its arguments; None for them if another watched
+            module has called it. Give it to `never_compiled` first.
     """
 
     PLACE = "_compiled_call_impl"
+    _thread = threading.local()
 
-    def __init__(self, module: nn.Module, notify: Callable[[nn.Module], None]) -> None:
+    def __init__(self, module: nn.Module, notify: Callable[[nn.Module, Any], None]) -> None:
         if not reads(nn.Module, self.PLACE):
             TORCH.warn(f"Module.{self.PLACE}", "thinwire does not notice when a model is evaluated")
         if may_compile():
@@ -171,12 +210,19 @@ class BeforeCall:
         """Calls the function, and then the module."""
         # DataParallel's replicas have the attributes of the original, so the caller is asked.
         module: Any = self._module()
-        if not torch.compiler.is_compiling():
-            caller = sys._getframe(1).f_locals.get("self")
-            module = caller if isinstance(caller, nn.Module) else module
-            if self._on:
-                self._notify(module)
-        return (self._next or module._call_impl)(*args, **kwargs)
+        if torch.compiler.is_compiling():
+            return (self._next or module._call_impl)(*args, **kwargs)
+        caller = sys._getframe(1).f_locals.get("self")
+        module = caller if isinstance(caller, nn.Module) else module
+        outer = getattr(self._thread, "module", None)
+        if self._on:
+            with untraced():
+                self._notify(module, (args, kwargs) if outer is None or outer is module else None)
+        self._thread.module = module if outer is None else outer
+        try:
+            return (self._next or module._call_impl)(*args, **kwargs)
+        finally:
+            self._thread.module = outer
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Recurrent layers copy and pickle all their attributes.
@@ -269,6 +315,25 @@ def allow_hooks(optimizer: torch.optim.Optimizer) -> None:
                 setattr(optimizer, name, OrderedDict())
 
 
+def is_hook_table(name: str) -> bool:
+    """Returns whether an optimizer's attribute of this name holds its hooks."""
+    return name.startswith("_optimizer_") and name.endswith("_hooks")
+
+
+def step_without_hooks(optimizer: torch.optim.Optimizer) -> Callable[..., Any]:
+    """Returns an optimizer's `step` without torch's wrapper, which calls the global hooks."""
+    step: Any = type(optimizer).step
+    return MethodType(step.__wrapped__ if hasattr(step, "hooked") else step, optimizer)
+
+
+def has_overflowed(scaler: Any, optimizer: torch.optim.Optimizer) -> bool:
+    """Lets a `GradScaler` unscale an optimizer's gradients; returns whether one is not finite."""
+    found = TORCH.need(scaler, "_found_inf_per_device", "unscale for this optimizer")
+    if not found(optimizer):
+        scaler.unscale_(optimizer)
+    return any(bool(flag) for flag in found(optimizer).values())
+
+
 COMPILER = "torch._dynamo"
 """The module that torch imports with any optimizer. A program that prevents this starts 2 seconds
 sooner, and then can compile nothing."""
@@ -282,6 +347,14 @@ def may_compile() -> bool:
 def never_compiled(function: F) -> F:
     """Returns a function that `torch.compile` leaves alone, with all that it calls."""
     return cast(F, torch.compiler.disable(function)) if may_compile() else function  # type: ignore[no-untyped-call]
+
+
+def eagerly() -> AbstractContextManager[Any]:
+    """Returns a context in which compiled functions run as plain Python, from torch 2.6 on."""
+    can = COMPILER in sys.modules and hasattr(torch.compiler, "set_stance")
+    with suppress(RuntimeError):  # Inside a compiled function torch refuses.
+        return torch.compiler.set_stance("force_eager") if can else nullcontext()  # type: ignore[no-any-return, unused-ignore]
+    return nullcontext()
 
 
 @functools.cache
@@ -365,23 +438,67 @@ SENDING = (
 """The methods of `ProcessGroup` that send; each version of torch has some of them."""
 
 
-def watch_collectives(called: Callable[[Any, str, Sequence[Any]], None]) -> None:
+Waiter = Callable[[Any, str], None]
+"""Waits for a collective, given its `Work` and the name of the function that the program called."""
+Watcher = Callable[[Any, str, Sequence[Any]], "Waiter | None"]
+_WATCHERS: list[Watcher] = []
+
+
+def watch_collectives(called: Watcher) -> None:
     """Makes every process group call `called(group, method's name, arguments)` before it sends.
 
     The functions of `torch.distributed` all end in these methods, under whatever name a program
-    has imported them.
+    has imported them. If `called` returns a function, that waits for a blocking collective.
     """
+    _replace_sending()
+    _WATCHERS.insert(0, called)
 
+
+@functools.cache
+def _replace_sending() -> None:
     def watched(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         def send(group: Any, *arguments: Any, **named: Any) -> Any:
-            called(group, name, arguments)
-            return method(group, *arguments, **named)
+            waiters = [called(group, name, arguments) for called in tuple(_WATCHERS)]
+            wait, options = (
+                next(filter(None, waiters), None),
+                named.get("opts", (None, *arguments)[-1]),
+            )
+            if wait is None or getattr(options, "asyncOp", True) or _is_capturing():
+                return method(group, *arguments, **named)
+            # Else NCCL would block this stream, on which a round may have to run meanwhile.
+            options.asyncOp = True
+            work = method(group, *arguments, **named)
+            frame = sys._getframe(1)
+            while frame.f_back and frame.f_globals.get("__name__", "").startswith(COMPILER):
+                frame = frame.f_back
+            wait(work, frame.f_code.co_name)
+            return work
 
         return never_compiled(send)
 
     for name in SENDING:
         if (method := getattr(dist.ProcessGroup, name, None)) is not None:
             setattr(dist.ProcessGroup, name, watched(name, method))
+
+
+def _is_capturing() -> bool:
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def without_collectives() -> Iterator[None]:
+    """Makes each collective of this thread raise a RuntimeError, until the block ends."""
+    thread = threading.get_ident()
+
+    def refuse(group: Any, method: str, arguments: Sequence[Any]) -> None:
+        if threading.get_ident() == thread:
+            raise RuntimeError(f"{method} was called where nothing may be sent")
+
+    with ExitStack() as undo:
+        if dist.is_available() and dist.is_initialized():
+            watch_collectives(refuse)
+            undo.callback(_WATCHERS.remove, refuse)
+        yield
 
 
 def before_destroy(call: Callable[[], None]) -> None:
@@ -402,6 +519,21 @@ def before_destroy(call: Callable[[], None]) -> None:
             update(group)
 
     setattr(c10d, name, updated)
+
+
+def save_duplicates_of_one_rank() -> None:
+    """Makes `torch.distributed.checkpoint` take all duplicates from the lowest rank, if imported.
+
+    It takes each tensor that several ranks have from any of them. But workers have moments of their
+    own, and one's first moment over another's second can be a step of any length.
+    """
+    planner = sys.modules.get("torch.distributed.checkpoint.default_planner")
+    if planner is None:
+        return
+    choose = TORCH.need(planner, "dedup_save_plans", "save the moments of one worker")
+    if not hasattr(choose, "__wrapped__"):
+        lowest = functools.wraps(choose)(lambda plans, *_, **__: choose(plans, True))
+        vars(planner)["dedup_save_plans"] = lowest
 
 
 def loading_checkpoint(caller: FrameType) -> tuple[Any, str] | None:

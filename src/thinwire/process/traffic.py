@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import count
 from types import FrameType
 from typing import Any
 from weakref import WeakSet
@@ -20,6 +21,7 @@ from thinwire.base.busiest import ring_bytes
 from thinwire.base.flat import sparse_bytes
 from thinwire.base.log import warn
 from thinwire.base.units import format_size
+from thinwire.errors import ConfigError
 from thinwire.internals.torch import collectives, is_known, watch_collectives
 from thinwire.replica.worker import Worker
 
@@ -64,9 +66,29 @@ class ProgramTraffic:
             self._name_inner()
         self._name_batchnorm()
 
-    def before_step(self, closure: object) -> None:
-        """Notes that the inner optimizer begins a step; what its closure sends is not its own."""
+    def before_step(self, closure: Callable[..., Any] | None) -> Callable[..., Any] | None:
+        """Notes that the inner optimizer begins a step, and returns the closure to give it.
+
+        That closure raises a ConfigError in a line search that sends between workers.
+        """
+        # What a closure sends is not the optimizer's own.
         self._calls_before_inner = self._calls if closure is None else None
+        if closure is None or len(self._across) < 2:
+            return closure
+        before, calls = self._calls, count(1)
+
+        def counted(*args: Any, **kwargs: Any) -> Any:
+            # Two calls in every step, as SAM makes, are the same on all ranks.
+            if next(calls) > 2 and self._calls > before:
+                raise ConfigError(
+                    f"{type(self._worker.inner).__name__} calls its closure as often as its search "
+                    "needs, and the closure sends between ranks. Each worker has its own gradient "
+                    "and needs another number of calls, so they would wait for each other forever. "
+                    "Move the collective out of the closure, or use an optimizer without a search"
+                )
+            return closure(*args, **kwargs)
+
+        return counted
 
     def after_step(self) -> None:
         """Warns once if this step and those before it have waited for the link."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -19,6 +19,8 @@ from thinwire.exchange import NoFeedback, RoundContext, Server
 from thinwire.exchange.consensus import ROOT
 from thinwire.exchange.context import tensor_name
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
+from thinwire.internals import warn_once
+from thinwire.internals.torch import own_buffers
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Buffers
 from thinwire.replica.site import Named, Site, fail_together
@@ -52,9 +54,20 @@ class SharedBuffers:
         site: the ranks that hold this replica; each exchanges a part of every tensor.
         how: "average", or "broadcast" for rank 0's values.
         device: the device on which rounds compute.
+        given: the model, which may assign new tensors to these buffers.
     """
 
-    def __init__(self, named: Named, site: Site, how: Buffers, device: torch.device) -> None:
+    _places: Sequence[tuple[nn.Module, str, Tensor]] = ()
+
+    def __init__(
+        self, named: Named, site: Site, how: Buffers, device: torch.device, given: Given = ()
+    ) -> None:
+        shared, modules = (
+            {id(b) for _, b in named},
+            given.modules() if isinstance(given, nn.Module) else (),
+        )
+        held = ((m, name, b) for m in modules for name, b in own_buffers(m).items())
+        self._places = [(m, name, b) for m, name, b in held if b is not None and id(b) in shared]
         self._whole, self._tensors = [b for _, b in named], site.pieces(named)
         self.spans = Spans.of_tensors(
             [(name, own) for (name, _), own in zip(named, self.tensors, strict=True)]
@@ -88,6 +101,25 @@ class SharedBuffers:
     def begin(self) -> None:
         """Takes the model's present values as the agreed ones."""
         self._agreed = self.read()
+
+    def follow_assigned(self) -> None:
+        """Puts the shared tensors back where the model has assigned new ones, with their values."""
+        now = ((m, name, old, own_buffers(m)[name]) for m, name, old in self._places)
+        # Copies first, since one buffer may have been assigned to another.
+        assigned = [
+            (m, n, old, new.detach().clone())
+            for m, n, old, new in now
+            if new is not None and new is not old
+        ]
+        for module, name, old, new in assigned:
+            if (new.shape, new.dtype, new.device) == (old.shape, old.dtype, old.device):
+                old.data.copy_(new)
+                own_buffers(module)[name] = old
+            else:
+                warn_once(
+                    f"the buffer {name!r} of a {type(module).__name__} has changed its shape, "
+                    "dtype or device, so rounds no longer share it, and each rank has its own"
+                )
 
     def loaded(self) -> None:
         """Notes that the program has loaded weights; the next round sends all buffers anyway."""

@@ -7,7 +7,7 @@ group decides what follows; see `Group.model_changed`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -41,12 +41,14 @@ class Change:
         start: (d,) float32, their values when the local steps began.
         loaded: the names of tensors whose values differ from what the last round left.
         site: this rank's site; `start` holds only the entries that this rank exchanges.
+        unseen: whether torch has counted none of these writes, as for those through `.data`.
     """
 
     named: Named
     start: Tensor
     loaded: tuple[str, ...] = ()
     site: Site = ALONE
+    unseen: bool = False
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -119,7 +121,13 @@ class TrackedModel:
         self.fresh = False
         self.written()
 
-    def look(self, anchor: Tensor, between_rounds: bool, before: Change | None) -> Change | None:
+    def look(
+        self,
+        anchor: Tensor,
+        between_rounds: bool,
+        before: Change | None,
+        edited: Container[int] = (),
+    ) -> Change | None:
         """Returns what the program has changed since the last look, combined with `before`.
 
         Args:
@@ -128,6 +136,7 @@ class TrackedModel:
                 model still equal the anchor: what a program writes later counts as learned, such as
                 weights that it clips after each step.
             before: the change that an earlier look before the same round has found.
+            edited: identities of tensors to compare even if torch has counted no write.
         """
         change, stepped = before, self._trainable()
         if between_rounds:
@@ -140,10 +149,10 @@ class TrackedModel:
             if [id(p) for _, p in named] != [id(p) for _, p in old.named]:
                 began = split(anchor, self.named, self._site)
                 change = Change(named, _joined(old, named, began), old.loaded, self._site)
-        if between_rounds and (loaded := self._loaded(anchor)):
+        if between_rounds and (loaded := self._loaded(anchor, edited)):
             named = change.named if change else self.named
             start = flat.read(self._site.pieces(named), device=anchor.device)
-            change = Change(named, start, loaded, self._site)
+            change = Change(named, start, tuple(loaded), self._site, not any(loaded.values()))
         self.fresh = False
         return change
 
@@ -173,27 +182,28 @@ class TrackedModel:
         start = flat.read(self._site.pieces(named), device=device)
         return Change(named, start, site=self._site)
 
-    def _loaded(self, anchor: Tensor) -> tuple[str, ...]:
-        """Returns the names of the tensors that no longer equal the anchor."""
+    def _loaded(self, anchor: Tensor, edited: Container[int]) -> dict[str, bool]:
+        """Returns the tensors that no longer equal the anchor, and if torch has seen the write."""
         stamps = self._stamps()
         # Before the first step each value is compared: many ways to load weights, such as
         # `p.data.copy_`, do not raise the version counter.
-        touched = [
-            t
+        touched = {
+            t: seen
             for t, stamp in enumerate(stamps)
-            if self.fresh or t >= len(self._written) or stamp != self._written[t]
-        ]
+            if (seen := self.fresh or t >= len(self._written) or stamp != self._written[t])
+            or id(self.named[t][1]) in edited
+        }
         self._written = stamps
         if not touched:
-            return ()
+            return {}
         starts = self._site.spans(self.named).starts.tolist()
-        loaded = []
-        for t in touched:
+        loaded = {}
+        for t, seen in touched.items():
             name, p = self.named[t][0], self._site.piece(self.named[t][1])
             held = anchor[starts[t] : starts[t + 1]].view(p.shape)
             if not piecewise.equal(held, p):
-                loaded.append(name)
-        return tuple(loaded)
+                loaded[name] = seen
+        return loaded
 
     def _stamps(self) -> list[tuple[int, int, int]]:
         # For a sharded tensor both versions count: a write to the whole tensor does not raise the
@@ -225,9 +235,11 @@ def compare_changes(infos: list[Info]) -> Info:
             )
     # A script for DDP cannot be told to load alike, and would train on.
     same_tensors = all(info.get("tensors") == root["tensors"] for info in infos)
-    if error is not None and root.get("lenient") and same_tensors:
-        return {"error": None, "apart": False, "differ": True}
-    return {"error": error, "apart": len({str(info.get("left")) for info in infos}) > 1}
+    large = sorted({t for info in infos for t in info.get("large", ())})
+    more = {"large": large} if large else {}
+    if error is not None and same_tensors and all(info.get("lenient") for info in infos):
+        return {"error": None, "apart": False, "differ": True, **more}
+    return {"error": error, "apart": len({str(info.get("left")) for info in infos}) > 1, **more}
 
 
 def _difference(root: Info, other: Info) -> str | None:

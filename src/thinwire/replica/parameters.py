@@ -118,6 +118,13 @@ def trained_parameters(
     return [*named, *((f"added{number}", p) for number, p in enumerate(added))]
 
 
+def convolutions_in(given: Given, named: Named) -> frozenset[int]:
+    """Returns the numbers of those of these tensors that belong to a layer with a kernel."""
+    modules = given.modules() if isinstance(given, nn.Module) else ()
+    held = {id(p) for m in modules if hasattr(m, "kernel_size") for p in m.parameters()}
+    return frozenset(t for t, (_, p) in enumerate(named) if id(p) in held)
+
+
 def gathers_weights(given: Given) -> list[Any]:
     """Returns the FSDP2 modules that may still hold whole weights, gathered by all-gather.
 
@@ -180,7 +187,7 @@ def check_same(named: Named, inner: torch.optim.Optimizer, part: bool = False) -
             "LocalSGD averages floating-point parameters, but got none that requires a gradient: "
             "call requires_grad_(True) on those that will train, before LocalSGD is made"
         )
-    bad = [f"{name} ({p.dtype})" for name, p in named if not p.is_floating_point()]
+    bad = [f"{name} ({p.dtype})" for name, p in named if not local(p).is_floating_point()]
     if bad:
         raise ConfigError(f"LocalSGD averages floating-point parameters, but got {', '.join(bad)}")
 

@@ -101,7 +101,7 @@ class Site:
         Raises:
             ConfigError: the tensor is on ranks outside the site.
         """
-        key = tuple(p.shape), getattr(p, "device_mesh", None), getattr(p, "placements", None)
+        key = real_shape(p), getattr(p, "device_mesh", None), getattr(p, "placements", None)
         if key not in self._parts:
             self._parts[key] = self._part(*key)
         return self._parts[key]
@@ -162,7 +162,7 @@ class Site:
             at: run and round of the messages; its rank is ignored.
         """
         if self.size == 1:
-            return piece.view(p.shape)
+            return held_as(p, piece.view(real_shape(p))) if p.is_complex() else piece.view(p.shape)
         held = torch.empty_like(local(p), dtype=torch.float32)
         own = self.piece(p, held)
         own.copy_(piece.view(own.shape))
@@ -380,11 +380,19 @@ def _from_json(info: Info, rank: int) -> ThinwireError:
 
 
 def local(p: Tensor) -> Tensor:
-    """Returns the part of a tensor that this rank holds, in its own memory."""
+    """Returns the part of a tensor that this rank holds, in its own memory.
+
+    A complex entry counts as two real ones, along a last axis.
+    """
     if not is_sharded(p):
-        return p
+        return torch.view_as_real(p.detach().resolve_conj()) if p.is_complex() else p
     with torch.no_grad():
         return cast("DTensor", p).to_local()
+
+
+def real_shape(p: Tensor) -> tuple[int, ...]:
+    """Returns the shape of a whole tensor, with an axis for the two parts of complex entries."""
+    return (*p.shape, 2) if p.is_complex() else tuple(p.shape)
 
 
 def held_as(p: Tensor, held: Tensor) -> Tensor:
@@ -395,7 +403,7 @@ def held_as(p: Tensor, held: Tensor) -> Tensor:
         held: this rank's part of the new tensor.
     """
     if not is_sharded(p):
-        return held
+        return torch.view_as_complex(held.contiguous().clone()) if p.is_complex() else held
     sharded = cast("DTensor", p)
     made = module_of_dtensor().DTensor.from_local(
         held, sharded.device_mesh, sharded.placements, run_check=False, shape=p.shape,

@@ -418,7 +418,7 @@ def shared_buffers(
     """
     if settings.buffers == "auto":
         return Statistics(given, site, settings)
-    return SharedBuffers(named, site, settings.buffers, device)
+    return SharedBuffers(named, site, settings.buffers, device, given)
 
 
 def statistics_in(shared: SharedBuffers) -> Statistics | None:

@@ -28,6 +28,7 @@ class Unsent:
         exported: whether the model has been saved since, and the optimizer's state has not.
         warned: whether the program was warned of that.
         reads_agreed: whether `model.state_dict()` now returns the model that all agree on.
+        holds_own: whether the parameters now hold this worker's local steps.
         lacks: how many of the last local steps that model lacks, and how many the run has.
         lacked: what `lacks` returned when the model was last read.
         since: local steps since then.
@@ -40,6 +41,7 @@ class Unsent:
     exported: bool = False
     warned: bool = False
     reads_agreed: Callable[[], bool] = bool
+    holds_own: Callable[[], bool] = bool
     lacks: Callable[[], tuple[int, int]] = lambda: (0, 0)
     lacked: tuple[int, int] = (0, 0)
     since: int = 0
@@ -108,6 +110,32 @@ class Unsent:
             )  # fmt: skip
 
 
+class _OfCopy:
+    """Warns when a copy is saved that was made while the model held local steps.
+
+    The copy itself keeps them: as a target network or an old policy it must equal what trains.
+    """
+
+    def __init__(self, unsent: Unsent) -> None:
+        self._unsent, self._steps = unsent, unsent.steps
+
+    def __call__(self, *_: Any) -> None:
+        if not self._unsent.warned:
+            self._unsent.warned = True
+            warn(
+                f"a copy of the model is saved that was made after {self._steps} local steps which "
+                "no round had sent: it is this rank's alone. For the model that all ranks agree "
+                "on, copy model.state_dict()"
+            )
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self()
+        return type, (slice(None),)
+
+
 class SaveHook:
     """Lets `Unsent` know when a module's state is read; in a copy of the module it does nothing.
 
@@ -122,8 +150,9 @@ class SaveHook:
         self._unsent.model_saved()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        """Returns a callable that accepts any three arguments and does nothing."""
-        return slice
+        """Returns the copy's hook; `slice` accepts any three arguments, and does nothing."""
+        unsent = self._unsent
+        return _OfCopy(unsent) if unsent.steps and unsent.holds_own() else slice
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Notes that the module is being pickled; the unpickled hook does nothing."""

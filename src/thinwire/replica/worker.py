@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -30,7 +30,9 @@ from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.changes import Change, TrackedModel, carried
 from thinwire.replica.copies import AgreedCopies
+from thinwire.replica.edits import Edits
 from thinwire.replica.frozen import FrozenWatch, quantized_sums
+from thinwire.replica.inner import InnerWatch
 from thinwire.replica.lead import Lead
 from thinwire.replica.membership import Membership, Place
 from thinwire.replica.monitor import Monitor
@@ -39,6 +41,7 @@ from thinwire.replica.parameters import (
     Part,
     check_finite,
     check_same,
+    convolutions_in,
     described,
     named_frozen,
     named_parameters,
@@ -46,7 +49,7 @@ from thinwire.replica.parameters import (
 )
 from thinwire.replica.settings import OWNER, Settings
 from thinwire.replica.shared_link import link_of
-from thinwire.replica.site import Named, Site, fail_together
+from thinwire.replica.site import Named, Site, fail_together, local, real_shape
 from thinwire.replica.statistics import shared_buffers
 from thinwire.replica.summary import Summary, announce
 from thinwire.replica.unsent import Unsent
@@ -76,8 +79,11 @@ class Worker:
         shared: the buffers that all workers share.
         copies: the agreed values of tensors that other ranks of its site hold, too.
         lead: which tensors are ahead of the anchor by a share of the residual.
+        inner_watch: knows what the inner optimizer does, and which weights it keeps.
+        edits: what the program writes into the model between steps.
         monitor: follows how the anchor moves.
         spans: how this worker's part of those tensors is laid out.
+        whole_spans: the same of the whole tensors, and `convolutions` the numbers of kernels.
         parts: the fragments of the model that take turns; one if each round moves all of it.
         state: the anchor, and what exchange and outer step keep.
         ahead: whether the model holds local steps that no round has sent, or a late one will bring.
@@ -108,6 +114,8 @@ class Worker:
         self.state = RoundState(host.empty(0), {}, {}, 0)
         self._named_frozen, self._widest, self.has_former_method = False, 4, False
         self._sparse: dict[int, int] = {}
+        self.inner_watch, self.edits = InnerWatch(inner, members.is_simulated), Edits()
+        self._named_inner = self._named_edit = False
         self.start(members)
 
     def start(self, members: Membership) -> None:
@@ -258,17 +266,17 @@ class Worker:
     def lay_out(self, named: Named) -> None:
         """Sets the tensors that the rounds move from now on."""
         settings, spans = self.settings, self.site.spans(named)
-        whole = sum(p.numel() for _, p in named)
-        self.stats.shared = link_of(self.members, whole / max(1, spans.d))
+        whole = Spans(spans.names, tuple(real_shape(p) for _, p in named))
+        self.stats.shared = link_of(self.members, whole.d / max(1, spans.d))
         check_length(spans.sizes, settings.fragments)
         settings.exchange.check(settings.compressor, spans)
         self.spans: Spans = spans
+        self.whole_spans, self.convolutions = whole, convolutions_in(self.given, named)
         self.tracked.take(named)
         self.monitor.lay_out(spans)
-        sizes = [p.numel() for _, p in named]
         self.parts: tuple[Fragment, ...] = whole_model(spans)
         if settings.state_in_parts:
-            self.parts = fragments_of(spans, sizes, settings.fragments)
+            self.parts = fragments_of(spans, whole.sizes, settings.fragments)
 
     @contextmanager
     def restored_on_error(self) -> Iterator[None]:
@@ -386,6 +394,15 @@ class Worker:
         flat.write(anchor, self.params)
         self.lead.shares.clear()
         self.tracked.written()
+        self.edits.ignores_next = True
+
+    def moving(self, named: Named | None = None) -> AbstractContextManager[None]:
+        """Returns a context in which rounds write to these parameters, by default to all.
+
+        The weights that the inner optimizer keeps move with them.
+        """
+        self.edits.ignores_next = True
+        return self.inner_watch.moving(self.named if named is None else named)
 
     def write_anchor(self) -> None:
         """Writes the anchor into the parameters, unless local steps were done since the round."""
@@ -434,8 +451,9 @@ class Worker:
         return flat.difference(self.state.anchor, self.params)
 
     def learning_rate(self) -> float:
-        """Returns the highest learning rate of the inner optimizer's groups."""
-        return max((float(g["lr"]) for g in self.inner.param_groups if "lr" in g), default=0.0)
+        """Returns the highest learning rate of the inner optimizer's groups; 0 if none has one."""
+        rates = (group.get("lr") for group in self.inner.param_groups)
+        return max((float(lr) for lr in rates if lr is not None), default=0.0)
 
     def dense_bytes(self) -> tuple[int, int]:
         """Returns the bytes of this rank's part of the model, and of a gradient, as DDP sends."""
@@ -444,9 +462,9 @@ class Worker:
                 self._sparse[id(p)] = flat.sparse_bytes(p.grad) // self.site.size
         each = [(p, n) for (_, p), n in zip(self.named, self.spans.sizes, strict=True)]
         gradient = (
-            self._sparse.get(id(p), n * min(p.element_size(), self._widest)) for p, n in each
+            self._sparse.get(id(p), n * min(local(p).element_size(), self._widest)) for p, n in each
         )
-        return sum(n * p.element_size() for p, n in each), sum(gradient)
+        return sum(n * local(p).element_size() for p, n in each), sum(gradient)
 
     def compare_with_half_precision(self) -> None:
         """Notes that DDP would send this model's gradients in 16 bits."""
@@ -464,6 +482,61 @@ class Worker:
         """Makes `state_dict` of the model return what the model holds, since no round follows."""
         self.reads_own = True
 
+    # What the inner optimizer and the program do to it.
+
+    def inner_stepped(self, round: int) -> None:
+        """Follows a step of the inner optimizer; the model holds so many rounds.
+
+        Raises:
+            ConfigError: its steps undo the rounds.
+        """
+        if not self.members.has_peers:
+            return
+        watch, name = self.inner_watch, type(self.inner).__name__
+        if evens := isinstance(self.settings.outer, Evened):
+            watch.count_decay()
+        if self.members.is_first and not self._named_inner:
+            self._named_inner, seen = True, watch.behaviour
+            if seen.undoes:
+                LOG.warning(
+                    "the steps of %s pull the model back to where it was, so they may undo a part "
+                    "of each round. If the loss stays behind DDP's, use another optimizer", name,
+                )  # fmt: skip
+            elif seen.doubt and evens:
+                LOG.warning(
+                    "%s gets the plain mean, since %s: no update is evened out or lengthened, and "
+                    "the loss may fall more slowly than with DDP", name, seen.doubt,
+                )  # fmt: skip
+        if watch.has_undone(self.named, round):
+            raise ConfigError(
+                f"rank {self.place[0]}, round {round}: the step of {name} undoes each round, so "
+                "every worker trains alone. It keeps weights of its own in a form that thinwire "
+                "cannot move. Turn its master weights off, or keep them in its `state`, as "
+                "floating-point tensors of the parameters' shapes"
+            )
+
+    @property
+    def follows_edits(self) -> bool:
+        """Whether its rounds tell the program's writes from what it has learned."""
+        evens = isinstance(self.settings.outer, Evened)
+        return self.members.has_peers and (evens or isinstance(self.given, Part))
+
+    @property
+    def agrees_on_edits(self) -> bool:
+        """Whether all workers can take a write into the agreed model together."""
+        return self.members.fixed and self.settings.in_step and self.settings.ledger is None
+
+    def name_edits(self) -> None:
+        """Logs once that the program writes to the model in every round."""
+        if self.members.is_first and not self._named_edit:
+            self._named_edit = True
+            names = [unwrapped_name(n) for n, p in self.named if id(p) in self.edits.last]
+            LOG.info(
+                "the program writes to %r%s between steps. Such updates are sent as they are, and "
+                "H='auto' overlaps no rounds", names[0],
+                f" and {len(names) - 1} more tensors" * (len(names) > 1),
+            )  # fmt: skip
+
     # The state of its rounds.
 
     def stepped(self) -> None:
@@ -476,6 +549,7 @@ class Worker:
         """Notes that the model holds no local steps any more that a round would have to send."""
         self.ahead = False
         self.lead.shares.clear()
+        self.inner_watch.decayed.clear()
         self.unsent.sent()
 
     def count_round(self, refused: bool) -> None:

@@ -2,7 +2,8 @@
 
 Many programs write by `p.data.copy_`, which torch does not count in a tensor's version. So a few
 entries of each tensor are copied before and after every step, in one operation and without a wait
-for the device. They are compared only when somebody asks.
+for the device. They are compared only when somebody asks. A write to a few other entries shows in
+the norm of the tensor, which takes a pass over the model.
 
 Some writes are part of training, as when a loop clips or decays its weights after each step. They
 show in the last steps, too, and a write of about their size does not count.
@@ -11,11 +12,14 @@ show in the last steps, too, and a write of about their size does not count.
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
+from thinwire.internals.torch import norm_each
 from thinwire.replica.site import Named, local
 
 ENTRIES = 16
@@ -24,33 +28,53 @@ LAST_STEPS, USUAL = 4, 4.0
 """A write is part of training if it is at most `USUAL` times the largest after the last steps."""
 FAR = 8.0
 """Other weights are far away if they differ by more than so many times the last step."""
-Samples = list[tuple[list[int], Tensor]]
-"""For each device and dtype: the identities of the tensors, and `ENTRIES` entries of each."""
+
+
+class Sample(NamedTuple):
+    """What the tensors of one device and dtype hold.
+
+    Args:
+        tensors: their identities.
+        entries: (T, `ENTRIES`).
+        rms: (T,) float32, the root mean square of all their entries, if it was taken.
+    """
+
+    tensors: list[int]
+    entries: Tensor
+    rms: Tensor | None
+
+
+Samples = list[Sample]
 
 
 class Writes:
     """Compares a model's parameters with what they held when `note` was last called.
 
+    Args:
+        norms: whether to compare their norms, too.
+
     Attributes:
         seen: what they held then; empty before the first call.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, norms: bool = False) -> None:
+        self._norms = norms
         self.seen: Samples = []
         # For each of the last steps: what the step before had left, and what it began with.
         self._between: deque[tuple[Samples, Samples]] = deque(maxlen=LAST_STEPS)
         self._memory: list[tuple[int, int]] = []
-        self._views: list[tuple[list[int], list[Tensor]]] = []
+        self._views: list[tuple[list[int], list[Tensor], list[Tensor], Tensor]] = []
 
     def note(self, named: Named) -> None:
         """Takes the present values as those that training has left."""
         self.seen = self._samples(named)
 
-    def step_begins(self, named: Named) -> None:
-        """Notes what the program has written since the last step, and trains on with."""
+    def step_begins(self, named: Named) -> tuple[Samples, Samples]:
+        """Returns what the last step has left, and what the program trains on with."""
         self._between.append((self.seen, self._samples(named)))
+        return self._between[-1]
 
-    def found(self, named: Named, usual_too: bool = False) -> set[int]:
+    def found(self, named: Named, usual_too: bool = False, sparse_too: bool = True) -> set[int]:
         """Returns the identities of the tensors that the program has written to.
 
         If these are more than half, the program has put in a whole model, and all are returned:
@@ -59,8 +83,9 @@ class Writes:
         Args:
             named: the tensors.
             usual_too: also counts writes of the size that comes after every step.
+            sparse_too: False looks only at the watched entries, which is quicker.
         """
-        now = _distances(self.seen, self._samples(named)) if self.seen else {}
+        now = _distances(self.seen, self._samples(named, sparse_too)) if self.seen else {}
         usual = 0.0
         if any(now.values()) and not usual_too:
             # Of all tensors together: in a single one, clipping may miss the watched entries.
@@ -79,7 +104,7 @@ class Writes:
         self.seen = []
         self._between.clear()
 
-    def _samples(self, named: Named) -> Samples:
+    def _samples(self, named: Named, norms: bool = True) -> Samples:
         held = [(id(p), local(p)) for _, p in named]
         held = [(t, own) for t, own in held if type(own) in (Tensor, nn.Parameter) and own.numel()]
         memory = [(t, own.data_ptr()) for t, own in held]
@@ -89,35 +114,62 @@ class Writes:
             for t, own in held:
                 tensors, views = alike[own.device, own.dtype]
                 tensors.append(t)
-                views.append(_spread(own.detach()))
-            self._memory, self._views = memory, list(alike.values())
-        return [(tensors, torch.cat(views)) for tensors, views in self._views]
+                views.append(own.detach())
+            self._memory, self._views = (
+                memory,
+                [
+                    (
+                        tensors,
+                        each,
+                        list(map(spread, each)),
+                        host.floats([t.numel() for t in each]).sqrt(),
+                    )
+                    for tensors, each in alike.values()
+                ],
+            )
+        return [
+            Sample(
+                tensors,
+                torch.cat(views).view(-1, ENTRIES),
+                norm_each(whole) / host.constant(roots, whole[0].device)
+                if norms and self._norms
+                else None,
+            )
+            for tensors, whole, views, roots in self._views
+        ]
 
 
-def _spread(t: Tensor) -> Tensor:
-    """Returns a view of `ENTRIES` entries, evenly spread over a tensor's memory.
+def spread(t: Tensor, entries: int = ENTRIES) -> Tensor:
+    """Returns a view of so many entries, evenly spread over a tensor's memory.
 
     Example:
-        >>> _spread(torch.arange(40.0).view(5, 8).T)[:3].tolist(), len(_spread(torch.ones(3)))
+        >>> spread(torch.arange(40.0).view(5, 8).T)[:3].tolist(), len(spread(torch.ones(3)))
         ([0.0, 2.0, 4.0], 16)
     """
     axes = sorted(range(t.dim()), key=t.stride, reverse=True)
     if t.permute(axes).is_contiguous():
-        return t.as_strided((ENTRIES,), ((t.numel() - 1) // (ENTRIES - 1),))
+        return t.as_strided((entries,), ((t.numel() - 1) // (entries - 1),))
     # Memory between its entries belongs to other tensors, so only its longest axis is used.
     n, stride = max(zip(t.shape, t.stride(), strict=True))
-    return t.as_strided((ENTRIES,), ((n - 1) // (ENTRIES - 1) * stride,))
+    return t.as_strided((entries,), ((n - 1) // (entries - 1) * stride,))
+
+
+def comparable(before: Samples, after: Samples) -> Iterator[tuple[Sample, Sample]]:
+    """Yields the samples that belong together: none after a cast, or of other tensors."""
+    for old, new in zip(before, after, strict=False):
+        if old.tensors == new.tensors and old.entries.dtype == new.entries.dtype:
+            # Another device rounds the norms in another way.
+            moved = Sample(new.tensors, new.entries.to(old.entries.device), None)
+            yield old, new if new.entries.device == old.entries.device else moved
 
 
 def _distances(before: Samples, after: Samples) -> dict[int, float]:
-    """Returns by how much the watched entries of each tensor differ at most."""
+    """Returns by how much the watched entries of each tensor differ at most, or its size."""
     found: dict[int, float] = {}
-    for (tensors, old), (now, new) in zip(before, after, strict=False):
-        # After a cast, or with other tensors in the rounds, nothing can be compared.
-        if tensors == now and old.dtype == new.dtype:
-            # A value that is not finite is for the round to find.
-            apart = (new.to(old.device) - old).abs().nan_to_num(0.0, 0.0)
-            found |= zip(
-                tensors, host.to_cpu(apart.view(-1, ENTRIES).amax(1)).tolist(), strict=True
-            )
+    for old, new in comparable(before, after):
+        # A value that is not finite is for the round to find.
+        apart = (new.entries - old.entries).abs().nan_to_num(0.0, 0.0).amax(1)
+        if old.rms is not None and new.rms is not None:
+            apart = torch.maximum(apart, (new.rms - old.rms).abs().nan_to_num(0.0, 0.0))
+        found |= zip(old.tensors, host.to_cpu(apart).tolist(), strict=True)
     return found

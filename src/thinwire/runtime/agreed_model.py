@@ -62,6 +62,11 @@ OWN_SAVED = (
     "state_dict() now gives the model that all ranks agree on. If that was an evaluation, run it "
     "in eval mode under torch.no_grad(), and not between a forward pass and its backward pass"
 )
+OWN_AVERAGE = (
+    "the model is evaluated with weights that the program has put in, such as a moving average. If "
+    "these follow model.parameters(), each worker has its own, and their scores differ. To stop or "
+    "to lower the rate on all ranks at once, average the score over the ranks first"
+)
 LOST_STEPS = (
     "the program has changed the weights in place, and then loaded what state_dict() had returned. "
     "Between two rounds that is the agreed model, so this rank's steps since the last round are "
@@ -139,7 +144,11 @@ class AgreedModel:
         self._aside: Aside | None = None
         self._own: Own | None = None
         self._versions_at_step: int | None = None
-        self._writes, self.was_loaded, self.scored_own = Writes(), False, False
+        self._writes, self.was_loaded, self.scored_own = (
+            Writes(self._worker.follows_edits),
+            False,
+            False,
+        )
         self._handed: list[tuple[Tensor, int]] = []
         self._reads_in_a_row, self._read, self._looked = 0, False, False
         self._since_read, self._own_is_lost = Writes(), False
@@ -162,6 +171,9 @@ class AgreedModel:
             nn.Module.register_load_state_dict_post_hook(module, hooks[2])  # type: ignore[no-untyped-call]
         self_ = ref(self)
         self._worker.unsent.reads_agreed = lambda: (me := self_()) is not None and me.in_states
+        self._worker.unsent.holds_own = lambda: (
+            (me := self_()) is not None and me.holds_own_weights()
+        )
         self._worker.unsent.lacks = lambda: (0, 0) if (me := self_()) is None else me._lacks()
 
     def _lacks(self) -> tuple[int, int]:
@@ -181,7 +193,7 @@ class AgreedModel:
         if self._module is None or not worker.has_others or worker.members.is_simulated:
             return
 
-        def called(module: nn.Module) -> None:
+        def called(module: nn.Module, _: Any) -> None:
             if not (module.training or torch.is_grad_enabled() or (me := self_()) is None):
                 me._scored()
 
@@ -196,6 +208,12 @@ class AgreedModel:
         due = own and self._worker.members.is_first and OWN_SCORE not in self._warned
         if due and not self.holds_other_weights():
             self._warn(OWN_SCORE)
+
+    def name_own_average(self) -> None:
+        """Warns once if an evaluation finds other weights that no `load_state_dict` has put in."""
+        due = self._worker.members.is_first and OWN_AVERAGE not in self._warned
+        if due and not self.was_loaded and self.holds_other_weights():
+            self._warn(OWN_AVERAGE)
 
     def _hook_owners(self, even_alone: bool = False) -> None:
         """Finds the modules of parameters that were given alone, as to one of two optimizers."""
@@ -335,15 +353,31 @@ class AgreedModel:
         """
         # Once for a step, since on a device it is a wait.
         looked, self._looked = self._looked, True
-        if looked or not self.holds_other_weights():
+        named = self._worker.named
+        if looked or len(self._writes.found(named, sparse_too=False)) < len(named):
             return False
-        if others := self.was_loaded or self._writes.are_far(self._worker.named):
+        if others := self.was_loaded or self._writes.are_far(named):
+            self._worker.edits.add(*self._writes.step_begins(named))
             self._writes.forget_usual()
         return others
 
     def holds_other_weights(self) -> bool:
         """Returns whether the program has put a whole other model into the parameters."""
         return len(self.written()) == len(self._worker.named)
+
+    @contextmanager
+    def others_set_aside(self) -> Iterator[None]:
+        """Lets a round run although the program has put other weights in, and restores them."""
+        if not self.holds_other_weights():
+            yield
+            return
+        held = [host.to_cpu(t.detach()).clone() for t in self._tensors()]
+        self._runner.return_to_agreed()
+        try:
+            yield
+        finally:
+            for tensor, values in zip(self._tensors(), held, strict=True):
+                flat.once_each(tensor.detach()).copy_(flat.once_each(values, like=tensor))
 
     def keep_saved(self) -> None:
         """Gives up the local steps since the last round, and keeps what `state_dict` gives."""
@@ -355,6 +389,7 @@ class AgreedModel:
     def _tensors(self) -> list[Tensor]:
         """Returns this rank's local tensors of the parameters, and the shared buffers."""
         worker = self._worker
+        worker.shared.follow_assigned()
         return [*(local(p) for _, p in worker.named), *map(local, worker.shared.whole)]
 
     def _identities(self) -> list[int]:
@@ -413,6 +448,7 @@ class AgreedModel:
     def buffers(self) -> dict[int, Tensor]:
         """Returns copies of the shared buffers as all workers agree on them, by their identity."""
         self._runner.finish_begun()
+        self._worker.shared.follow_assigned()
         return self._worker.shared.agreed_copies()
 
     def of(self, tensor: Tensor, buffers: dict[int, Tensor] | None = None) -> Tensor | None:
@@ -528,12 +564,14 @@ class AgreedModel:
     def step_begins(self) -> None:
         """Notes that a local step begins with the weights that the model holds now."""
         if self._hooked or not self._worker.members.is_simulated:
-            self._writes.step_begins(self._worker.named)
+            self._worker.edits.add(*self._writes.step_begins(self._worker.named))
+        self._worker.inner_watch.step_begins(self._worker.named)
 
     def stepped(self) -> None:
         """Notes a local step or a round: weights loaded later are the program's own choice."""
         self._own, self._versions_at_step = None, self._versions()
         self.was_loaded = self.scored_own = self._looked = self._own_is_lost = False
+        self._worker.edits.ignores_next = False
         if self._hooked or not self._worker.members.is_simulated:
             self._writes.note(self._worker.named)
         self._reads_in_a_row, self._read = (self._reads_in_a_row + 1) * self._read, False

@@ -187,38 +187,54 @@ def checksum_of(tensors: Sequence[Tensor], device: torch.device) -> int:
 # What the program has changed in the model.
 
 
-def follow_changes(worker: Worker) -> CommCoroutine[bool]:
+def follow_changes(
+    worker: Worker, large: Sequence[int], late: bool
+) -> CommCoroutine[tuple[bool, set[int]]]:
     """Takes over what programs have changed in their models; all ranks call it after such a round.
 
+    Args:
+        worker: this worker.
+        large: identities of the tensors to which its program has made a large write.
+        late: whether its local steps continue meanwhile.
+
     Returns:
-        Whether the ranks have written different weights, which now count as learned.
+        Whether the ranks have written different weights, which now count as learned; and the
+        identities of the tensors whose exact mean all workers must take.
 
     Raises:
         ConfigError: the ranks' changes differ; on every rank, naming rank and tensor.
     """
     old = worker.named
     change = worker.change or Change(old, worker.state.anchor, site=worker.site)
-    differ = yield from worker.fail_together(_compare_changes(worker, change))
-    if differ:
-        if worker.members.is_first:
+    numbers = [t for t, (_, p) in enumerate(old) if id(p) in large]
+    verdict = yield from worker.fail_together(_compare_changes(worker, change, numbers))
+    exact = [old[t] for t in verdict.get("large", ())]
+    # A write is no move of the anchor that the brake should follow.
+    worker.monitor.lay_out(worker.spans)
+    if verdict.get("differ"):
+        worker.edits.alike = bool(exact)
+        if worker.members.is_first and not (exact or change.unseen):
             warn_once(
                 "the ranks have put different weights into the model, and train on with them. They "
                 "are sent as compressed updates, so the model takes many rounds to reach their mean"
             )
         worker.forget_change()
-        return True
+        return True, {id(p) for _, p in exact}
     left = [tensor for _, tensor in change.left(old)]
-    worker.take_change(change)
+    if not late:
+        worker.take_change(change)
     yield from worker.site.broadcast_in_site(left, worker.at_site)
-    return False
+    # What all ranks have written right after a round is in the anchor now, and has cost no byte.
+    return False, {id(p) for name, p in exact if name not in change.loaded}
 
 
-def _compare_changes(worker: Worker, change: Change) -> CommCoroutine[bool]:
-    """Returns whether ranks have loaded different weights, where that is no error."""
+def _compare_changes(worker: Worker, change: Change, large: list[int]) -> CommCoroutine[Info]:
+    """Returns the verdict of `compare_changes`, unless that is an error."""
     old, (rank, N), run = worker.named, worker.place, worker.members.run
     at = Address(run, worker.round, rank, WATCH_PART)
-    lenient = isinstance(worker.given, Part) and change.names == worker.spans.names
-    own = change.to_json(old) | ({"lenient": True} if lenient else {})
+    lenient = isinstance(worker.given, Part) or change.unseen or not change.loaded
+    own = change.to_json(old) | {"lenient": lenient and change.names == worker.spans.names}
+    own |= {"large": large} if large else {}
     verdict = yield from decide(own, compare_changes, at, N, HELLO_BOUND)
     if verdict["error"] is not None:
         raise ConfigError(verdict["error"])
@@ -226,4 +242,4 @@ def _compare_changes(worker: Worker, change: Change) -> CommCoroutine[bool]:
         # Frozen after local steps, which differ between ranks: all take rank 0's values.
         for _, tensor in change.left(old):
             yield from adopt(worker.site.piece(tensor), run, rank, N)
-    return bool(verdict.get("differ"))
+    return verdict

@@ -8,11 +8,11 @@ from functools import partial
 import numpy as np
 from torch import Tensor
 
-from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened, is_adaptive
+from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.sample import PerTensor
 from thinwire.base import flat
-from thinwire.outer import RAMP, Evened, hidden_in
+from thinwire.outer import RAMP, Evened, hidden_in, is_stack
 from thinwire.replica.site import local
 from thinwire.replica.worker import Worker
 
@@ -22,11 +22,15 @@ def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None
     outer, diverged = worker.settings.outer, worker.monitor.diverged
     if not isinstance(outer, Evened) or worker.present < 2:
         return None
+    inner = worker.inner_watch.behaviour
     # Not sooner, since late rounds of the other fragments may have begun on some ranks.
-    if diverged is not None and round >= diverged + len(worker.parts):
+    if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
-    gains = outer.gains(worker.present, is_adaptive(worker.inner), turn)
-    return np.where(hidden_in(outer, worker.spans), *gains)
+    return np.where(_hidden(worker, outer), *outer.gains(worker.present, inner.adaptive, turn))
+
+
+def _hidden(worker: Worker, outer: Evened) -> tuple[bool, ...]:
+    return hidden_in(outer, worker.whole_spans, worker.convolutions)
 
 
 def gains_of(worker: Worker, round: int) -> list[Gain] | None:
@@ -36,7 +40,7 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
     if full is None or risen is None or not isinstance(outer, Evened):
         return None
     braked = (full * worker.monitor.factors).tolist()
-    return list(map(Gain.of, braked, risen.tolist(), hidden_in(outer, worker.spans)))
+    return list(map(Gain.of, braked, risen.tolist(), _hidden(worker, outer)))
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
@@ -55,8 +59,9 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
     due = [t for t in free if id(named[t][1]) not in lead.shares]
     if due and (gains := gains_of(worker, applied)):
         residuals = worker.residuals()
-        for t in due:
-            lead.take(named[t][1], residuals[t], gains[t].lead)
+        with worker.moving([named[t] for t in due]):
+            for t in due:
+                lead.take(named[t][1], residuals[t], gains[t].lead)
         worker.tracked.written()
 
 
@@ -74,7 +79,7 @@ def update_of(
         worker: has taken its local steps.
         round: the round that sends the update.
         tensors: which of the worker's tensors it covers.
-        steps: what the inner optimizer has done.
+        steps: what has happened to them.
         ends: the values of all tensors after these steps, if the model no longer holds them.
         leads: as `evened` takes it.
     """
@@ -83,16 +88,18 @@ def update_of(
         return None
     anchors, residuals, trained = flat.pieces(worker.anchor, worker.params), worker.residuals(), []
     for t, (_, p) in list(enumerate(worker.named))[tensors]:
-        whole = worker.copies.of(p)
+        whole, written = worker.copies.of(p), id(p) in steps.written
         trained.append(
             Trained(
                 anchor=anchors[t] if whole is None else whole,
                 end=ends[t] if ends else local(p).detach(),
-                gain=gains[t] if gains else Gain(),
+                gain=gains[t] if gains and not written else Gain(),
                 decay=steps.decays.get(id(p), 0.0),
                 residual=lead.residual_of(p, residuals[t]),
                 lead=lead.shares.get(id(p), 0.0),
                 rows=None if whole is None else partial(worker.site.piece, p),
+                stacked=is_stack(worker.whole_spans.shapes[t], t in worker.convolutions),
+                written=written,
             )
         )
     return evened(trained, worker.device, leads)

@@ -18,6 +18,7 @@ from torch import nn
 
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
+from thinwire.base import flat, piecewise
 from thinwire.base.log import show_log
 from thinwire.errors import ConfigError
 from thinwire.exchange.bound import FEWEST
@@ -26,6 +27,7 @@ from thinwire.replica.connect import SiteGroup
 from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given, gathers_weights, tensors_of, unwrapped_module
 from thinwire.replica.settings import Settings
+from thinwire.replica.site import local
 from thinwire.replica.unsent import SaveHook
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import checksum_of
@@ -190,7 +192,8 @@ class Group(ABC):
                 members.run_coroutine(refuse(members), Stats())
             members.check()
             return
-        self.join(worker)
+        with worker.moving():
+            self.join(worker)
         if members.has_peers and real and members.is_first:
             self._announce(worker)
 
@@ -217,9 +220,19 @@ class Group(ABC):
         """Keeps workers from being warned of identical updates, which have another cause."""
         self._sent_first = True
 
+    def round_begins(self, round: Round) -> None:
+        """Looks whether a first update comes from data: weight decay alone is the same for all."""
+        members = round.worker.members
+        if not (self._sent_first or members.is_simulated or members.size < 2 or members.site.rank):
+            grads = [p.grad for _, p in round.trained if p.grad is not None]
+            round.has_gradient = not grads or any(g.is_sparse or local(g).any() for g in grads)
+
     def first_checksum(self, round: Round) -> int | None:
         """Returns a checksum of the first update that this worker sends; None for later ones."""
-        if self._sent_first or not (round.local_steps and round.lr):
+        if self._sent_first or not (round.local_steps and round.has_gradient):
+            return None
+        anchors = flat.pieces(round.worker.anchor[round.part.entries], round.read)
+        if all(map(piecewise.equal, anchors, round.read)):
             return None
         self._sent_first = True
         # All workers began from the same anchor, so the parameters tell as much as the update.

@@ -20,6 +20,7 @@ from typing import Literal
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import Info, strict
 from thinwire.internals.torch import version_of
+from thinwire.replica.held import steps_taken
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import checksum_of, decide_together
 from thinwire.runtime.offers import Offer, newest, of_different_runs, saved_sets
@@ -87,6 +88,8 @@ def compare_loaded(
         own |= _method_of(worker, round, steps)
     elif lacks:
         own["at"] = [0, 0]
+    if not lacks and (loaded is None or loaded.kind == "inner"):
+        own["moments"] = steps_taken(worker.inner)
     shards = worker.site.size
     judge = strict(lambda infos: judge_loaded(infos, settings.in_step, shards) | _method(infos))
     verdict = yield from decide_together(worker, own, judge, 0, long=worker.place[1] > 256)
@@ -125,7 +128,8 @@ def judge_loaded(infos: list[Info], in_step: bool, shards: int = 1) -> Info:
 
     Returns:
         {} if the run continues bit-identically; else an "error"; or what is "lost" in words; or the
-        workers that are "behind", and the "chain" along which the first of it sends its state.
+        workers that are "behind", and the "chain" along which the first of it sends its state;
+        or the "mark" that all ranks take from rank 0.
 
     Example:
         >>> own = {"at": [3, 0], "kind": "own", "steps": 0, "why": ""}
@@ -137,6 +141,10 @@ def judge_loaded(infos: list[Info], in_step: bool, shards: int = 1) -> Info:
     kinds = [info.get("kind") for info in infos]
     if not any(kinds):
         return {}
+    others = {(info.get("kind"), info.get("moments"), *info["at"]) for info in infos[1:]}
+    if kinds[0] == "inner" and others == {(None, infos[0].get("moments") or -1, 0, 0)}:
+        # With `broadcast_from_rank0`, torch hands out all of rank 0's state but its `MARK`.
+        return {"mark": infos[0]["at"]}
     exact = set(kinds) <= {"own", None}
     first = next(rank for rank, kind in enumerate(kinds) if kind)
     for rank, info in enumerate(infos):

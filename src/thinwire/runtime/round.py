@@ -38,12 +38,15 @@ from thinwire.algorithm.stats import HeldBack, RoundReport
 from thinwire.base import flat
 from thinwire.base.flat import ALL, Difference
 from thinwire.base.schedules import Timed
+from thinwire.base.units import format_size
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
 from thinwire.exchange.base import ExcludingRanks
 from thinwire.exchange.beside import largest_of, note_beside
+from thinwire.exchange.chain import average
 from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
+from thinwire.internals.torch import zero_each
 from thinwire.outer import Evened
 from thinwire.replica.membership import Place
 from thinwire.replica.shared_link import added, of_machine
@@ -114,7 +117,10 @@ class Round:
         took: the time from its start to its end.
         coding: the part of that in which it did not wait for other workers.
         place: this worker's place in the last attempt.
-        steps: what the inner optimizer has done, if this worker evens out its update.
+        steps: what has happened to the model, if this worker evens out its update.
+        large: identities of the tensors to which the program has made a large write.
+        edited: whether the program writes to the model in one round after another.
+        has_gradient: False if the last step's gradients are known to be zero.
         update: the evened update of a late round, until the round has used it.
         note: numbers that this rank sends to all others with its update; None for none.
         has_times: whether the note begins with the times of a `Pacer`.
@@ -139,6 +145,9 @@ class Round:
     coding: Stopwatch = field(default_factory=Stopwatch)
     place: Place | None = None
     steps: LocalSteps | None = None
+    large: list[int] = field(default_factory=list)
+    edited: bool = False
+    has_gradient: bool = True
     update: Tensor | None = None
     note: list[int] | None = None
     has_times: bool = False
@@ -146,14 +155,18 @@ class Round:
     report: RoundReport | None = None
     work: Work[RoundReport | None] = field(init=False)
     _views_anchor: bool = field(default=False, init=False)
+    _exact: list[int] = field(default_factory=list, init=False)
     _restored: bool = field(default=False, init=False)
 
     @staticmethod
     def of(worker: Worker, number: int, local_steps: int, late: int, called: bool) -> Round:
         """Begins a round: keeps copies of what it reads, if local steps continue meanwhile."""
         round = Round(worker, number, local_steps, called, late, worker.learning_rate())
+        named = worker.named[round.part.tensors]
+        written, large, round.edited = worker.edits.take(named)
+        round.large = large if worker.agrees_on_edits else []
         if isinstance(worker.settings.outer, Evened):
-            round.steps = LocalSteps.of(worker.inner, local_steps * len(worker.parts))
+            round.steps = LocalSteps(worker.inner_watch.take_decays(named), written)
         if isinstance(shared := worker.shared, Statistics):
             round.shared = shared.read()
             if worker.has_others and worker.change is None:
@@ -161,7 +174,12 @@ class Round:
         elif late:
             round.shared = shared.read()
         if late and round.steps is not None:
-            with in_place.uninterrupted(), round.took.running(), round.coding.running():
+            with (
+                in_place.uninterrupted(),
+                round.took.running(),
+                round.coding.running(),
+                worker.moving(named),
+            ):
                 round.update = update_of(
                     worker, number, round.part.tensors, round.steps, leads=True
                 )
@@ -335,9 +353,12 @@ class Round:
                 shared = yield from statistics.in_site(pending.shared, worker.at_site)
             worker.count_round(refused=False)
         except ModelChanged:
-            if (yield from follow_changes(worker)):
+            differ, exact = yield from follow_changes(worker, self.large, self.is_late)
+            self.large = []
+            if differ:
                 # The update is the way to other weights, and must arrive as it is.
                 self.steps = None
+            yield from worker.fail_together(self._take_mean(exact))
             return None
         except NonFiniteError as error:
             unsent = None if settings.ledger is None else self._delta(began)[:]
@@ -355,6 +376,42 @@ class Round:
             pending = replace(pending, entry=entry)
         held = () if pending.skipped else worker.stats.held_back()
         return replace(pending, shared=shared, cleared=cleared, held=held)
+
+    def _take_mean(self, exact: set[int]) -> CommCoroutine[None]:
+        """Makes the workers' exact mean of these tensors their anchor, with nothing left to send.
+
+        Compressed, a large write would take dozens of rounds to arrive.
+        """
+        worker, part = self.worker, self.part
+        named, read = worker.named[part.tensors], self.read
+        anchors = flat.pieces(worker.anchor[part.entries], read)
+        chosen = [t for t, (_, p) in enumerate(named) if id(p) in exact and read[t].numel()]
+        if not chosen:
+            return
+        mean = flat.read([read[t] for t in chosen], device=worker.device)
+        spans = flat.Spans.of_tensors([(named[t][0], read[t]) for t in chosen])
+        try:
+            yield from average(mean, replace(self.ctx(), spans=spans))
+        except NonFiniteError:
+            return  # The round finds it again, and does what `Watch` says.
+        residuals, self._exact = worker.residuals()[part.tensors], chosen
+        with in_place.uninterrupted(), worker.lock:
+            self._before_overwriting()
+            flat.write(mean, [anchors[t] for t in chosen])
+            for t in chosen:
+                if (residual := residuals[t]) is not None:
+                    residual.zero_()
+                if self.is_late:
+                    self.params[t] = anchors[t].clone()
+                else:
+                    flat.write(anchors[t].view(-1), [read[t]])
+        if worker.members.is_first:
+            LOG.info(
+                "round %d: the program has rewritten %r%s, so the workers exchange that "
+                "uncompressed (%s)", self.number, flat.unwrapped_name(spans.names[0]),
+                f" and {len(chosen) - 1} more tensors" * (len(chosen) > 1),
+                format_size(mean.nbytes * worker.site.size),
+            )  # fmt: skip
 
     def _exchange(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
         worker, ctx, updates = self.worker, self.ctx(), self._updates(began, exchange)
@@ -389,11 +446,14 @@ class Round:
         elif update is not None and any(other._restored for other in self.earlier):
             # When that round caught up, it put these local steps into the residual.
             update.zero_()
+        if update is not None and self._exact:
+            pieces = flat.pieces(update, self.read)
+            zero_each([pieces[t] for t in self._exact])
         return Difference(began.anchor, self.read, self.weight, update)
 
     def _updates(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
         settings, ctx = self.worker.settings, self.ctx()
-        if self.worker.change is None:
+        if self.worker.change is None and not self.large:
             delta = self._delta(began)
         else:
             # The program may train other tensors now, so this rank sends no update of them.
@@ -600,7 +660,7 @@ class Round:
         if mend:
             reset_nonfinite_state(worker.inner)
         # Under the lock, since a later round in the other thread may be about to overwrite `whole`.
-        with in_place.uninterrupted(), worker.lock:
+        with in_place.uninterrupted(), worker.lock, worker.moving(self.trained):
             for (_, p), came, begun in zip(self.tensors, self.whole, self.begun, strict=True):
                 if came is not begun:
                     flat.carry(local(p), came, begun, mend)

@@ -66,6 +66,7 @@ class RoundRunner:
     Attributes:
         before_round: called before each round.
         on_begin: called then, too; `before_round` belongs to the program.
+        on_wait: called with the number of a round before the program waits for it.
         on_peer_lost: called with a `TransportError`, before it is raised.
         note: given a round's number, returns the numbers that travel with it to all ranks, or None.
             All ranks must set it, and return None in the same rounds.
@@ -82,6 +83,7 @@ class RoundRunner:
         self.worker, self.group, self.on_round = worker, group, on_round
         self.before_round: Callable[[], None] | None = None
         self.on_begin: list[Callable[[], None]] = []
+        self.on_wait: Callable[[int], None] = lambda round: None
         self.on_peer_lost: list[Callable[[Exception], None]] = []
         self.note: Callable[[int], list[int] | None] | None = None
         self.noted: list[int] | None = None
@@ -120,7 +122,11 @@ class RoundRunner:
         if fresh or not worker.ahead or self._loaded:
             worker.check_frozen(agreed=True)
         self._loaded = False
-        change = worker.tracked.look(worker.state.anchor, not worker.ahead, worker.change)
+        edits = worker.edits
+        # Only before a round on time: the ranks of a site may not all find a change in their rows.
+        looks = edits.last and edits.alike and worker.agrees_on_edits and not self._late_now()
+        edited = edits.last if looks else ()
+        change = worker.tracked.look(worker.state.anchor, not worker.ahead, worker.change, edited)
         if change is None or change is worker.change:
             return
         if self._on_way and worker.settings.stages:
@@ -154,6 +160,10 @@ class RoundRunner:
         """Like `compare_start`, as a coroutine; it always compares."""
         worker = self.worker
         verdict = yield from self._compare(self._lacks)
+        if "mark" in verdict:
+            worker.inner.param_groups[0][MARK] = verdict["mark"]
+            self.resume_from_mark(self.loaded.why if self.loaded else "")
+            verdict = yield from self._compare(False)
         if "chain" in verdict:
             save = partial(self.state_dict, copies=False)
             yield from take_from_peer(worker, verdict["chain"], save, self.load_state_dict)
@@ -183,6 +193,7 @@ class RoundRunner:
             self.drop_local_steps()
             if loaded is not None and loaded.kind != "inner" and worker.settings.in_step:
                 worker.write_anchor()
+            worker.edits.ignores_next = True
             yield from worker.broadcast_in_site()
             yield from share_inner_in_site(worker)
         keep_what_fits(worker)
@@ -216,10 +227,19 @@ class RoundRunner:
         self.worker.all_sent()
         self.worker.tracked.look_again()
 
+    def return_to_agreed(self) -> None:
+        """Puts the agreed model into the parameters, so that the next round sends no local step."""
+        self.finish_begun()
+        for round in self._on_way:
+            round.begun[:] = round.whole
+        self.worker.write_agreed()
+        self.worker.lead.shares.clear()
+
     def count_local_step(self) -> bool:
         """Counts a local step; returns whether a round is due."""
         worker, due = self.worker, self.worker.settings.due
         self.local += 1
+        worker.shared.follow_assigned()
         worker.stepped()
         for each in self._on_way:
             each.taken, each.left = each.taken + 1, each.left - 1
@@ -273,6 +293,7 @@ class RoundRunner:
         return inline(self._sync(called))
 
     def _sync(self, called: bool) -> WorkCoroutine[None]:
+        self.worker.shared.follow_assigned()
         while self._on_way:
             yield from self._apply_oldest()
         for _ in self.worker.parts:
@@ -286,7 +307,9 @@ class RoundRunner:
             written: whether the program has put other weights into the model since the last step.
         """
         self.finish_begun()
-        if not self.group.keep_written(self.worker, written):
+        with self.worker.moving():
+            kept = self.group.keep_written(self.worker, written)
+        if not kept:
             if self.worker.ahead:
                 self.sync()
             return
@@ -304,6 +327,8 @@ class RoundRunner:
 
     def finish_begun(self) -> None:
         """Waits for the rounds on their way to end; later local steps apply them as usual."""
+        if self.is_exchanging:
+            self.on_wait(self.begun - 1)
         self._thread.finish()
 
     def leave(self) -> None:
@@ -365,6 +390,11 @@ class RoundRunner:
         """Begins a round; if `late` is 0, also finishes and applies it."""
         self.worker.check_frozen(agreed=not self.worker.ahead)
         round = Round.of(self.worker, self.begun, self.local, late, called)
+        self.group.round_begins(round)
+        if round.edited:
+            # Only a round on time lets the next write reach the agreed model.
+            self.pacer.overlaps = self.pacer.overlaps and not self.worker.settings.stages
+            self.worker.name_edits()
         times, others = self.pacer.note(round.number), self.note and self.note(round.number)
         round.note, round.has_times = [*times, *(others or ())] or None, bool(times)
         round.work = Work(self._communicate(round))
@@ -380,7 +410,9 @@ class RoundRunner:
             yield Begin(round.work)
             return
         try:
-            yield from round.work.inline()
+            self.on_wait(round.number)
+            with self.worker.moving():
+                yield from round.work.inline()
         except BaseException:
             # The program was interrupted, or another worker of a simulation has failed.
             self._drop(round)
@@ -407,6 +439,8 @@ class RoundRunner:
         """Waits for the oldest round on its way, and applies it with the local steps since."""
         worker, round = self.worker, self._on_way[0]
         waited = self._thread.waited
+        if not round.work.is_completed():
+            self.on_wait(round.number)
         yield Await(round.work)
         try:
             report = round.work.wait()
@@ -451,7 +485,7 @@ class RoundRunner:
         Args:
             copies: False returns the worker's own tensors, which its next step or round overwrites.
         """
-        self._thread.finish()
+        self.finish_begun()
         saved = save(self.worker, self.group, self.local, copies)
         saved |= self.saved_origin
         counted = self._position

@@ -16,6 +16,8 @@ from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.consensus import mismatch_with_saved, newer_defaults, show, without_memory
+from thinwire.replica.changes import Change
+from thinwire.replica.edits import EDITS
 from thinwire.replica.monitor import MONITOR
 from thinwire.replica.parameters import unwrapped
 from thinwire.replica.site import is_sharded, local
@@ -28,6 +30,8 @@ LOG = logging.getLogger("thinwire")
 FORMAT = 1
 OPTIONAL = {
     "buffers",
+    "decayed",
+    EDITS,
     "layout",
     "lead",
     "learned",
@@ -37,6 +41,7 @@ OPTIONAL = {
     "state",
     "statistics",
     "stats",
+    "written",
 }
 """Keys that a state may lack. Without "buffers" the model's own values count; "state" and
 "param_groups" are in "inner", too. States of older versions count bytes from 0, and lack what was
@@ -59,6 +64,7 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
     inner, state = worker.inner, worker.state
     names = list(worker.spans.names)
     leads = [worker.lead.shares.get(id(p)) for _, p in worker.named]
+    decayed = [float(worker.inner_watch.decayed.get(id(p), 0.0)) for _, p in worker.named]
     saved: dict[str, Any] = {
         "format": FORMAT,
         "inner_class": type(inner).__name__,
@@ -78,12 +84,23 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         **({} if (place := group.save()) is None else {GROUP: place}),
         **({} if (stages := worker.settings.stages) is None else {"stages": stages.since(0)}),
         **({"lead": leads} if any(share is not None for share in leads) else {}),
+        **({"decayed": decayed} if any(decayed) else {}),
+        **worker.edits.state_dict(worker.named),
+        **_written(worker, kept),
         # `torch.distributed.checkpoint` asks older files for all keys that a new worker has.
         **(worker.monitor.state_dict() if state.round else {}),
         **worker.shared.state_dict(copies),
     }
     # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
     return {**saved["inner"], **saved}
+
+
+def _written(worker: Worker, kept: Callable[[Tensor], Tensor]) -> dict[str, Any]:
+    """Returns the entry for what the program has written right after the last round."""
+    change = worker.change
+    if change is None or worker.agreed is not change.start or not worker.ahead:
+        return {}
+    return {"written": {"start": kept(change.start), "names": list(change.loaded)}}
 
 
 def marked(state: dict[str, Any], round: int, local: int) -> dict[str, Any]:
@@ -157,17 +174,37 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     worker.lead.shares = {id(p): share for (_, p), share in leads if share is not None}
     if state.round == kept.round:
         worker.monitor.load_state_dict(saved)
+    decayed = zip(
+        worker.named, saved.get("decayed", ()) if fixed and not other else (), strict=False
+    )
+    worker.inner_watch.decayed = {id(p): share for (_, p), share in decayed}
+    worker.edits.load_state_dict(saved, worker.named)
+    worker.forget_change()
+    if fixed and (written := saved.get("written")):
+        start = _at_home(written["start"], worker.device)
+        worker.note_change(Change(worker.named, start, tuple(written["names"]), worker.site, True))
     if other:
-        worker.write(state.anchor)
+        worker.write(state.anchor if worker.change is None else worker.agreed)
         worker.shared.write(worker.shared.agreed)
-    worker.write_anchor()
-    if not fixed:
-        # The model that the program loaded may be older than the group's.
-        worker.shared.write(worker.shared.agreed)
-        worker.run_coroutine(worker.broadcast_in_site())
-        worker.run_coroutine(worker.share_residual())
+    if fixed:
+        worker.write_anchor()
+    else:
+        _move_to_group(worker, saved["anchor"])
     versions = None if had_model else versions_of(worker)
     return Loaded("other" if other else "own", steps, "", saved.get(ORIGIN, ""), versions)
+
+
+def _move_to_group(worker: Worker, saved: Tensor) -> None:
+    """Puts the group's model in place of the saved one, which may be many rounds older."""
+    if worker.inner_watch.kept():
+        # The weights that the inner optimizer has just loaded are as old.
+        worker.write(saved)
+        worker.run_coroutine(worker.broadcast_in_site())
+    with worker.moving():
+        worker.write_anchor()
+        worker.shared.write(worker.shared.agreed)
+        worker.run_coroutine(worker.broadcast_in_site())
+    worker.run_coroutine(worker.share_residual())
 
 
 def origin_of(worker: Worker) -> str:
@@ -200,7 +237,9 @@ def cut_for_site(worker: Worker, saved: dict[str, Any]) -> dict[str, Any] | None
         wholes = zip(tensors, flat.pieces(vector, tensors), strict=True)
         return torch.cat([worker.site.piece(t, whole).reshape(-1) for t, whole in wholes])
 
-    params = [p for _, p in worker.named]
+    params = [local(p) for _, p in worker.named]
+    if written := saved.get("written"):
+        saved = {**saved, "written": {**written, "start": cut(written["start"], params)}}
     return {
         **saved,
         **({"buffers": cut(saved["buffers"], worker.shared.whole)} if "buffers" in saved else {}),

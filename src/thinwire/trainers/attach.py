@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
+from functools import wraps as wrapping
+from types import MethodType
 from typing import Any
 from weakref import finalize, ref
 
@@ -21,15 +23,17 @@ from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import KEEPS_GRADIENTS, Wrapper, wrappers_of, wraps
 from thinwire.base.log import warn
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import comm_hooks, never_compiled, set_handles_scaling
+from thinwire.internals.torch import comm_hooks, has_overflowed, never_compiled, set_handles_scaling
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.parameters import Given
 from thinwire.replica.site import is_sharded
 from thinwire.replica.summary import LOG
 from thinwire.runtime.state_dict import marked
 from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
+from thinwire.trainers.patch import replaced
 from thinwire.trainers.site_ddp import average_others, inside_of
 from thinwire.trainers.sites import ARGUMENT, check_size, process_group_of, with_sites
+from thinwire.trainers.stepping import is_in_step, wrappers_around
 from thinwire.trainers.wrapper import in_place_of, is_plain, site_join_of, tell_joined_ranks
 
 HALF_HOOKS = ("fp16_compress_hook", "bf16_compress_hook")
@@ -71,6 +75,9 @@ class Attached(LocalSGD):
         self.after_step: list[Callable[[], None]] = []
         self._steps_inner = self._first_step = True
         self._makes_state = self.is_stepping = self._idle = False
+        # Calls of `super().step()` that are running, and the wrapper whose step ends a local one.
+        self._nested, self._in_outer, self._stepped_inside = 0, False, False
+        self._around: list[ref[Any]] = []
         self._left_out: list[tuple[Tensor, Tensor]] = []
         self._wrappers: list[ref[nn.Module]] = []
         self._undo = ExitStack()
@@ -176,6 +183,7 @@ class Attached(LocalSGD):
             call()
         self.runner.notice_changes()
         receive(self)
+        self.worker.inner_watch.count_decay(of_all=True)
         self._step_done()
 
     def compare_with(self, hooks: Sequence[Any]) -> None:
@@ -197,6 +205,10 @@ class Attached(LocalSGD):
     def note_own_score(self) -> None:
         """Notes that the model runs without gradients on this rank's own weights."""
         self._agreed.scored_own = True
+
+    def name_own_average(self) -> None:
+        """Warns once if the model is evaluated with an average of this rank's own weights."""
+        self._agreed.name_own_average()
 
     def _mark(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         return marked(state, self.runner.begun, self.runner.local)
@@ -222,22 +234,38 @@ class Attached(LocalSGD):
         self.worker.detach()
         self.runner.group.release()
 
-    def _before_step(self, inner: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+    def _before_step(self, inner: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
+        # torch runs the hooks again in `super().step()`. But the last step may also have failed.
+        self._nested = self._nested + 1 if self.is_stepping and is_in_step(inner) else 0
+        if self._nested:
+            return None
         self._makes_state = only_makes_state(self.inner)
         if self._makes_state:
-            return
+            return None
+        if not self._in_outer:
+            self._begin_local_step()
+        self.is_stepping = True
+        if not self._scales_itself:
+            self._unscale(inner, kwargs.pop("grad_scaler", None))
+        # The first argument is the optimizer itself.
+        given = args[1] if len(args) > 1 else kwargs.get("closure")
+        closure = self.traffic.before_step(given if callable(given) else None)
+        if closure is None:
+            return args, kwargs
+        if len(args) > 1:
+            return (inner, closure, *args[2:]), kwargs
+        return args, {**kwargs, "closure": closure}
+
+    def _begin_local_step(self) -> None:
         for call in self.before_step:
             call()
         self._begin_step("the optimizer's step()")
-        self.is_stepping = True
-        if not self._scales_itself:
-            self._unscale(inner)
-        # The first argument is the optimizer itself.
-        self.traffic.before_step(args[1] if len(args) > 1 else kwargs.get("closure"))
 
-    def _unscale(self, inner: torch.optim.Optimizer) -> None:
-        """Does what a gradient scaler leaves to the optimizer."""
+    def _unscale(self, inner: torch.optim.Optimizer, scaler: Any) -> None:
+        """Does what a gradient scaler leaves to the optimizer, as attributes or as an argument."""
         scale, found = getattr(inner, "grad_scale", None), getattr(inner, "found_inf", None)
+        if scaler is not None:
+            scale, found = None, has_overflowed(scaler, inner)
         # Optimizers that cannot unscale raise an error if they find these attributes.
         for name in ("grad_scale", "found_inf"):
             if hasattr(inner, name):
@@ -252,22 +280,52 @@ class Attached(LocalSGD):
             unscale(inner, scale)
 
     def _after_step(self, inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
-        for p, grad in self._left_out:
+        if self._nested:
+            self._nested -= 1
+            return
+        self.is_stepping, self._stepped_inside = False, not self._makes_state
+        if self._stepped_inside and not self._in_outer:
+            self._follow_wrappers()
+            self._end_local_step()
+
+    def _follow_wrappers(self) -> None:
+        """Makes a local step end with that of a wrapper which keeps weights, as Lookahead does."""
+        watch = self.worker.inner_watch
+        if self._first_step:
+            watch.wrappers.update(around := wrappers_around(self.inner))
+            self._around = list(map(ref, around))
+        # A wrapper may make its weights only after some steps.
+        if self._around and watch.kept() and (outer := self._around[-1]()) is not None:
+            self._around, step, around = [], outer.step, never_compiled(self._outer_step)
+            # A method, since a scheduler that is made later wraps its function.
+            whole = wrapping(type(outer).step)(lambda _, *a, **named: around(step, *a, **named))
+            self._undo.enter_context(replaced(outer, "step", MethodType(whole, outer)))
+
+    def _outer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._begin_local_step()
+        self._in_outer, self._stepped_inside = True, False
+        try:
+            loss = step(*args, **kwargs)
+        finally:
+            self._in_outer = False
+        if self._stepped_inside:
+            self._end_local_step()
+        return loss
+
+    def _end_local_step(self) -> None:
+        self._after_inner_step()
+        while self._left_out:
+            p, grad = self._left_out.pop()
             p.grad = grad
-        self._left_out, self.is_stepping = [], False
-        if not self._makes_state:
-            self._after_inner_step()
+        first, self._first_step = self._first_step, False
+        for wrapper in filter(None, (each() for each in self._wrappers)):
             # Programs register hooks right after the DDP line, which may come after `attach`.
-            if self._first_step:
-                self._first_step = False
-                for wrapper in filter(None, (each() for each in self._wrappers)):
-                    self.compare_with(comm_hooks(wrapper))
-            for wrapper in filter(None, (each() for each in self._wrappers)):
-                if (joining := site_join_of(wrapper)) is not None:
-                    joining.stepped(self)
-                elif (inside := inside_of(wrapper)) is not None:
-                    inside.stepped()
-            self._step_done()
+            self.compare_with(comm_hooks(wrapper) if first else ())
+            if (joining := site_join_of(wrapper)) is not None:
+                joining.stepped(self)
+            elif (inside := inside_of(wrapper)) is not None:
+                inside.stepped()
+        self._step_done()
 
     def _step_done(self) -> None:
         self.runner.local_step_done()

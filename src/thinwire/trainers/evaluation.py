@@ -6,6 +6,7 @@ Between two steps each call of a trained module shows what the program is doing:
     gradients off, in eval mode     it evaluates: the model holds the agreed weights
     anything else                   it evaluates, unless it does so in every step, as for a target
 
+A pass that makes training data, such as a rollout, is no evaluation in any mode; see rollouts.py.
 The agreed weights stay until training continues, so an export after an evaluation reads them, too.
 A model's weights are never swapped between its forward pass and its backward pass.
 """
@@ -16,19 +17,21 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import ExitStack
 from math import inf
+from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire.internals.torch import BeforeCall, in_backward, never_compiled
+from thinwire.internals.torch import BeforeCall, in_backward, never_compiled, untraced
 from thinwire.trainers.attach import Attached
+from thinwire.trainers.rollouts import Rollouts
 
 
 class Evaluation:
     """Puts the agreed weights into models while they are evaluated between two steps.
 
     Attributes:
-        called: to be called with a module before its forward pass, by a wrapper that knows of one.
+        called: a wrapper calls it with its module and the arguments, before a forward pass.
     """
 
     def __init__(self) -> None:
@@ -36,12 +39,25 @@ class Evaluation:
         # By the identity of a module: its watcher, and the optimizers that train some of it.
         self._parts: dict[int, tuple[BeforeCall, list[_Trained]]] = {}
         self.called = never_compiled(self._called)
+        self._rollouts, self._makes_data = Rollouts(), False
+        self._early: list[BeforeCall] = []
+
+    def watch_early(self, model: nn.Module) -> None:
+        """Watches a model until training begins: a policy's first rollout comes before that."""
+        for part in model.modules():
+            self._early.append(BeforeCall(part, self.called))
+            self._early[-1].start()
+
+    def _training_begins(self) -> None:
+        while self._early:
+            self._early.pop().stop()
 
     def add(self, rounds: Attached, models: Sequence[nn.Module]) -> None:
         """Watches the parts of these models that the rounds train."""
         params = [p for _, p in rounds.worker.named]
         ours = {id(p) for p in params}
-        trained = self._all[rounds] = _Trained(rounds, models)
+        trained = self._all[rounds] = _Trained(rounds, models, self._rollouts)
+        self._training_begins()
         # All parts, since methods such as `generate` call them by themselves.
         for part in dict.fromkeys(m for model in models for m in model.modules()):
             if held := [p for p in part.parameters() if id(p) in ours]:
@@ -108,15 +124,23 @@ class Evaluation:
     def _owners(self, module: nn.Module) -> list[_Trained]:
         return self._parts[id(module)][1] if id(module) in self._parts else []
 
-    def _called(self, module: nn.Module) -> None:
+    def _called(self, module: nn.Module, inputs: Any) -> None:
         if in_backward():
             return  # Activation checkpointing repeats a forward pass.
-        trains = self.trains(module)
-        for trained in self._owners(module):
-            if trains:
-                trained.train()
-            else:
-                trained.look(module)
+        owners, with_grad = self._owners(module), torch.is_grad_enabled()
+        if self.trains(module) or (with_grad and not owners):
+            self._training_begins()
+            with untraced():
+                self._rollouts.trains_on(inputs)
+                for trained in owners:
+                    trained.train()
+            return
+        with untraced():
+            if inputs is not None:
+                may = not (with_grad or any(trained.in_graph for trained in owners))
+                self._makes_data = may and self._rollouts.makes_data(inputs, module.training)
+            for trained in owners:
+                trained.look(module, self._makes_data)
 
     def _backward_ran(self, trained: _Trained) -> None:
         trained.note_modes()
@@ -133,6 +157,7 @@ class _Trained:
     Args:
         rounds: of that optimizer.
         models: the modules that hold the weights.
+        rollouts: follows the passes that make training data.
 
     Attributes:
         watchers: by the identity of each part of these modules.
@@ -143,8 +168,9 @@ class _Trained:
         undo: removes the hooks.
     """
 
-    def __init__(self, rounds: Attached, models: Sequence[nn.Module]) -> None:
-        self._rounds, self._models = rounds, models
+    def __init__(self, rounds: Attached, models: Sequence[nn.Module], rollouts: Rollouts) -> None:
+        self._rounds, self._models, self._rollouts = rounds, models, rollouts
+        self._step = rollouts.step
         self.watchers: dict[int, BeforeCall] = {}
         self.in_eval_mode: set[int] = set()
         self.in_graph = self.frozen = self.scored = self._watching = False
@@ -177,17 +203,24 @@ class _Trained:
         self.in_graph = True
         self.frozen = not any(p.requires_grad for _, p in self._rounds.worker.named)
 
-    def look(self, module: nn.Module) -> None:
+    def look(self, module: nn.Module, makes_data: bool) -> None:
         """Shows the agreed weights for a call that does not train, if it is an evaluation."""
         unsure = module.training or torch.is_grad_enabled()
         self._passes += unsure and not self.in_graph
+        if makes_data:
+            self.put_back()
+            if self._rollouts.feeding is None and not self.scored:
+                self._rounds.note_own_score()
+            return
         if self.in_graph or (unsure and self._passes <= min(self._earlier)):
             if not self.scored:
                 self.put_back()
                 self._rounds.note_own_score()
             return
-        self.scored = True
+        first, self.scored = not self.scored, True
         self.show(again=any(module is model for model in self._models))
+        if first:
+            self._rounds.name_own_average()
 
     def show(self, again: bool) -> None:
         """Puts the agreed weights into the model.
@@ -217,5 +250,7 @@ class _Trained:
 
     def _steps(self) -> None:
         self.put_back()
+        self._step += 1
+        self._rollouts.stepped(self._step)
         self._earlier.append(self._passes)
         self._passes, self.in_graph, self.scored = 0, False, False

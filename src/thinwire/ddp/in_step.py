@@ -1,0 +1,97 @@
+"""Keeps a script from hanging if its ranks decide differently.
+
+Under DDP all ranks have the same gradient and the same moving average, so they skip the same steps
+and stop at the same one. Here one rank may skip a step, or stop early, alone. It would then wait in
+a collective, or at the script's end, while the others wait for it in a round.
+
+So a rank that waits for a round posts that in the store, with the number of collectives that it has
+begun. A rank that waits in a later collective, and has not begun that round, knows that neither can
+continue. It takes part in the round without further steps.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from thinwire.internals.torch import is_known, store_of
+from thinwire.transport.board import NEVER
+from thinwire.transport.waits import waiting, waits_of_this_process
+
+SOON, GLANCE = 0.5, 0.02
+"""Seconds until a rank that waits first reads the store, and at least between two reads."""
+FIRST_STEP = -1
+"""Posted in place of a round by a rank that waits for the others to take their first step."""
+
+
+class InStep:
+    """What the ranks of one wrapper post and read.
+
+    Args:
+        group: the wrapper's process group.
+        name: tells the wrapper from all others in the store.
+        join: given the number of an optimizer and of a round, takes part in that round unless this
+            rank has begun it; returns whether it did.
+
+    Attributes:
+        period: the longest time so far from one of this rank's rounds to the next, in seconds.
+    """
+
+    def __init__(self, group: Any, name: str, join: Callable[[int, int], bool]) -> None:
+        self._group, self._key, self._join = group, f"thinwire/awaited/{name}", join
+        self._collectives, self._joins = 0, False
+        self.period = 0.0
+        self._began: float | None = None
+
+    def round_begins(self) -> None:
+        """Measures `period`."""
+        before, self._began = self._began, time.monotonic()
+        self.period = max(self.period, self._began - (before or self._began))
+
+    def post(self, optimizer: int, round: int) -> None:
+        """Posts that this rank waits for a round; it waits for no answer."""
+        if not self._joins and is_known(self._group):
+            # If the rank with the store has ended, the round itself fails and says so.
+            with suppress(RuntimeError):
+                posted = json.dumps([optimizer, round, self._collectives])
+                store_of(self._group).set(self._key, posted)
+
+    def collective_begins(self) -> None:
+        """Counts a collective of the script, or its end."""
+        self._collectives += 1
+
+    def join_awaited(self) -> bool:
+        """Takes part in a round in which others wait for this rank; False if there is none."""
+        try:
+            posted = store_of(self._group).compare_set(self._key, NEVER, NEVER).decode()
+        except RuntimeError:
+            return False
+        # Loops that have resumed at different steps would stay apart, and get an error instead.
+        if posted == NEVER or waits_of_this_process().unequal:
+            return False
+        optimizer, round, collectives = json.loads(posted)
+        self._joins = True
+        try:
+            return collectives < self._collectives and self._join(optimizer, round)
+        finally:
+            self._joins = False
+
+
+def wait_for(work: Any, function: str, wrappers: list[InStep]) -> None:
+    """Waits until a collective has ended, and takes part in the rounds that it would hold up."""
+    began = time.monotonic()
+    while not work.is_completed() and (waited := time.monotonic() - began) < SOON:
+        time.sleep(waited / 20)
+    while not work.is_completed():
+        began = read = time.monotonic()
+        with waiting(f"in torch.distributed.{function}"):
+            while not work.is_completed():
+                if (now := time.monotonic()) >= read:
+                    if any(each.join_awaited() for each in wrappers):
+                        break
+                    # Ever less often, since each read crosses the line.
+                    read = now + (now - began) / 8
+                time.sleep(GLANCE)

@@ -1,0 +1,58 @@
+"""Finds the steps that a script has skipped, as for a gradient that is not finite.
+
+Under DDP all ranks skip such a step. Here one does, and it must count the step all the same: else
+its rounds would come later than the others', and it would evaluate and save another model.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import ClassVar
+from weakref import ref
+
+from torch import Tensor
+
+from thinwire.internals.torch import never_compiled
+
+
+class Skips:
+    """Counts gradients of the wrapped model that were cleared although no optimizer has stepped.
+
+    Some scripts clear gradients in every step, as SAM does. Only those beyond that number count.
+
+    Args:
+        watched: a parameter that trains.
+    """
+
+    _steps: ClassVar[int] = 0
+    """The steps of all optimizers with rounds: a critic's gradient may serve a generator's step."""
+
+    def __init__(self, watched: Tensor) -> None:
+        self._watched, self._wrapped = ref(watched), False
+        self._last: int | None = None
+        self._cleared: int | None = None
+        self._usual: deque[int] = deque(maxlen=4)
+        self.remove = watched.register_hook(never_compiled(self._backward)).remove  # type: ignore[no-untyped-call]
+
+    def forward_begins(self) -> None:
+        """Notes a training pass through the wrapper, which under DDP all ranks run."""
+        self._wrapped = True
+
+    def _backward(self, _: Tensor) -> None:
+        if self._wrapped and (p := self._watched()) is not None:
+            if p.grad is None and self._last == Skips._steps and self._cleared is not None:
+                self._cleared += 1
+            self._last, self._wrapped = Skips._steps, False
+
+    def forget(self) -> None:
+        """Counts nothing until the next step, since this rank has caught up in another way."""
+        self._cleared = None
+
+    def stepped(self) -> int:
+        """Notes a step, and returns how many were skipped before it."""
+        Skips._steps += 1
+        cleared, self._cleared = self._cleared, 0
+        if cleared is None:
+            return 0
+        self._usual.append(cleared)
+        return cleared - min(self._usual)

@@ -1,0 +1,97 @@
+"""What a program writes into its model between two steps, and trains on with.
+
+A write is not learned, so a round must neither even it out nor lengthen it:
+
+    any write                        the tensor's next update goes as it is
+    a large one, and a new one       the workers take the tensor's exact mean, uncompressed
+    one after each step, as a mask   the write that follows a round goes into the agreed model
+
+The last two need workers that end each round together; see `follow_changes`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.base import host
+from thinwire.replica.site import Named
+from thinwire.replica.writes import USUAL, Samples, comparable
+
+LARGE = 0.05
+"""A write is large if it moves the entries by this share of their size."""
+EDITS = "edits"
+"""The key of its state in a `state_dict`."""
+
+
+class Edits:
+    """Collects the sizes of writes without a wait for the device; a round reads them.
+
+    Attributes:
+        last: by the identity of each tensor that was written to before its last round, the size
+            of the largest write, relative to the tensor.
+        alike: False once the ranks have written different values into the same weights.
+        ignores_next: whether thinwire itself has written to the model since the last step.
+    """
+
+    def __init__(self) -> None:
+        self._unread: dict[tuple[int, ...], Tensor] = {}
+        self._sizes: dict[int, float] = {}
+        self.last: dict[int, float] = {}
+        self.alike, self.ignores_next = True, False
+
+    def add(self, before: Samples, after: Samples) -> None:
+        """Notes what was written between the end of a step and the start of the next."""
+        for old, new in () if self.ignores_next else comparable(before, after):
+            if old.rms is None or new.rms is None:
+                continue
+            # The third largest of 16 entries: a write to a few rows suits a compressed update.
+            apart = (new.entries - old.entries).abs().float().topk(3).values
+            size = torch.maximum(old.rms, new.rms)
+            changed = apart[:, 0] + (new.rms - old.rms).abs()
+            sizes = (torch.maximum(apart[:, 2], 1e-6 * changed) / size).nan_to_num_(0.0, 0.0)
+            key = tuple(new.tensors)
+            self._unread[key] = torch.maximum(sizes, self._unread.get(key, sizes))
+
+    def _read(self) -> dict[int, float]:
+        while self._unread:
+            tensors, sizes = self._unread.popitem()
+            for t, size in zip(tensors, host.to_cpu(sizes).tolist(), strict=True):
+                if size > self._sizes.get(t, 0.0):
+                    self._sizes[t] = size
+        return self._sizes
+
+    def take(self, named: Named) -> tuple[frozenset[int], list[int], bool]:
+        """Begins a round of these tensors.
+
+        Returns:
+            The identities of all tensors that were written to; of those among these whose write
+            is large and new; and whether one was written to before its last round, too.
+        """
+        sizes = self._read()
+        written, large, again = frozenset(sizes), [], False
+        for t in (id(p) for _, p in named) if sizes or self.last else ():
+            size, before = sizes.pop(t, 0.0), self.last.pop(t, 0.0)
+            large += [t] * (size > max(LARGE, USUAL * before))
+            again = again or bool(size and before)
+            self.last |= {t: size} if size else {}
+        return written, large, again
+
+    def state_dict(self, named: Named) -> dict[str, Any]:
+        """Returns its entry of a worker's state; none if the program has not written."""
+        if not (self._read() or self.last):
+            return {}
+        sizes = [[each.get(id(p), 0.0) for _, p in named] for each in (self._sizes, self.last)]
+        return {EDITS: {"sizes": sizes, "alike": self.alike}}
+
+    def load_state_dict(self, saved: Mapping[str, Any], named: Named) -> None:
+        """Restores it from a worker's state."""
+        state = saved.get(EDITS, {"sizes": [[], []], "alike": True})
+        self._sizes, self.last = (
+            {id(p): size for (_, p), size in zip(named, sizes, strict=False) if size}
+            for sizes in state["sizes"]
+        )
+        self._unread, self.alike, self.ignores_next = {}, state["alike"], True

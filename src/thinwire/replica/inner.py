@@ -1,0 +1,189 @@
+"""What a worker knows of its inner optimizer, and how rounds move the weights that it keeps.
+
+Some optimizers keep weights of their own, and pull the model towards them: float32 master weights,
+the z of schedule-free methods, the slow weights of Lookahead. Their next steps would undo a round.
+So whatever a round adds to the model is added to these weights, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+from torch import Tensor
+
+from thinwire.base import host, piecewise
+from thinwire.replica.held import Pairs, are_weights, held_by, like
+from thinwire.replica.probe import Behaviour, kinds_of, names_in, probe
+from thinwire.replica.site import Named, local
+from thinwire.replica.writes import spread
+
+WATCHED, IN_A_ROW = 10, 3
+"""The first so many rounds are watched, and a run stops if steps undo so many in a row."""
+_SIMULATED: WeakKeyDictionary[type, dict[str, Behaviour]] = WeakKeyDictionary()
+"""The workers of a simulation share one probe, by the optimizer's class and settings."""
+
+
+class InnerWatch:
+    """Follows the steps of an inner optimizer.
+
+    Memory: none; but while a round moves weights that the optimizer keeps, a copy of the model.
+
+    Args:
+        inner: the optimizer.
+        simulated: whether its worker is one of many in this process.
+
+    Attributes:
+        wrappers: the program's objects that step it, and may keep weights, too.
+        decayed: by the identity of each parameter, the share of it that weight decay has taken
+            since its last round.
+    """
+
+    def __init__(self, inner: torch.optim.Optimizer, simulated: bool) -> None:
+        self._inner, self._simulated = inner, simulated
+        self.wrappers: WeakSet[Any] = WeakSet()
+        self.decayed: dict[int, float] = {}
+        self._moves: dict[str, bool | None] = {}
+        self._keeps_none_at, self._moving = -1, False
+        self._undoing: Undoing | None = None
+
+    @cached_property
+    def behaviour(self) -> Behaviour:
+        """What the optimizer does."""
+        inner = self._inner
+        if not self._simulated:
+            return probe(inner)
+        held = (vars(inner), *inner.param_groups)
+        settings = [{n: v for n, v in e.items() if isinstance(v, int | float | str)} for e in held]
+        known, key = _SIMULATED.setdefault(type(inner), {}), repr((settings, {*kinds_of(inner)}))
+        if key not in known:
+            known[key] = probe(inner)
+        return known[key]
+
+    def count_decay(self, of_all: bool = False) -> None:
+        """Adds the decay of the last step: of parameters with a gradient, or of all."""
+        decays, decayed = self.behaviour.decays, self.decayed
+        for n, group in enumerate(self._inner.param_groups) if decays else ():
+            # A rate that is a tensor stays one until the round, since to read it may be a wait.
+            share = (
+                group["lr"] * group["weight_decay"]
+                if group.get("weight_decay") and group.get("lr") is not None
+                else None
+            )
+            for p in () if share is None else group["params"]:
+                if (of_all or p.grad is not None) and (n, p.dim()) in decays:
+                    decayed[id(p)] = decayed.get(id(p), 0.0) + share
+
+    def take_decays(self, named: Named) -> dict[int, float]:
+        """Returns `decayed`, and counts from zero for these tensors, whose round begins."""
+        decays = {t: float(share) for t, share in self.decayed.items()}
+        for _, p in named:
+            self.decayed.pop(id(p), None)
+        return decays
+
+    # The weights that it keeps.
+
+    def kept(self) -> Pairs:
+        """Returns the weights that the optimizer or its wrappers keep."""
+        if (size := self._size()) == self._keeps_none_at:
+            return []
+        held = held_by(self._inner, list(self.wrappers))
+        for place, pairs in held.items():
+            if self._moves.get(place) is None:
+                seen = self.behaviour.moves.get(place) if place.startswith("state.") else None
+                self._moves[place] = are_weights(pairs) if seen is None else seen
+        if all(self._moves[place] is False for place in held):
+            self._keeps_none_at = size
+        return [pair for place, pairs in held.items() if self._moves[place] for pair in pairs]
+
+    def _size(self) -> int:
+        """Returns a number that grows when the optimizer or a wrapper makes more state."""
+        holders = (self._inner, *self.wrappers)
+        parts = [vars(holder) for holder in holders] + self._inner.param_groups
+        parts += [each for holder in holders for each in vars(holder).values()]
+        parts += [each for holder in holders for each in getattr(holder, "state", {}).values()]
+        return sum(len(e) if isinstance(e, dict | list | tuple) else e is not None for e in parts)
+
+    @contextmanager
+    def moving(self, named: Named) -> Iterator[None]:
+        """Adds to the optimizer's own weights what a `with` block adds to these parameters."""
+        if self._moving:
+            yield
+            return
+        moved = {id(p) for _, p in named} if (kept := self.kept()) else ()
+        kept = [(p, held) for p, held in kept if id(p) in moved]
+        before = {id(p): local(p).detach().to(held.device, copy=True) for p, held in kept}
+        self._moving = True
+        try:
+            yield
+        finally:
+            self._moving = False
+            for p, held in kept:
+                _carry(like(p, held), local(p), before[id(p)])
+
+    # Whether its steps undo rounds all the same.
+
+    def step_begins(self, named: Named) -> None:
+        """Notes the weights before a local step."""
+        if self._undoing is not None:
+            self._undoing.step_begins(named)
+
+    def has_undone(self, named: Named, round: int) -> bool:
+        """Returns, right after a local step, whether the steps keep undoing the rounds."""
+        if self._undoing is None:
+            # An optimizer may keep more for a model in half precision than its miniature does.
+            seen = self.behaviour
+            may = seen.undoes is not False or (
+                not seen.doubt and names_in(self._inner) > seen.names
+            )
+            self._undoing = Undoing(WATCHED if may else 0, round)
+        return self._undoing.step_ended(named, round) >= IN_A_ROW
+
+
+def _carry(held: Tensor, now: Tensor, before: Tensor) -> None:
+    for own, new, old in zip(*map(piecewise.pieces, (held, now, before)), strict=True):
+        # In this order, weights that equal the model's stay equal to the last bit.
+        apart = own.to(torch.promote_types(own.dtype, torch.float32)) - old.to(own.device)
+        own.copy_(apart.nan_to_num_(0.0, 0.0, 0.0).add_(new.to(own.device)))
+
+
+class Undoing:
+    """Counts, on a few entries, the rounds in a row that the next local step has taken back.
+
+    Args:
+        rounds: how many to watch.
+        round: the rounds that are in the model now.
+    """
+
+    def __init__(self, rounds: int, round: int) -> None:
+        self._left, self._round, self._row = rounds, round, 0
+        self._path: list[Tensor] = []
+
+    def step_begins(self, named: Named) -> None:
+        """Notes the weights before a local step."""
+        if self._left:
+            self._path = [*self._path[-2:], _sample([p for _, p in named])]
+
+    def step_ended(self, named: Named, round: int) -> int:
+        """Notes the weights after a local step, and returns the count."""
+        if not (self._left and self._path):
+            return self._row
+        self._path.append(_sample([p for _, p in named]))
+        follows_round, self._round = round != self._round, round
+        if follows_round and [len(each) for each in self._path] == [len(self._path[0])] * 4:
+            earlier, move, step = host.to_cpu(torch.stack(self._path)).diff(dim=0)
+            if move.any():
+                undone = float((earlier - step).dot(move) / move.dot(move))
+                self._row, self._left = (self._row + 1) * (0.7 < undone < 1.3), self._left - 1
+        return self._row
+
+
+def _sample(params: Sequence[Tensor]) -> Tensor:
+    held = [own for p in params[:: -(-len(params) // 32)] if (own := local(p).detach()).numel()]
+    return torch.cat(
+        [spread(own, 64).float().to(held[0].device) for own in held] or [host.zeros(1)]
+    )

@@ -1,0 +1,248 @@
+"""Measures what an optimizer does, by a few steps of its miniature on made-up gradients.
+
+    with longer gradients          are its steps as long as before?          adaptive
+    with weight decay              does a step take lr x weight_decay?       decays
+    with its own weights moved     does the model follow them?               moves
+    with the model moved           are the next steps the same?              doubt
+
+No name of a class counts, and the verdict is the same on all ranks and after a resume.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.base import host
+from thinwire.base.log import LOG
+from thinwire.internals.torch import step_without_hooks
+from thinwire.replica.held import Pairs, are_weights, held_by, like, params_of
+from thinwire.replica.miniature import isolated, miniature, small_shape
+
+HALF, STEPS = 6, 14
+"""Weights are moved after `HALF` steps, when optimizers such as RAdam have warmed up."""
+LR, DECAY, GRADIENT = 2.0**-7, 0.5, 2.0**-5
+NO_DECAY = 2.0**-20
+"""Not 0, for which optimizers such as LAMB take another rule."""
+FOLLOWS = 0.25
+"""The model follows other weights if it makes this share of their move by the last step."""
+Kind = tuple[int, int]
+"""The number of a parameter's group, and its number of axes: an optimizer treats these alike."""
+
+
+@dataclass(frozen=True)
+class Behaviour:
+    """What an optimizer was seen to do.
+
+    Args:
+        doubt: why its updates must not be lengthened, as a clause; "" if they may.
+        adaptive: whether it normalizes its steps, as Adam and Muon do.
+        decays: the parameters of which a step takes lr x weight_decay, apart from all else.
+        moves: for each place of its tensors, whether these are weights that rounds must move.
+        names: the keys of its state.
+        undoes: whether its steps undo a move of the model all the same; None if it is not known.
+    """
+
+    doubt: str = ""
+    adaptive: bool = False
+    decays: frozenset[Kind] = frozenset()
+    moves: dict[str, bool] = field(default_factory=dict)
+    names: frozenset[Any] = frozenset()
+    undoes: bool | None = False
+
+
+def kinds_of(inner: torch.optim.Optimizer) -> Iterator[Kind]:
+    """Yields the kind of each parameter."""
+    return ((n, p.dim()) for n, group in enumerate(inner.param_groups) for p in group["params"])
+
+
+def names_in(inner: torch.optim.Optimizer) -> frozenset[Any]:
+    """Returns the keys of an optimizer's state."""
+    states = getattr(inner, "state", {}).values()
+    return frozenset(name for state in states if isinstance(state, dict) for name in state)
+
+
+def probe(inner: torch.optim.Optimizer) -> Behaviour:
+    """Returns what an optimizer does; it is left as it was.
+
+    Cost: some 60 steps of a miniature, once.
+
+    Example:
+        >>> params = [torch.ones(4, 4, requires_grad=True)]
+        >>> [sorted(probe(kind(params)).decays) for kind in (torch.optim.AdamW, torch.optim.Adam)]
+        [[(0, 2)], []]
+    """
+    for device in dict.fromkeys((host.CPU, params_of(inner)[0].device)):
+        for fresh, sparse in ((True, False), (False, False), (True, True)):
+            try:
+                return _Trials(inner, device, fresh, sparse).behaviour()
+            except _Searches:
+                return Behaviour("it computes several gradients in one step")
+            except Exception as error:
+                LOG.debug("a miniature of %s has failed: %r", type(inner).__name__, error)
+    return Behaviour("it could not be tried on a small copy of the model", undoes=None)
+
+
+class _Searches(Exception):
+    """An optimizer has called its closure a second time in one step."""
+
+
+class _Trials:
+    """Runs miniatures of one optimizer, all from the same weights and with the same gradients.
+
+    Args:
+        inner: the optimizer.
+        device: where they compute; some have kernels only for a GPU.
+        fresh: True starts without state, and with a gradient for one parameter of each kind.
+        sparse: whether gradients are sparse.
+    """
+
+    def __init__(
+        self, inner: torch.optim.Optimizer, device: torch.device, fresh: bool, sparse: bool
+    ) -> None:
+        self._inner, self._device, self._fresh, self._sparse = inner, device, fresh, sparse
+        draws = torch.Generator().manual_seed(0)
+
+        def drawn(*shape: int) -> Tensor:
+            return torch.randn(shape, generator=draws, dtype=torch.float32, device=host.CPU).to(
+                device
+            )
+
+        self._start = [drawn(*small_shape(p)) for p in params_of(inner)]
+        self._kinds = list(kinds_of(inner))
+        by_size = sorted(range(len(self._start)), key=lambda t: self._start[t].numel())
+        self._tried = sorted({self._kinds[t]: t for t in by_size}.values() if fresh else by_size)
+        self._uphill = {t: drawn(*self._start[t].shape) for t in self._tried}
+        self._gradients = {t: up + drawn(STEPS, *up.shape) / 2 for t, up in self._uphill.items()}
+        held = (
+            e for place, e in held_by(inner).items() if not (fresh and place.startswith("state."))
+        )
+        self._weights = {id(t): p for pairs in held if are_weights(pairs) for p, t in pairs}
+        self._last = inner
+
+    def behaviour(self) -> Behaviour:
+        """Runs all trials."""
+        plain = self._run()
+        held, names = held_by(self._last), names_in(self._last)
+        weights = {
+            place: self._are_first(pairs) for place, pairs in held.items() if are_weights(pairs)
+        }
+        decayed = self._run(decay=DECAY)
+        moves = dict.fromkeys(held, False)
+        for place, unchanged in weights.items():
+            effect = self._run(decay=DECAY, moved=[place])[-1] - decayed[-1]
+            # First weights that only steer the steps, as Prodigy's do its rate, must stay.
+            steers = unchanged and bool(effect.any()) and self._along(effect) < FOLLOWS
+            moves[place] = not steers
+        usual = plain[-1] - plain[HALF]
+        moved = self._run(moved=[place for place in moves if moves[place]], model=True)
+        off = moved[-1] - moved[HALF] - usual
+        if not off.norm() < 0.15 * usual.norm():
+            doubt = (
+                "its steps depend on where the weights are"
+                if off.any()
+                else "it has not moved a small copy of the model"
+            )
+            return Behaviour(doubt, moves=moves, names=names, undoes=self._along(off) > FOLLOWS)
+        longer = self._run(scale=4.0)
+        adaptive = bool((longer[-1] - longer[HALF]).norm() < 2 * usual.norm())
+        # SGD's decay is a part of its gradient, and has the same gain as the rest.
+        decays = self._decays(plain, decayed) if adaptive else frozenset()
+        return Behaviour("", adaptive, decays, moves, names)
+
+    def _decays(self, plain: Tensor, decayed: Tensor) -> frozenset[Kind]:
+        expected = LR * DECAY * decayed[:-1].sum(0)
+        both = torch.stack([plain[-1] - decayed[-1] - expected, expected])
+        each = torch.split(both, [self._start[t].numel() for t in self._tried], 1)
+        return frozenset(
+            self._kinds[t]
+            for t, (off, whole) in zip(self._tried, each, strict=True)
+            if off.norm() < 0.05 * whole.norm()
+        )
+
+    def _are_first(self, pairs: Pairs) -> bool:
+        start = dict(zip(map(id, params_of(self._last)), self._start, strict=True))
+        return all(torch.equal(like(p, t).to(p), start[id(p)]) for p, t in pairs)
+
+    def _along(self, move: Tensor) -> float:
+        uphill = host.to_cpu(torch.cat([up.flatten() for up in self._uphill.values()]))
+        return float((move * uphill).sum() / uphill.square().sum())
+
+    def _run(
+        self,
+        decay: float = NO_DECAY,
+        scale: float = 1.0,
+        moved: Container[str] = (),
+        model: bool = False,
+    ) -> Tensor:
+        """Returns the tried parameters before each step and after the last, (STEPS + 1, n).
+
+        Args:
+            decay: the weight decay.
+            scale: a factor on the gradients.
+            moved: the places of tensors that are moved uphill after `HALF` steps.
+            model: moves these and the model downhill instead, as a round does.
+        """
+        small: list[Tensor] = [nn.Parameter(each.clone()) for each in self._start]
+        path = []
+        with isolated(self._device):
+            self._last = optimizer = miniature(self._inner, small, self._weights, self._fresh)
+            _start_over(optimizer, decay)
+            step = _step_of(optimizer)
+            for n in range(STEPS + 1):
+                if n == HALF and (moved or model):
+                    by = {id(small[t]): -up if model else up for t, up in self._uphill.items()}
+                    pairs = [
+                        e
+                        for place, each in held_by(optimizer).items()
+                        if place in moved
+                        for e in each
+                    ]
+                    for p, t in pairs + [(p, p) for p in small] * model:
+                        if id(p) in by:
+                            like(p, t).add_(by[id(p)].to(t.device))
+                path.append(torch.cat([small[t].detach().flatten() for t in self._tried]))
+                if n < STEPS:
+                    for t, gradients in self._gradients.items():
+                        gradient = GRADIENT * scale * gradients[n]
+                        small[t].grad = gradient.to_sparse() if self._sparse else gradient
+                    step()
+        return host.to_cpu(torch.stack(path))
+
+
+def _start_over(optimizer: torch.optim.Optimizer, decay: float) -> None:
+    """Gives a miniature the trials' rates, and the counters and estimates that it began with."""
+    first = {n: v for n, v in optimizer.defaults.items() if type(v) in (int, float)}
+    for group in optimizer.param_groups:
+        group.update({name: value for name, value in first.items() if group.get(name) is not None})
+        for name, value in (("lr", LR), ("weight_decay", decay)):
+            if (old := group.get(name)) is not None:
+                group[name] = torch.full_like(old, value) if isinstance(old, Tensor) else value
+    with suppress(AttributeError):
+        optimizer.train()  # type: ignore[attr-defined]
+
+
+def _step_of(optimizer: torch.optim.Optimizer) -> Any:
+    """Returns a function that steps a miniature, with a closure if it needs one."""
+    step = step_without_hooks(optimizer)
+    taken = inspect.signature(step).parameters.get("closure")
+    if taken is None or taken.default is not taken.empty:
+        return step
+
+    def with_closure() -> None:
+        losses = [host.float_(1.0)]
+
+        def closure() -> Tensor:
+            if not losses:
+                raise _Searches
+            return losses.pop()
+
+        step(closure)
+
+    return with_closure
