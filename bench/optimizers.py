@@ -123,7 +123,7 @@ def makers() -> dict[str, Maker]:
             if isinstance(kind, type) and torch.optim.Optimizer in kind.__mro__[1:]:
                 found[f"{package.__name__}.{name}"] = partial(of_class, kind)
             elif "Wrapper" in name:
-                base = partial(of_class, torch.optim.RMSprop)
+                base = partial(of_class, torch.optim.SGD)
                 found[f"schedulefree.{name}"] = lambda *a, kind=kind, base=base: kind(base(*a))
     timm = timm_optim()
     for name in [*timm.list_optimizers(exclude_filters=["fused*", "bnb*"]), "lookahead_adamw"]:

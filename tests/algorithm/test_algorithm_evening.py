@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import thinwire as tw
 from tests.algorithm.test_algorithm_isotropic import matrix
 from thinwire.algorithm import evening
-from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened, is_adaptive
+from thinwire.algorithm.evening import Gain, Trained, evened
 from thinwire.base.flat import Spans
 from thinwire.outer import hidden_in
 
@@ -79,14 +79,14 @@ def test_a_value_that_is_not_finite_does_not_vanish(broken) -> None:
     assert not found[16:].any()
 
 
-@pytest.mark.parametrize(
-    ("kind", "adaptive", "decay"),
-    [("SGD", False, 0), ("AdamW", True, 0.08), ("Adam", True, 0), ("RMSprop", True, 0)],
-)
-def test_only_decoupled_decay_counts(kind, adaptive, decay) -> None:
-    p = nn.Parameter(torch.ones(2, 2))
-    steps = LocalSteps.of(inner := getattr(torch.optim, kind)([p], lr=0.1, weight_decay=0.1), 8)
-    assert (is_adaptive(inner), steps.decays.get(id(p), 0)) == (adaptive, pytest.approx(decay))
+@pytest.mark.parametrize("rows", [None, lambda whole: whole[1:2]])
+def test_stacked_experts_are_evened_out_as_separate_ones_are(rows) -> None:
+    apart = {f"w{n}": 10**n * matrix(40, 64, n) for n in range(3)}
+    stack, expected = (torch.stack(list(each.values())) for each in (apart, sent(apart)))
+    spans = Spans.of_tensors([("experts", stack), ("kernel", stack)])
+    assert hidden_in(tw.Evened(), spans, frozenset({1})) == (True, False)
+    found = evened([Trained(0 * stack, -stack, Gain(3, 1), rows=rows, stacked=True)], stack.device)
+    assert torch.equal(found.float(), (rows(expected) if rows else expected).flatten())
 
 
 def test_a_billion_parameters_take_few_launches_and_no_wait(monkeypatch) -> None:

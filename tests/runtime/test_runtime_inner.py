@@ -319,10 +319,9 @@ def test_integer_parameters_alone_are_refused_and_beside_others_are_frozen() -> 
     assert len(optimizer.anchor) == 2
 
 
-def test_complex_parameters_are_refused_by_name() -> None:
-    p = nn.Parameter(torch.ones(2, dtype=torch.complex64))
-    with pytest.raises(tw.ConfigError, match=r"phase \(torch.complex64\)"):
-        tw.LocalSGD([("phase", p)], sgd([p]))
+def test_a_complex_entry_counts_as_two_real_ones() -> None:
+    p = nn.Parameter(torch.tensor([1 + 2j, 3 + 4j]))
+    assert tw.LocalSGD([("phase", p)], sgd([p])).anchor.tolist() == [1, 2, 3, 4]
 
 
 def test_an_inner_optimizer_over_other_parameters_is_refused() -> None:

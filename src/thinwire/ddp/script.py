@@ -32,6 +32,7 @@ from thinwire.internals.torch import (
     default_store,
     in_backward,
     never_compiled,
+    unseen_by_autograd,
     watch_collectives,
 )
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
@@ -283,10 +284,13 @@ class Script:
         new = [each for each in _optimizers_of(wrapped) if rounds_of(each) is None]
         if len(new) != 1 or round != FIRST_STEP:
             return False
-        self._meet(new[0])
-        if (made := rounds_of(new[0])) is not None:
-            made.runner.notice_changes()
-            made.runner.compare_start()
+        held = [*wrapped.module.parameters(), *wrapped.module.buffers()]
+        with unseen_by_autograd(held):
+            self._meet(new[0])
+            if (made := rounds_of(new[0])) is not None:
+                made.runner.notice_changes()
+                made.runner.compare_start()
+                made.runner.local_step_done()
         return made is not None
 
     def _meet(self, optimizer: torch.optim.Optimizer) -> None:

@@ -13,6 +13,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
+from itertools import accumulate
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -23,6 +24,7 @@ from torch import Tensor, nn
 from thinwire.base import host
 from thinwire.internals.torch import allow_hooks, eagerly, is_hook_table, without_collectives
 from thinwire.replica.held import params_of
+from thinwire.replica.site import local
 
 SIDE, DEEPEST = 8, 8
 """The longest side of a miniature's tensors, and how many objects deep it is copied."""
@@ -40,15 +42,18 @@ def small_shape(p: Tensor) -> list[int]:
 
 
 def miniature(
-    inner: torch.optim.Optimizer, small: list[Tensor], weights: Mapping[int, Tensor], fresh: bool
+    inner: torch.optim.Optimizer,
+    small: list[Tensor],
+    weights: Mapping[int, list[Tensor]],
+    fresh: bool,
 ) -> torch.optim.Optimizer:
     """Returns a miniature of an optimizer.
 
     Args:
         inner: the optimizer.
         small: takes the place of each of its parameters.
-        weights: by their identity, the tensors that hold weights, each with its parameter. Others
-            of a parameter's shape become zeros.
+        weights: by the address of each tensor that holds weights, its parameter and the later
+            ones, which a flat buffer holds, too. Others of a parameter's shape become zeros.
         fresh: empties the state, for an optimizer that makes it in its first step.
     """
     params, device = params_of(inner), small[0].device
@@ -56,8 +61,12 @@ def miniature(
     shapes, identities = {p.shape for p in params}, {t: id(p) for t, p in made.items()}
 
     def of_tensor(value: Tensor) -> Any:
-        if id(value) in weights:
-            return made[id(weights[id(value)])].detach().clone()
+        if owners := weights.get(local(value).data_ptr()):
+            if value.shape == owners[0].shape:
+                return made[id(owners[0])].detach().clone()
+            ends = accumulate(p.numel() for p in owners)
+            inside = [p for p, end in zip(owners, ends, strict=True) if end <= value.numel()]
+            return torch.cat([made[id(p)].detach().flatten() for p in inside])
         there = host.CPU if value.device == host.CPU else device
         if value.dim() and value.shape in shapes:
             dtype = torch.float32 if value.is_floating_point() else value.dtype

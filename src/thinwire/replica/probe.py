@@ -24,6 +24,7 @@ from thinwire.base.log import LOG
 from thinwire.internals.torch import step_without_hooks
 from thinwire.replica.held import Pairs, are_weights, held_by, like, params_of
 from thinwire.replica.miniature import isolated, miniature, small_shape
+from thinwire.replica.site import local
 
 HALF, STEPS = 6, 14
 """Weights are moved after `HALF` steps, when optimizers such as RAdam have warmed up."""
@@ -47,6 +48,7 @@ class Behaviour:
         moves: for each place of its tensors, whether these are weights that rounds must move.
         names: the keys of its state.
         undoes: whether its steps undo a move of the model all the same; None if it is not known.
+        trails: whether the model follows weights that run ahead, as in schedule-free methods.
     """
 
     doubt: str = ""
@@ -55,6 +57,7 @@ class Behaviour:
     moves: dict[str, bool] = field(default_factory=dict)
     names: frozenset[Any] = frozenset()
     undoes: bool | None = False
+    trails: bool = False
 
 
 def kinds_of(inner: torch.optim.Optimizer) -> Iterator[Kind]:
@@ -86,7 +89,9 @@ def probe(inner: torch.optim.Optimizer) -> Behaviour:
                 return Behaviour("it computes several gradients in one step")
             except Exception as error:
                 LOG.debug("a miniature of %s has failed: %r", type(inner).__name__, error)
-    return Behaviour("it could not be tried on a small copy of the model", undoes=None)
+    # A search may well end where it did before a round, without any weights of its own.
+    undoes = False if _needs_closure(inner) else None
+    return Behaviour("it could not be tried on a small copy of the model", undoes=undoes)
 
 
 class _Searches(Exception):
@@ -123,23 +128,29 @@ class _Trials:
         held = (
             e for place, e in held_by(inner).items() if not (fresh and place.startswith("state."))
         )
-        self._weights = {id(t): p for pairs in held if are_weights(pairs) for p, t in pairs}
+        self._weights = {
+            local(t).data_ptr(): [p for p, _ in pairs[n:]]
+            for pairs in held
+            if are_weights(pairs)
+            for n, (_, t) in enumerate(pairs)
+        }
         self._last = inner
 
     def behaviour(self) -> Behaviour:
         """Runs all trials."""
         plain = self._run()
         held, names = held_by(self._last), names_in(self._last)
-        weights = {
-            place: self._are_first(pairs) for place, pairs in held.items() if are_weights(pairs)
-        }
+        ways = {place: self._way(pairs) for place, pairs in held.items() if are_weights(pairs)}
         decayed = self._run(decay=DECAY)
-        moves = dict.fromkeys(held, False)
-        for place, unchanged in weights.items():
+        moves, pulls = dict.fromkeys(held, False), False
+        for place, way in ways.items():
             effect = self._run(decay=DECAY, moved=[place])[-1] - decayed[-1]
             # First weights that only steer the steps, as Prodigy's do its rate, must stay.
-            steers = unchanged and bool(effect.any()) and self._along(effect) < FOLLOWS
-            moves[place] = not steers
+            steers = not way and bool(effect.any()) and self._along(effect) < FOLLOWS
+            moves[place], pulls = not steers, pulls or self._along(effect) >= FOLLOWS
+        if pulls and max(ways.values()) > 1.3:
+            doubt = "the model trails weights that it keeps"
+            return Behaviour(doubt, moves=moves, names=names, trails=True)
         usual = plain[-1] - plain[HALF]
         moved = self._run(moved=[place for place in moves if moves[place]], model=True)
         off = moved[-1] - moved[HALF] - usual
@@ -166,9 +177,11 @@ class _Trials:
             if off.norm() < 0.05 * whole.norm()
         )
 
-    def _are_first(self, pairs: Pairs) -> bool:
+    def _way(self, pairs: Pairs) -> float:
+        """Returns how far these weights have moved in the last run, if the model has moved by 1."""
         start = dict(zip(map(id, params_of(self._last)), self._start, strict=True))
-        return all(torch.equal(like(p, t).to(p), start[id(p)]) for p, t in pairs)
+        own = sum(float((like(p, t).to(p) - start[id(p)]).norm()) for p, t in pairs)
+        return own / (sum(float((p.detach() - start[id(p)]).norm()) for p, _ in pairs) or 1.0)
 
     def _along(self, move: Tensor) -> float:
         uphill = host.to_cpu(torch.cat([up.flatten() for up in self._uphill.values()]))
@@ -228,11 +241,15 @@ def _start_over(optimizer: torch.optim.Optimizer, decay: float) -> None:
         optimizer.train()  # type: ignore[attr-defined]
 
 
+def _needs_closure(optimizer: torch.optim.Optimizer) -> bool:
+    taken = inspect.signature(type(optimizer).step).parameters.get("closure")
+    return taken is not None and taken.default is taken.empty
+
+
 def _step_of(optimizer: torch.optim.Optimizer) -> Any:
     """Returns a function that steps a miniature, with a closure if it needs one."""
     step = step_without_hooks(optimizer)
-    taken = inspect.signature(step).parameters.get("closure")
-    if taken is None or taken.default is not taken.empty:
+    if not _needs_closure(optimizer):
         return step
 
     def with_closure() -> None:

@@ -2,6 +2,11 @@
 
 Their `eval()` puts an average into the model. Their `train()` restores the training weights, except
 for the last bits, which would then differ between ranks. `Modes` restores them exactly.
+
+A schedule-free optimizer computes its average from the model and from z, the sum of this worker's
+own steps. No round shares z, so that average leans ever further towards this worker's data: with
+other classes on each worker it gets some of them all wrong. So among several workers its `eval()`
+does nothing. The weights that train are nine tenths of the true average, and all agree on them.
 """
 
 from __future__ import annotations
@@ -15,6 +20,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import flat
+from thinwire.internals import warn_once
 from thinwire.internals.torch import version_of
 from thinwire.replica.site import local
 from thinwire.replica.worker import Worker
@@ -75,6 +81,15 @@ class Modes:
         return switch
 
     def _evaluate(self, switch: Callable[[], Any]) -> Any:
+        watch, members = self._worker.inner_watch, self._worker.members
+        if members.has_peers and (watch.behaviour.trails or self._inner in watch.wrappers):
+            if members.is_first:
+                warn_once(
+                    f"eval() of {type(self._inner).__name__} leaves the model as it is, since each "
+                    "worker's average would lean towards its own data. What is scored and saved is "
+                    "the model that all workers agree on"
+                )
+            return None
         if not self._trained:
             self._trained = [p.detach().clone() for p in self._params()]
         result = switch()

@@ -28,6 +28,7 @@ from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.parameters import Given
 from thinwire.replica.site import is_sharded
 from thinwire.replica.summary import LOG
+from thinwire.runtime.modes import Modes
 from thinwire.runtime.state_dict import marked
 from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
 from thinwire.trainers.patch import replaced
@@ -300,6 +301,7 @@ class Attached(LocalSGD):
             # A method, since a scheduler that is made later wraps its function.
             whole = wrapping(type(outer).step)(lambda _, *a, **named: around(step, *a, **named))
             self._undo.enter_context(replaced(outer, "step", MethodType(whole, outer)))
+            self._undo.callback(Modes(outer, self.worker).detach)
 
     def _outer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._begin_local_step()
