@@ -18,6 +18,7 @@ from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec, module_from_spec
+from statistics import median
 from types import ModuleType
 from typing import Any
 
@@ -31,6 +32,7 @@ import thinwire as tw
 NAME, COMMAND = "optimizers", "torchrun --nproc-per-node 2 bench/optimizers.py"
 STEPS, BY_CLASS_STEPS, BATCH, DECAY = 400, 200, 32, 0.01
 RATES = (0.002, 0.01, 0.1, 1.0)
+WARNINGS = ("plain mean", "diverges", "pull the model back", "undoes each round")
 Maker = Callable[[nn.Module, float], Any]
 
 
@@ -152,6 +154,46 @@ def measure(make: Maker, old: stored.Row, told: list[str]) -> dict[str, Any]:
         told.append(str(error))
     row = {name: round(value, 4) for name, value in row.items()}
     return {**row, "told": list(dict.fromkeys(told))}
+
+
+def page(rows: list[stored.Row]) -> list[str]:
+    """Returns the paragraphs and tables of the page."""
+    ratios = [row.get("thinwire", math.inf) / row["ddp"] for row in rows]
+    told = [sorted({w for w in WARNINGS for line in row["told"] if w in line}) for row in rows]
+    lines = [
+        [
+            f"`{row['optimizer']}`", f"{row['lr']:g}", f"{row['ddp']:.3f}",
+            f"{100 * (ratio - 1):+.1f} %" if ratio < 10 else "fails",
+            *(f"{100 * row.get(name, 0):.0f} %" for name in ("ddp_by_class", "by_class")),
+            ", ".join(words),
+        ]
+        for row, ratio, words in zip(rows, ratios, told, strict=True)
+    ]  # fmt: skip
+    versions = sorted({f"{row['optimizer'].partition('.')[0]} {row['version']}" for row in rows})
+    far = [words for ratio, words in zip(ratios, told, strict=True) if not ratio <= 1.15]
+    head = [
+        "optimizer",
+        "rate",
+        "DDP's loss",
+        "thinwire",
+        "worst class: DDP",
+        "thinwire",
+        "warning",
+    ]
+    return [
+        "# Optimizers",
+        f"{stored.source(rows)} With {', '.join(versions)}; one seed.",
+        f"**{len(rows) - len(far)} of {len(rows)} optimizers end within 15 % of their own loss "
+        f"under DDP.** Of the other {len(far)}, {sum(map(bool, far))} get a warning. The median is "
+        f"{100 * (median(ratios) - 1):+.1f} %.",
+        f"Two workers train an MLP of 6,922 parameters for {STEPS} steps, with the default method, "
+        f"H = 8 and a weight decay of {DECAY}. The rate is the best of {len(RATES)} for DDP, which "
+        "is computed as one process with the batches of both workers. timm's optimizers from apex "
+        "and bitsandbytes are left out.",
+        f"In a second job of {BY_CLASS_STEPS} steps, each worker has five of ten classes. The "
+        "table gives the share that is right in the worst class.",
+        stored.table(head, lines),
+    ]
 
 
 def main() -> None:

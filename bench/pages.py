@@ -15,6 +15,7 @@ sys.path += [str(Path(__file__).parent / name) for name in ("suite", "scoreboard
 import cifar_line
 import evening
 import in_time
+import optimizers
 import papers_page
 import scoreboard_page
 import stored
@@ -27,6 +28,7 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "suite": suite_page.page,
     "in_time": in_time.page,
     "cifar_line": cifar_line.page,
+    "optimizers": optimizers.page,
     "evening": evening.page,
     **{name: partial(stored_tables.page, name) for name in stored_tables.TEXTS},
 }

@@ -24,6 +24,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim.swa_utils import update_bn
 from torch.utils.checkpoint import checkpoint as recomputed
 
+from tests import optimizers
 from tests.programs import other_engine
 
 if "line" in sys.argv[2:]:
@@ -165,6 +166,19 @@ def learns():
     first = score(model.eval())
     train(model, optimizer, range(160), lambda _: schedule.step())
     return {"first": first, "last": score(model.eval()), "stats": stats(model)}
+
+
+@idiom
+def classifies():
+    model = DDP(optimizers.classifier())
+    optimizer = adam(model)
+    for step in range(160):
+        optimizer.zero_grad()
+        # Two ranks and four share the same batches.
+        seeds = range(4 * step + dist.get_rank(), 4 * step + 4, dist.get_world_size())
+        (sum(optimizers.loss_of(model, 100 + seed, 16) for seed in seeds) / len(seeds)).backward()
+        optimizer.step()
+    return {"loss": optimizers.score(model)}
 
 
 @idiom

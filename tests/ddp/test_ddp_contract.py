@@ -71,6 +71,12 @@ def test_it_learns_as_ddp_does_from_far_fewer_bytes(ran, way: str) -> None:
     assert first["stats"]["fewer_than_ddp"] > 20
 
 
+@pytest.mark.parametrize("way", [*WAYS[1:], "late"])
+def test_it_ends_within_15_percent_of_ddps_loss(ran, way: str) -> None:
+    (dense, _), (first, second) = ran("ddp", "classifies"), ran(way, "classifies")
+    assert first["loss"] == second["loss"] < 1.15 * dense["loss"] < 1
+
+
 def test_the_prefix_and_the_changed_line_give_the_same_bits(ran) -> None:
     for idiom in ("a_second_stage", "two_optimizers", "uneven_inputs"):
         assert torch.equal(ran("run", idiom)[0]["saved"], ran("line", idiom)[0]["saved"])

@@ -65,7 +65,11 @@ def scaler_as_an_argument(me):
 
 
 def pruned(me):
-    (model, optimizer), keep = wrapped(me, H="auto"), noise(0, 64, 32) > 0
+    (model, optimizer), keep = (
+        wrapped(me, classifier().append(nn.BatchNorm1d(10)), H="auto"),
+        noise(0, 64, 32) > 0.5,
+    )
+    keep[32:] = True  # The rows of a machine's second rank.
     for step in range(61):
         train(me, model, optimizer, [step])
         model.module[0].weight.data.mul_(keep if step > 10 else 1)
@@ -107,6 +111,12 @@ def scores_its_training_set(me):
 
 def skips(me, bad, sends, **options):
     model, optimizer = wrapped(me, **options)
+    one, each = torch.zeros(1), torch.zeros(dist.get_world_size())
+    dist.reduce_scatter_tensor(one, each)
+    dist.all_gather_into_tensor(each, one)
+    dist.reduce(one, 0)
+    dist.gather(one, None if me.process else list(each.split(1)))
+    dist.scatter(one, None if me.process else list(each.split(1)))
     for step in range(24):
         loss = loss_of(model, 4 * step + me.process)
         if sends:

@@ -143,6 +143,12 @@ def test_a_mask_after_each_step_holds_exactly_and_resumes(method) -> None:
     assert torch.equal(again.train(11, prune), pair.train(11, prune))
 
 
+def test_noise_that_is_taken_out_again_is_no_write() -> None:
+    pair = Pair("AdamW", **METHODS["default"])
+    pair.train(6, lambda model: model[0].weight.data.add_(0.01).sub_(0.01))
+    assert "edits" not in pair.workers[0].state_dict()
+
+
 def test_writes_that_differ_between_workers_leave_one_model() -> None:
     pair = Pair("AdamW", **METHODS["default"])
     end = pair.train(18, lambda model: model[0].weight.data.add_(1e-3 * torch.randn(64, 32)))

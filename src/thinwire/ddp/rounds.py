@@ -26,6 +26,7 @@ from thinwire.replica.parameters import Part, tensors_of
 from thinwire.replica.site import Site, is_sharded, local
 from thinwire.replica.summary import sampled
 from thinwire.runtime.consistency import checksum_of
+from thinwire.runtime.runner import COMPARISON
 from thinwire.runtime.state_dict import ORIGIN, marked
 from thinwire.trainers.attach import PluggedIn
 from thinwire.trainers.evaluation import Evaluation
@@ -111,6 +112,14 @@ class Rounds(PluggedIn):
     def join_round(self, round: int) -> bool:
         """Takes part in a round that others wait for; returns False if it has begun that one."""
         worker = self.worker
+        moved = [*(p for _, p in worker.named), *worker.shared.whole]
+        if round == COMPARISON and self.runner.must_compare:
+            # This rank has skipped the first step after a start or a resume.
+            self._evaluation.put_back()
+            with unseen_by_autograd(moved):
+                self._begin_step("a collective")
+                self.runner.local_step_done()
+            return True
         if round < self.runner.begun or self.is_stepping or not worker.settings.in_step:
             return False
         self._joined += 1
@@ -124,7 +133,6 @@ class Rounds(PluggedIn):
             )  # fmt: skip
         self.skips.forget()
         self._evaluation.put_back()
-        moved = [*(p for _, p in worker.named), *worker.shared.whole]
         # The script may be between its forward and its backward pass, or in an evaluation.
         with torch.inference_mode(False), self._modes.training(), self._agreed.others_set_aside():
             with unseen_by_autograd(moved):

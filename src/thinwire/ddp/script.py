@@ -287,11 +287,7 @@ class Script:
         held = [*wrapped.module.parameters(), *wrapped.module.buffers()]
         with unseen_by_autograd(held):
             self._meet(new[0])
-            if (made := rounds_of(new[0])) is not None:
-                made.runner.notice_changes()
-                made.runner.compare_start()
-                made.runner.local_step_done()
-        return made is not None
+        return rounds_of(new[0]) is not None
 
     def _meet(self, optimizer: torch.optim.Optimizer) -> None:
         """Gives rounds to an optimizer that trains a wrapped module, and what it has loaded."""

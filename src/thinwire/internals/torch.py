@@ -438,6 +438,11 @@ SENDING = (
 """The methods of `ProcessGroup` that send; each version of torch has some of them."""
 
 
+TELL_THEIR_END = (
+    "allreduce", "broadcast", "reduce", "barrier", "gather", "scatter", "allgather",
+    "_allgather_base", "all_gather_single",
+)  # fmt: skip
+"""Those whose `Work` knows when it is completed. Gloo's reduce-scatter ends only in `wait()`."""
 Waiter = Callable[[Any, str], None]
 """Waits for a collective, given its `Work` and the name of the function that the program called."""
 Watcher = Callable[[Any, str, Sequence[Any]], "Waiter | None"]
@@ -459,19 +464,19 @@ def _replace_sending() -> None:
     def watched(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         def send(group: Any, *arguments: Any, **named: Any) -> Any:
             waiters = [called(group, name, arguments) for called in tuple(_WATCHERS)]
-            wait, options = (
-                next(filter(None, waiters), None),
-                named.get("opts", (None, *arguments)[-1]),
-            )
-            if wait is None or getattr(options, "asyncOp", True) or _is_capturing():
+            wait, frame = next(filter(None, waiters), None), sys._getframe(1)
+            if wait is None or name not in TELL_THEIR_END or _is_capturing():
                 return method(group, *arguments, **named)
-            # Else NCCL would block this stream, on which a round may have to run meanwhile.
-            options.asyncOp = True
-            work = method(group, *arguments, **named)
-            frame = sys._getframe(1)
             while frame.f_back and frame.f_globals.get("__name__", "").startswith(COMPILER):
                 frame = frame.f_back
-            wait(work, frame.f_code.co_name)
+            blocks = frame.f_locals.get("async_op") is False
+            options: Any = named.get("opts", (None, *arguments)[-1])
+            if blocks and hasattr(options, "asyncOp"):
+                # Else NCCL would block this stream, on which a round may have to run meanwhile.
+                options.asyncOp = True
+            work = method(group, *arguments, **named)
+            if blocks and work is not None:
+                wait(work, frame.f_code.co_name)
             return work
 
         return never_compiled(send)

@@ -104,7 +104,9 @@ class SharedBuffers:
 
     def follow_assigned(self) -> None:
         """Puts the shared tensors back where the model has assigned new ones, with their values."""
-        now = ((m, name, old, own_buffers(m)[name]) for m, name, old in self._places)
+        now = (
+            (m, name, old, dict(own_buffers(m).items()).get(name)) for m, name, old in self._places
+        )
         # Copies first, since one buffer may have been assigned to another.
         assigned = [
             (m, n, old, new.detach().clone())

@@ -48,10 +48,14 @@ class Edits:
         for old, new in () if self.ignores_next else comparable(before, after):
             if old.rms is None or new.rms is None:
                 continue
+            size, moved = torch.maximum(old.rms, new.rms), (new.entries - old.entries).abs().float()
+            # A program that adds something and takes it away again, as SAM does, changes last bits.
+            noise = (
+                2 * torch.finfo(new.entries.dtype).eps * new.entries.abs() + 1e-6 * size[:, None]
+            )
             # The third largest of 16 entries: a write to a few rows suits a compressed update.
-            apart = (new.entries - old.entries).abs().float().topk(3).values
-            size = torch.maximum(old.rms, new.rms)
-            changed = apart[:, 0] + (new.rms - old.rms).abs()
+            apart = (moved - noise).clamp_(min=0).topk(3).values
+            changed = apart[:, 0] + ((new.rms - old.rms).abs() - 4e-7 * size).clamp_(min=0)
             sizes = (torch.maximum(apart[:, 2], 1e-6 * changed) / size).nan_to_num_(0.0, 0.0)
             key = tuple(new.tensors)
             self._unread[key] = torch.maximum(sizes, self._unread.get(key, sizes))

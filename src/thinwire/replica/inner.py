@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cached_property
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
 from torch import Tensor
@@ -38,22 +37,29 @@ class InnerWatch:
         simulated: whether its worker is one of many in this process.
 
     Attributes:
-        wrappers: the program's objects that step it, and may keep weights, too.
+        wrappers: by their identity, the program's objects that step it, and may keep weights, too.
         decayed: by the identity of each parameter, the share of it that weight decay has taken
             since its last round.
     """
 
     def __init__(self, inner: torch.optim.Optimizer, simulated: bool) -> None:
         self._inner, self._simulated = inner, simulated
-        self.wrappers: WeakSet[Any] = WeakSet()
+        self.wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self.decayed: dict[int, float] = {}
         self._moves: dict[str, bool | None] = {}
         self._keeps_none_at, self._moving = -1, False
+        self._probed = 0, Behaviour()
         self._undoing: Undoing | None = None
 
-    @cached_property
+    @property
     def behaviour(self) -> Behaviour:
         """What the optimizer does."""
+        # A group that the program adds may have a rule of its own.
+        if (groups := len(self._inner.param_groups)) != self._probed[0]:
+            self._probed = groups, self._probe()
+        return self._probed[1]
+
+    def _probe(self) -> Behaviour:
         inner = self._inner
         if not self._simulated:
             return probe(inner)
@@ -68,13 +74,11 @@ class InnerWatch:
         """Adds the decay of the last step: of parameters with a gradient, or of all."""
         decays, decayed = self.behaviour.decays, self.decayed
         for n, group in enumerate(self._inner.param_groups) if decays else ():
+            if group.get("lr") is None or not group.get("weight_decay"):
+                continue
             # A rate that is a tensor stays one until the round, since to read it may be a wait.
-            share = (
-                group["lr"] * group["weight_decay"]
-                if group.get("weight_decay") and group.get("lr") is not None
-                else None
-            )
-            for p in () if share is None else group["params"]:
+            share = group["lr"] * group["weight_decay"]
+            for p in group["params"]:
                 if (of_all or p.grad is not None) and (n, p.dim()) in decays:
                     decayed[id(p)] = decayed.get(id(p), 0.0) + share
 
@@ -91,10 +95,10 @@ class InnerWatch:
         """Returns the weights that the optimizer or its wrappers keep."""
         if (size := self._size()) == self._keeps_none_at:
             return []
-        held = held_by(self._inner, list(self.wrappers))
+        held = held_by(self._inner, list(self.wrappers.values()))
         for place, pairs in held.items():
             if self._moves.get(place) is None:
-                seen = self.behaviour.moves.get(place) if place.startswith("state.") else None
+                seen = self.behaviour.moves.get(place)
                 self._moves[place] = are_weights(pairs) if seen is None else seen
         if all(self._moves[place] is False for place in held):
             self._keeps_none_at = size
@@ -102,10 +106,11 @@ class InnerWatch:
 
     def _size(self) -> int:
         """Returns a number that grows when the optimizer or a wrapper makes more state."""
-        holders = (self._inner, *self.wrappers)
+        holders = (self._inner, *self.wrappers.values())
         parts = [vars(holder) for holder in holders] + self._inner.param_groups
         parts += [each for holder in holders for each in vars(holder).values()]
-        parts += [each for holder in holders for each in getattr(holder, "state", {}).values()]
+        states = (getattr(holder, "state", None) for holder in holders)
+        parts += [each for state in states if isinstance(state, dict) for each in state.values()]
         return sum(len(e) if isinstance(e, dict | list | tuple) else e is not None for e in parts)
 
     @contextmanager

@@ -217,9 +217,9 @@ class _Trials:
                         if place in moved
                         for e in each
                     ]
-                    for p, t in pairs + [(p, p) for p in small] * model:
+                    for p, held in pairs + [(p, p) for p in small] * model:
                         if id(p) in by:
-                            like(p, t).add_(by[id(p)].to(t.device))
+                            like(p, held).add_(by[id(p)].to(held.device))
                 path.append(torch.cat([small[t].detach().flatten() for t in self._tried]))
                 if n < STEPS:
                     for t, gradients in self._gradients.items():

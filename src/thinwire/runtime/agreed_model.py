@@ -538,6 +538,9 @@ class AgreedModel:
         ]
         self._own.held = {id(tensor): value for tensor, value in pairs}
         self._put_back([tensor for tensor, _ in pairs])
+        if learned["parameters"]:
+            # The model is as the last step left it, so what comes next is the program's write.
+            worker.edits.ignores_next = False
 
     @property
     def program_wrote(self) -> bool:

@@ -82,7 +82,7 @@ class Modes:
 
     def _evaluate(self, switch: Callable[[], Any]) -> Any:
         watch, members = self._worker.inner_watch, self._worker.members
-        if members.has_peers and (watch.behaviour.trails or self._inner in watch.wrappers):
+        if members.has_peers and (watch.behaviour.trails or id(self._inner) in watch.wrappers):
             if members.is_first:
                 warn_once(
                     f"eval() of {type(self._inner).__name__} leaves the model as it is, since each "

@@ -49,6 +49,8 @@ from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Await, Begin, Work, WorkCoroutine, WorkThread, inline
 
 R = TypeVar("R")
+COMPARISON = -2
+"""Given to `on_wait` in place of a round, before the ranks compare from where they continue."""
 SAVED = ("lr", "local_steps", "left", "taken")
 """The numbers of a round on its way that `state_dict` holds, besides its own."""
 
@@ -142,6 +144,13 @@ class RoundRunner:
             worker.tracked.look_again()
             raise
 
+    @property
+    def must_compare(self) -> bool:
+        """Whether `compare_start` would wait for the other ranks."""
+        # A rank that has loaded nothing cannot know whether the others have.
+        due = self.loaded is not None or (not self._compared and self.worker.has_others)
+        return due and self.worker.members.fixed
+
     def compare_start(self) -> None:
         """Compares with all ranks from where they continue: at the start, and after a load.
 
@@ -149,9 +158,8 @@ class RoundRunner:
             ConfigError: they have loaded different checkpoints; on every rank.
         """
         worker = self.worker
-        # A rank that has loaded nothing cannot know whether the others have.
-        due = self.loaded is not None or (not self._compared and worker.has_others)
-        if due and worker.members.fixed:
+        if self.must_compare:
+            self.on_wait(COMPARISON)
             # Not counted, so that a resumed run has the counts of one that never stopped.
             worker.members.run_coroutine(self.compare_coroutine(), Stats())
         self.loaded, self._compared = None, True

@@ -286,22 +286,27 @@ class Attached(LocalSGD):
             return
         self.is_stepping, self._stepped_inside = False, not self._makes_state
         if self._stepped_inside and not self._in_outer:
-            self._follow_wrappers()
+            found = self._follow_wrappers()
             self._end_local_step()
+            # The rest of the wrapper's step is still to come, and is no write by the program.
+            self.worker.edits.ignores_next |= found
 
-    def _follow_wrappers(self) -> None:
-        """Makes a local step end with that of a wrapper which keeps weights, as Lookahead does."""
+    def _follow_wrappers(self) -> bool:
+        """Makes a local step end with that of a wrapper which keeps weights; True if it is new."""
         watch = self.worker.inner_watch
         if self._first_step:
-            watch.wrappers.update(around := wrappers_around(self.inner))
+            around = wrappers_around(self.inner)
+            watch.wrappers.update({id(each): each for each in around})
             self._around = list(map(ref, around))
         # A wrapper may make its weights only after some steps.
         if self._around and watch.kept() and (outer := self._around[-1]()) is not None:
-            self._around, step, around = [], outer.step, never_compiled(self._outer_step)
+            self._around, step, follow = [], outer.step, never_compiled(self._outer_step)
             # A method, since a scheduler that is made later wraps its function.
-            whole = wrapping(type(outer).step)(lambda _, *a, **named: around(step, *a, **named))
+            whole = wrapping(type(outer).step)(lambda _, *a, **named: follow(step, *a, **named))
             self._undo.enter_context(replaced(outer, "step", MethodType(whole, outer)))
             self._undo.callback(Modes(outer, self.worker).detach)
+            return True
+        return False
 
     def _outer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._begin_local_step()
