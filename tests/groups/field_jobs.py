@@ -141,6 +141,18 @@ def stops_early(me, barrier, **options):
     return {"loss": loss, "end": saved(model), "rounds": model.rounds[0].round}
 
 
+def second_order(me):
+    class Curved(torch.optim.SGD):
+        def step(self):
+            params = self.param_groups[0]["params"]
+            torch.autograd.grad(sum(p.grad.sum() for p in params), params)
+            super().step()
+
+    model, _ = wrapped(me)
+    loss_of(model, me.rank).backward(create_graph=True)
+    Curved(model.parameters()).step()
+
+
 def line_search(me):
     model, _ = wrapped(me)
 

@@ -89,6 +89,11 @@ def test_a_worker_that_stops_early_keeps_its_weights_and_holds_up_nobody(run, ho
     assert "worker 0 has stopped training after round 1" in run.logs[0]
 
 
+def test_an_optimizer_of_second_order_keeps_its_graph_and_gets_the_plain_mean(run) -> None:
+    run.values(jobs.second_order)
+    assert "Curved gets the plain mean, since it could not be tried" in run.logs[0]
+
+
 def test_a_line_search_that_sends_is_refused_in_its_first_step(run) -> None:
     for ended in run.start(jobs.line_search):
         assert "ConfigError: LBFGS calls its closure as often as" in ended.error

@@ -13,6 +13,7 @@ from tests.optimizers import KINDS, HiddenMasters, Normalized, classifier, loss_
 from thinwire.replica.probe import probe
 
 MORE = {"Adam": torch.optim.Adam, "RMSprop": torch.optim.RMSprop, "hidden": HiddenMasters}
+MORE |= {"Rprop": torch.optim.Rprop, "RAdam": torch.optim.RAdam}
 MORE |= {"plain": Normalized, "SGD with eps": lambda p: torch.optim.SGD([{"params": p, "eps": 1}])}
 
 
@@ -23,7 +24,7 @@ MORE |= {"plain": Normalized, "SGD with eps": lambda p: torch.optim.SGD([{"param
         ("RMSprop", "adaptive"), ("subclass", "adaptive decays"), ("no rate", "adaptive"),
         ("own factor", "adaptive"), ("own rate", "doubt"), ("masters", "adaptive state.master"),
         ("listed masters", "adaptive masters"), ("schedule-free", "doubt trails state.z"),
-        ("hidden", "doubt undoes"),
+        ("hidden", "doubt undoes"), ("Rprop", "doubt"), ("RAdam", "adaptive"),
     ],
 )  # fmt: skip
 def test_the_probe_sees_what_an_optimizer_does(kind, seen) -> None:

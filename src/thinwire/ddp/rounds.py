@@ -31,6 +31,7 @@ from thinwire.runtime.state_dict import ORIGIN, marked
 from thinwire.trainers.attach import PluggedIn
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.patch import replaced
+from thinwire.trainers.stepping import wrappers_around
 
 OF_INNER = ("inner", "state", "param_groups")
 """The keys of a `LocalSGD`'s state that repeat the inner optimizer's."""
@@ -79,7 +80,10 @@ class Rounds(PluggedIn):
             self.skips, self._joined = Skips(self.worker.named[0][1]), 0
             self._hooks.append(self.skips)
         unmarked = self.runner.loaded is None and self.worker.members.fixed and saved is None
-        loaded = optimizer not in _FOLLOWED and steps_taken(optimizer)
+        # A wrapper may have made state of its own in this very step.
+        loaded = optimizer not in _FOLLOWED and steps_taken(optimizer) > bool(
+            wrappers_around(optimizer)
+        )
         _FOLLOWED.add(optimizer)
         if unmarked and loaded and self.worker.members.is_first:
             LOG.warning(

@@ -284,9 +284,7 @@ class Script:
         new = [each for each in _optimizers_of(wrapped) if rounds_of(each) is None]
         if len(new) != 1 or round != FIRST_STEP:
             return False
-        held = [*wrapped.module.parameters(), *wrapped.module.buffers()]
-        with unseen_by_autograd(held):
-            self._meet(new[0])
+        self._meet(new[0])
         return rounds_of(new[0]) is not None
 
     def _meet(self, optimizer: torch.optim.Optimizer) -> None:
@@ -361,7 +359,11 @@ class Script:
         in_step, number = own[0].in_step, len(own[0].numbered)
         if in_step is not None:
             in_step.post(number, FIRST_STEP)
-        rounds = Rounds(part, optimizer, wrappers, self.evaluation, **own[0].options)
+        # It writes the same weights again. An optimizer of second order still needs their graph.
+        with unseen_by_autograd(
+            [t for t in (*part.parameters(), *part.buffers()) if not t.is_inference()]
+        ):
+            rounds = Rounds(part, optimizer, wrappers, self.evaluation, **own[0].options)
         own[0].numbered.append(ref(rounds))
         if in_step is not None:
             rounds.runner.on_begin.append(in_step.round_begins)

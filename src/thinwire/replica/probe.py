@@ -161,6 +161,10 @@ class _Trials:
                 else "it has not moved a small copy of the model"
             )
             return Behaviour(doubt, moves=moves, names=names, undoes=self._along(off) > FOLLOWS)
+        first, middle, last = plain.diff(dim=0)[HALF - 1 :: 4].norm(dim=1).tolist()
+        # A warm-up and momentum level off. Rprop's steps grow for as long as gradients agree.
+        if last > 2 * first and last - middle > 1.4 * (middle - first):
+            return Behaviour("it lengthens its own steps", moves=moves, names=names)
         longer = self._run(scale=4.0)
         adaptive = bool((longer[-1] - longer[HALF]).norm() < 2 * usual.norm())
         # SGD's decay is a part of its gradient, and has the same gain as the rest.
