@@ -50,7 +50,7 @@ class PeerLost(TransportError):
         super().__init__(
             f"lost rank {rank}: {why}. Rank {rank} may have stopped because of another rank: read "
             "the last line of its log. If it ended without an error, check that all ranks take as "
-            "many steps, and that all call sync()"
+            "many steps, and end training in the same way"
         )
 
 

@@ -50,6 +50,7 @@ def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(
 @pytest.mark.network
 @pytest.mark.xdist_group("player")
 @pytest.mark.parametrize("kind", ["sync", "ring", "gossip"])
+@pytest.mark.in_ci("sync", "gossip")
 def test_a_group_that_is_restarted_ends_in_the_bits_of_its_baseline(play: Play, kind: str) -> None:
     forms = {"sync": "server", "ring": "two-phase", "gossip": "gossip"}
     harm = (Event("kill", 1, 9, 1), Event("flip", 2, 21, 3), Event("term", 0, 30, 2))

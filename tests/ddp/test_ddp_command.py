@@ -42,6 +42,11 @@ def test_a_process_that_does_not_train_imports_nothing(tmp_path: Path) -> None:
     assert {*under.split()} ^ {*alone.split()} == {"thinwire_startup"}
 
 
+def test_a_scripts_own_logging_hides_no_line() -> None:
+    code = "import logging; logging.basicConfig(); from thinwire.base import log; log.show_log()"
+    assert python(f"{code}; log.LOG.info('saved')").stderr == "INFO:thinwire:saved\n"
+
+
 def test_options_pass_a_launcher_that_hands_on_pythonpath_alone() -> None:
     H = tuple((first, 8, 0, 0) for first in range(40))  # Longer than the name of a file may be.
     code = f"import os; print(os.environ[{VARIABLE!r}])"

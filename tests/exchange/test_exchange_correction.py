@@ -90,6 +90,7 @@ def far(seen: list[Seen]) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mixing", ["after", "before"])
+@pytest.mark.in_ci("before")
 def test_workers_with_different_data_all_reach_the_common_minimum_at_a_constant_step(
     mixing: str,
 ) -> None:

@@ -250,6 +250,7 @@ def test_no_fault_at_any_yield_of_any_exchange_does_harm(name, N, record_propert
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MENDING)
+@pytest.mark.in_ci("gossip, corrected", "choco, measured")
 def test_whatever_two_workers_lose_of_three_rounds_they_mend(name: str) -> None:
     # A loss, the plea and the replicas: any of the six messages, in any combination.
     assert lose_all(name, 2, 3, range(1, 7)) == 63

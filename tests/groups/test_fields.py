@@ -71,6 +71,7 @@ def test_a_score_on_the_training_set_in_every_step_is_no_rollout(run) -> None:
 
 
 @layouts
+@pytest.mark.in_ci("how0-ranks", "how1-machines", "how2-ranks")
 @pytest.mark.parametrize("how", [{"sends": False}, {"sends": True}, {"sends": True, "late": 1}])
 def test_steps_that_one_worker_skips_count_on_all(run, how) -> None:
     first, second = run.values(jobs.skips, bad=[0] * how["sends"] + [4, 15, 19, 20], **how)

@@ -100,6 +100,13 @@ def test_a_key_file_is_the_owners_alone_is_read_back_and_never_written_over(tmp_
     assert path.read_text() == "mine"
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_a_key_file_that_an_editor_has_saved_is_read(tmp_path, encoding):
+    made = make_key_file(path := tmp_path / "run.key")
+    path.write_bytes(path.read_text().replace("\n", "\r\n").encode(encoding))
+    assert read_key_file(path).fingerprint == made.fingerprint
+
+
 def test_a_file_without_a_whole_key_is_refused_and_an_open_one_named(tmp_path, caplog):
     path = tmp_path / "run.key"
     with pytest.raises(ConfigError, match=r"No such file.*thinwire key"):

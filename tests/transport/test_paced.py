@@ -77,6 +77,7 @@ def test_a_reduce_takes_as_long_as_a_ring(jobs):
 
 @pytest.mark.network
 @pytest.mark.parametrize("preset", ["qsparse_local_sgd", "qprsgd_gossip", "vanilla"])
+@pytest.mark.in_ci("qsparse_local_sgd")
 def test_a_link_with_jitter_and_loss_changes_no_bit_and_no_count(jobs, preset):
     said = messages(3, jobs("trains"), link="100mbit,1ms,jitter=3ms,loss=5%", preset=preset)
     for rank in range(3):

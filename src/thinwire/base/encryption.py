@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from thinwire.base.files import private
+from thinwire.base.files import encoding_of, private
 from thinwire.base.host import LINE, Bytes, large
 from thinwire.errors import ConfigError, FrameError
 
@@ -225,14 +225,14 @@ def read_key_file(path: str | Path) -> SharedKey:
         ConfigError: there is no such file, or it holds no key.
     """
     try:
-        with open(path, encoding="utf-8", errors="replace") as file:
-            mode, text = os.fstat(file.fileno()).st_mode, file.read(200)
+        with open(path, "rb") as file:
+            mode, data = os.fstat(file.fileno()).st_mode, file.read(800)
     except OSError as error:
         raise ConfigError(
             f"key={str(path)!r} cannot be read: {error.strerror}. `thinwire key {path}` makes a "
             "key file; copy it to each worker"
         ) from None
-    found = _KEY_FILE.fullmatch(text.strip())
+    found = _KEY_FILE.fullmatch(data.decode(encoding_of(data), errors="replace").strip())
     if found is None:
         raise ConfigError(
             f"key={str(path)!r} holds no key, or not all of it; `thinwire key` makes a key file"

@@ -6,6 +6,8 @@ import logging
 import sys
 import warnings
 
+from thinwire.base.command import command_options
+
 LOG = logging.getLogger("thinwire")
 
 
@@ -18,8 +20,11 @@ def warn(text: str) -> None:
 
 
 def show_log() -> None:
-    """Shows thinwire's log, a few lines a run, if the program has not set up logging itself."""
-    if not (LOG.handlers or LOG.level or logging.getLogger().handlers):
+    """Shows thinwire's log, a few lines a run, if the program has not set up logging itself.
+
+    A script under `thinwire run` knows nothing of this log, so its `basicConfig()` hides no line.
+    """
+    if not (LOG.handlers or LOG.level) and (command_options() or not logging.getLogger().handlers):
         screen = _Screen()
         screen.setFormatter(logging.Formatter("thinwire: %(message)s"))
         LOG.addHandler(screen)

@@ -184,6 +184,8 @@ class BeforeCall:
     def __init__(self, module: nn.Module, notify: Callable[[nn.Module, Any], None]) -> None:
         if not reads(nn.Module, self.PLACE):
             TORCH.warn(f"Module.{self.PLACE}", "thinwire does not notice when a model is evaluated")
+        # `torch.jit.script` fails on this annotation if a module has the attribute.
+        nn.Module.__annotations__.pop(self.PLACE, None)
         if may_compile():
             # The compiler skips this frame, and compiles the module's own as usual.
             getattr(import_module(f"{COMPILER}.eval_frame"), "skip_code", id)(

@@ -29,6 +29,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.base.command import command_options
 from thinwire.base.network import address_towards
 from thinwire.errors import ALL, ConfigError, RoundTimeout, TransportError
 from thinwire.internals.torch import gloo_options, new_gloo_options, store_of, timeout_of
@@ -230,8 +231,9 @@ class _Meeting(threading.Thread):
             if waited >= LATE and not warned:
                 warned = True
                 LOG.warning(
-                    "rank %d makes a LocalSGD, and has waited %.0f s for rank %d to make it too",
+                    "rank %d makes a LocalSGD, and has waited %.0f s for rank %d to make it too%s",
                     making.rank, waited, self.awaited,
+                    ". Check that its command begins with `thinwire run`" * bool(command_options()),
                 )  # fmt: skip
         if self.error is not None:
             raise self.error
