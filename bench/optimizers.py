@@ -1,6 +1,6 @@
 """Every optimizer of torch.optim, timm, prodigyopt and schedulefree, under DDP and with thinwire.
 
-    pip install timm prodigyopt schedulefree
+    pip install timm prodigyopt schedulefree opt_einsum
     torchrun --nproc-per-node 2 bench/optimizers.py [NAME ...]
 
 Each trains one small classifier with the learning rate that is best under DDP. Rows that are stored
