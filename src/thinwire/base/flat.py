@@ -161,6 +161,18 @@ def pieces(vector: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     return [part.view(t.shape) for part, t in zip(parts, like, strict=True)]
 
 
+def as_dtype(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Returns entries of a flat vector in a tensor's dtype; two make one complex entry.
+
+    Example:
+        >>> as_dtype(torch.tensor([1.0, 2.0]), torch.complex64)
+        tensor([1.+2.j])
+    """
+    if dtype.is_complex and not values.is_complex():
+        values = torch.complex(*values.reshape(-1, 2).unbind(1))
+    return values.to(dtype)
+
+
 def write(vector: Tensor, tensors: Sequence[Tensor]) -> None:
     """Copies a flat vector into the tensors, each in its own dtype, on its own device.
 

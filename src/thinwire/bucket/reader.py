@@ -14,7 +14,7 @@ from torch import Tensor
 
 from thinwire.algorithm.one_round import Exchanged, RoundState
 from thinwire.base import host
-from thinwire.base.flat import Difference, Spans, unwrapped_name
+from thinwire.base.flat import Difference, Spans, as_dtype, unwrapped_name
 from thinwire.base.rng import Key
 from thinwire.base.store import Store
 from thinwire.base.value import Value
@@ -141,7 +141,9 @@ def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
         dtypes = {name: getattr(torch, dtype) for name, _, dtype, *_ in tensors}
         pieces = torch.split(anchor, list(spans.sizes))
         trained = {
-            name: piece.view(shape).to(dtypes[name])
+            name: as_dtype(piece, dtypes[name]).view(
+                shape[:-1] if dtypes[name].is_complex else shape
+            )
             for name, shape, piece in zip(spans.names, spans.shapes, pieces, strict=True)
         }
         tied = rest["tied"] or {name: name for name in trained}

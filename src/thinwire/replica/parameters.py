@@ -15,7 +15,7 @@ from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import objects_of
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import COMPILED, own_modules
-from thinwire.replica.site import Named, Site, is_sharded, local
+from thinwire.replica.site import Named, Site, is_sharded, local, real_shape
 
 Given = nn.Module | Iterable[Tensor] | Iterable[tuple[str, Tensor]]
 
@@ -236,7 +236,8 @@ def described(named: Named, part: str, site: Site | None = None) -> list[list[st
         part: the part of the model: "parameter", "buffer" or "frozen".
         site: if it has several ranks, adds which entries this rank exchanges.
     """
-    info = [[n, str(tuple(t.shape)), str(t.dtype).removeprefix("torch."), part] for n, t in named]
+    shape = real_shape if part == "parameter" else lambda t: tuple(t.shape)
+    info = [[n, str(shape(t)), str(t.dtype).removeprefix("torch."), part] for n, t in named]
     if site is None or site.size == 1:
         return info
     parts = [site.part(t) for _, t in named]

@@ -21,12 +21,12 @@ from torch import Tensor, nn
 
 from thinwire.base import host
 from thinwire.base.files import write_atomically
-from thinwire.base.flat import unwrapped_name
+from thinwire.base.flat import as_dtype, unwrapped_name
 from thinwire.base.value import Value
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
 from thinwire.optimizer import LocalSGD
-from thinwire.replica.site import is_sharded
+from thinwire.replica.site import is_sharded, real_shape
 from thinwire.replica.statistics import STATISTICS
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.snapshots.beside import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NOTES, files_beside
@@ -227,7 +227,7 @@ def with_trained(whole: Model, trained: Mapping[str, Tensor]) -> Model:
         # A state holds a tied tensor under each of its names, and the rounds under the first.
         tied = (other for other in known if same(whole[other], held))
         source = name if name in known else next(tied, None)
-        value = held if source is None else known[source].view(held.shape).to(held.dtype)
+        value = held if source is None else as_dtype(known[source], held.dtype).view(held.shape)
         # Safetensors refuses tensors that overlap in memory; all others need no copy.
         memory = held.untyped_storage().data_ptr() if source is None else source
         result[unwrapped_name(name)] = value.detach().to(host.CPU, copy=memory in used).contiguous()
@@ -251,7 +251,10 @@ def anchor_of(parts: Sequence[tuple[State, State]]) -> Model:
     for head, state in parts:
         rounds = state["optimizer"]
         tensors = [t for t in head["tensors"] if t[3] == "parameter"]
-        shapes = {name: value_shape(value) for name, value in state["model"].items()}
+        shapes = {
+            name: real_shape(value) if isinstance(value, Tensor) else value_shape(value)
+            for name, value in state["model"].items()
+        }
         plain = {unwrapped_name(name): shape for name, shape in shapes.items()}
         if "layout" in rounds:
             # Layers were frozen or unfrozen during the run.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import io
 import logging
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,7 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
-from thinwire.base.flat import unwrapped_name
+from thinwire.base.flat import as_dtype, unwrapped_name
+from thinwire.replica.site import real_shape
 from thinwire.runtime.agreed_model import LEARNED
 from thinwire.trainers.rank_state import OF_TRAINER, UNREADABLE
 
@@ -89,11 +91,13 @@ def _weights(states: Sequence[State], model: nn.Module) -> dict[str, Tensor]:
                 continue
             if (name := unwrapped_name(saved)) not in params:
                 raise ValueError(f"the model has no parameter {name!r}")
-            size = params[name].numel()
+            size = math.prod(real_shape(params[name]))
             low, high = map(int, cut[0].split()[1].split(":")) if cut else (0, size)
             flat.setdefault(name, host.zeros(size))[low:high] = anchor[at : at + high - low]
             at += high - low
-    found = {id(params[n]): t.view(params[n].shape).to(params[n].dtype) for n, t in flat.items()}
+    found = {
+        id(params[n]): as_dtype(t, params[n].dtype).view(params[n].shape) for n, t in flat.items()
+    }
     learned, buffers = states[0].get(LEARNED, {}), dict(model.named_buffers())
     own = dict(zip(learned.get("buffer_names", ()), learned.get("buffers", ()), strict=True))
     own |= states[0].get("statistics", {}).get("values", {})
