@@ -28,10 +28,11 @@ def params_of(optimizer: Any) -> list[Tensor]:
 
 
 def steps_taken(optimizer: torch.optim.Optimizer) -> int:
-    """Returns an optimizer's own count of its steps; 1 if it has a state, but no count."""
+    """Returns an optimizer's own count of its steps; 1 if it has moments, but no count."""
     # Adagrad has a state from the start, at step 0.
     held = next(iter(optimizer.state.values()), None)
-    return int(held.get("step", 1)) if isinstance(held, dict) and held else 0
+    held = held if isinstance(held, dict) else {}
+    return int(held.get("step", any(isinstance(each, Tensor) for each in held.values())))
 
 
 def held_by(inner: torch.optim.Optimizer, wrappers: Sequence[Any] = ()) -> dict[str, Pairs]:
