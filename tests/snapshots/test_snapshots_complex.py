@@ -34,6 +34,6 @@ def test_they_are_exported(source, tmp_path) -> None:
     group = tw.Bucket(tmp_path / "bucket", 0, 1) if source == "bucket" else None
     weight = trained(tmp_path / "snapshots", 4, group)
     with pytest.raises(SystemExit) as ended:
-        thinwire_cli.main(["export", str(tmp_path / source), str(tmp_path / "model.pt")])
+        thinwire_cli.main(["export", str(tmp_path / source), str(tmp_path / "out")])
     assert not ended.value.code
-    assert torch.equal(torch.load(tmp_path / "model.pt")["weight"], weight)
+    assert torch.equal(torch.load(tmp_path / "out" / "model.pt")["weight"], weight)

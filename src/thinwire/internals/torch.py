@@ -328,6 +328,15 @@ def step_without_hooks(optimizer: torch.optim.Optimizer) -> Callable[..., Any]:
     return MethodType(step.__wrapped__ if hasattr(step, "hooked") else step, optimizer)
 
 
+def steppers() -> Iterator[Any]:
+    """Yields the objects in whose `step` this thread is, from the inside out."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code.co_name == "step" and frame.f_code.co_argcount:
+            yield frame.f_locals.get(frame.f_code.co_varnames[0])
+        frame = frame.f_back
+
+
 def has_overflowed(scaler: Any, optimizer: torch.optim.Optimizer) -> bool:
     """Lets a `GradScaler` unscale an optimizer's gradients; returns whether one is not finite."""
     found = TORCH.need(scaler, "_found_inf_per_device", "unscale for this optimizer")

@@ -2,34 +2,24 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
-from types import FrameType
 from typing import Any
 
 import torch
 
+from thinwire.internals.torch import steppers
+
 PLUGGED_IN = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
-
-
-def _steppers() -> Iterator[Any]:
-    """Yields the objects in whose `step` this thread is, from the inside out."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        if frame.f_code.co_name == "step" and frame.f_code.co_argcount:
-            yield frame.f_locals.get(frame.f_code.co_varnames[0])
-        frame = frame.f_back
 
 
 def is_in_step(optimizer: torch.optim.Optimizer) -> bool:
     """Returns whether this optimizer's `step` is running, as when it calls `super().step()`."""
-    return any(each is optimizer for each in _steppers())
+    return any(each is optimizer for each in steppers())
 
 
 def wrappers_around(optimizer: torch.optim.Optimizer) -> list[Any]:
     """Returns the optimizers, such as Lookahead, whose `step` has called this one's."""
     found: list[Any] = [optimizer]
-    for each in _steppers():
+    for each in steppers():
         holds = any(held is found[-1] for held in getattr(each, "__dict__", {}).values())
         # A trainer's `step` holds its optimizer, too, but also runs the forward pass.
         optimizes = hasattr(each, "param_groups") or hasattr(each, "zero_grad")
