@@ -31,9 +31,10 @@ def test_they_resume(tmp_path) -> None:
 
 @pytest.mark.parametrize("source", ["snapshots", "bucket"])
 def test_they_are_exported(source, tmp_path) -> None:
+    load = pytest.importorskip("safetensors.torch").load_file
     group = tw.Bucket(tmp_path / "bucket", 0, 1) if source == "bucket" else None
     weight = trained(tmp_path / "snapshots", 4, group)
     with pytest.raises(SystemExit) as ended:
         thinwire_cli.main(["export", str(tmp_path / source), str(tmp_path / "out")])
     assert not ended.value.code
-    assert torch.equal(torch.load(tmp_path / "out" / "model.pt")["weight"], weight)
+    assert torch.equal(load(tmp_path / "out" / "model.safetensors")["weight"], weight)
