@@ -81,9 +81,8 @@ class Rounds(PluggedIn):
             self._hooks.append(self.skips)
         unmarked = self.runner.loaded is None and self.worker.members.fixed and saved is None
         # A wrapper may have made state of its own in this very step.
-        loaded = optimizer not in _FOLLOWED and steps_taken(optimizer) > bool(
-            wrappers_around(optimizer)
-        )
+        of_this_step = 1 if wrappers_around(optimizer) else 0
+        loaded = optimizer not in _FOLLOWED and steps_taken(optimizer) > of_this_step
         _FOLLOWED.add(optimizer)
         if unmarked and loaded and self.worker.members.is_first:
             LOG.warning(

@@ -359,7 +359,7 @@ class Script:
         in_step, number = own[0].in_step, len(own[0].numbered)
         if in_step is not None:
             in_step.post(number, FIRST_STEP)
-        # It writes the same weights again. An optimizer of second order still needs their graph.
+        # Joining rewrites the weights, and a second-order optimizer still needs their graph.
         with unseen_by_autograd(
             [t for t in (*part.parameters(), *part.buffers()) if not t.is_inference()]
         ):

@@ -18,6 +18,7 @@ from thinwire.base import piecewise
 from thinwire.base.heap import objects_of
 from thinwire.errors import FrameError
 from thinwire.exchange.consensus import Info, first_problem
+from thinwire.replica.held import params_of
 from thinwire.replica.site import local
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import decide_together
@@ -134,7 +135,7 @@ def _for_peers(worker: Worker, state: State) -> State:
 
 
 def _take(worker: Worker, state: State, load: Callable[[State], object]) -> None:
-    params = [p for group in worker.inner.param_groups for p in group["params"]]
+    params = params_of(worker.inner)
     for number, held in state["inner"].get("state", {}).items():
         state["inner"]["state"][number] = spread_like(held, params[number])
     theirs, own = state.pop("schedulers"), _schedulers(worker)

@@ -21,6 +21,7 @@ from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange.consensus import mismatch, mismatch_with_saved
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.frozen import quantized_sums
+from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped
 from thinwire.replica.site import is_sharded
 from thinwire.snapshots.beside import files_beside
@@ -168,7 +169,7 @@ class RunState:
 
     def restore(self, state: State) -> None:
         """Restores the run from the state that `read_state` returned."""
-        params = [p for group in self.optimizer.param_groups for p in group["params"]]
+        params = params_of(self.optimizer)
         inner = state["optimizer"]["inner"]
         inner["state"] = {n: spread(held, params[n]) for n, held in inner["state"].items()}
         own = self.model.state_dict()

@@ -15,6 +15,7 @@ from thinwire.base import host
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Evened
 from thinwire.replica.frozen import quantized_sums
+from thinwire.replica.held import params_of
 from thinwire.runtime.offers import ranks_named
 from thinwire.snapshots.content import (
     RunState,
@@ -159,7 +160,7 @@ def read_state(run: RunState, files: RankFiles, plan: Regrouping) -> State:
     optimizer, worker = run.optimizer, run.optimizer.worker
     rank, site, own = worker.place[0], worker.site, run.head(plan.step)
     now, source = run.without_quantized(run.model.state_dict()), plan.source(rank)
-    params = [p for group in optimizer.param_groups for p in group["params"]]
+    params = params_of(optimizer)
 
     def state_of_file(file: File) -> State:
         state, head = state_in(files, file), head_in(files, file)

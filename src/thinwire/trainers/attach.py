@@ -25,6 +25,7 @@ from thinwire.base.log import warn
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import comm_hooks, has_overflowed, never_compiled, set_handles_scaling
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
+from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Given
 from thinwire.replica.site import is_sharded
 from thinwire.replica.summary import LOG
@@ -76,7 +77,7 @@ class Attached(LocalSGD):
         self.after_step: list[Callable[[], None]] = []
         self._steps_inner = self._first_step = True
         self._makes_state = self.is_stepping = self._idle = False
-        # Calls of `super().step()` that are running, and the wrapper whose step ends a local one.
+        # Running calls of `super().step()`; whether a wrapper is in its step, and has stepped.
         self._nested, self._in_outer, self._stepped_inside = 0, False, False
         self._around: list[ref[Any]] = []
         self._left_out: list[tuple[Tensor, Tensor]] = []
@@ -103,7 +104,7 @@ class Attached(LocalSGD):
         A loop that has made its own wrapper gets sites only if it asks for them.
         """
         check_size(size)
-        group, params = process_group_of(settings.get("group")), self._params()
+        group, params = process_group_of(settings.get("group")), params_of(self.inner)
         found = []
         if group is not None and settings.get("site") is None and not any(map(is_sharded, params)):
             found = wrappers_of(params, dist.get_process_group_ranks(group))
@@ -125,7 +126,7 @@ class Attached(LocalSGD):
         """Finds the Accelerator and the DDP wrappers of this optimizer, if it has any."""
         accelerator, number = accelerator_of(self.inner)
         across = self.runner.group.global_ranks
-        wrappers = wrappers_of(self._params(), across)
+        wrappers = wrappers_of(params_of(self.inner), across)
         senders = [each for each in wrappers if not hasattr(each, KEEPS_GRADIENTS)]
         sent = sent_model(accelerator, senders)
         self.stats.count_program(sent)
@@ -151,9 +152,6 @@ class Attached(LocalSGD):
         """Averages in this rank's machine the gradients of parameters outside these wrappers."""
         if (site := self.worker.site).formed:
             self._hooks += average_others((p for _, p in self.worker.named), wrappers, site)
-
-    def _params(self) -> list[Tensor]:
-        return [p for held in self.inner.param_groups for p in held["params"]]
 
     def _take_place_of(self, wrapper: nn.Module) -> None:
         """Stops a DDP wrapper from sending gradients between workers."""
@@ -372,7 +370,7 @@ def _wrapped_later(rounds: ref[Attached], holder: nn.Module, name: str, module: 
     """Finds a DDP wrapper that is made after `attach`, while it takes its module."""
     if not isinstance(holder, Wrapper) or name != "module" or (found := rounds()) is None:
         return
-    if wraps(holder, module, found._params(), found.runner.group.global_ranks):
+    if wraps(holder, module, params_of(found.inner), found.runner.group.global_ranks):
         # torch calls this just before it sets the attribute.
         vars(holder)["module"] = module
         try:

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.distributed.algorithms.join import Join, Joinable
 
 from thinwire.errors import ConfigError
+from thinwire.replica.held import params_of
 from thinwire.trainers.site_ddp import SiteDDP
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ class SiteJoin:
 
         With their own they would take different steps in the next epoch.
         """
-        params = [p for group in inner.param_groups for p in group["params"]]
+        params = params_of(inner)
         # On the host: a pickled tensor would return to the device of its sender.
         sent: list[Any] = [None]
         if dist.get_rank() == source:
