@@ -156,12 +156,14 @@ thinwire run trl sft --config sft.yaml --output_dir OUT HOSTS \\
 """
 
 TWO_HOSTS = """
-# GPT-2 on two hosts at 100 Mbit/s
+# GPT-2 on two hosts at 100 Mbit/s, with `qsparse_local_sgd`
 
 [train.py](../../recipes/two_hosts/train.py) fine-tunes the pretrained GPT-2, 124 M parameters, on
-Python's documentation: 48 steps of 128 tokens on each host, AdamW, one seed. thinwire runs
-`qsparse_local_sgd(H=8)`, the preset for [so short a run](../../docs/tuning.md), and DDP has torch's
+Python's documentation: 48 steps of 128 tokens on each host, AdamW, one seed. DDP has torch's
 defaults. Each host is a network namespace with one thread. The link has no added delay.
+
+**In the table and the picture, "thinwire" is `qsparse_local_sgd(H=8)`.** The default, `isoloco`, is
+not measured here. On a CPU its rounds take [much longer](real_size.md#time-and-memory-of-a-round).
 
 {gpt2}
 
@@ -247,6 +249,14 @@ process is restarted at once. "Sent", "acknowledged" and "applied" count updates
 
 {hub}
 
+## Altered messages to a hub
+
+A client sends altered and random messages to a hub on loopback. The script checks every 500
+messages that the hub's state is unchanged, and at the end that a worker can continue. Memory is
+that of client and hub together, over the last four fifths of the messages.
+
+{fuzz}
+
 ## Days over a bucket, in virtual time
 
 The workers run the real code, in rounds of 300 s with `wait=60`. The store is simulated: it shows
@@ -274,7 +284,34 @@ Bits a byte of a small GPT, after 160 local steps of AdamW:
 {GPT}
 """
 
+CHOICES = """
+# Choices in the methods
+
+## How much the first rounds send
+
+Four workers train [the suite's](suite.md) GPT of 117,376 parameters from scratch, with AdamW, H = 8
+and one seed. All methods have the learning rate of the suite's longer runs. Both presets compress
+with `TopK(density=0.05, thinning=0.75) >> TwoLevel()`.
+
+{short}
+
+## Where gossip comes to rest
+
+Eight workers minimize a quadratic of 256 entries, with H = 5 exact steps of 0.1 and one seed. Each
+worker has its own minimum. A cell gives two errors: of the mean model / of the workers' own models.
+Both are the root mean square over rounds 150 to 199, divided by the length of the optimum.
+
+On a ring graph, with the same curvatures on all workers:
+
+{floor}
+
+With 8 bits and curvatures that differ, by whether workers mix before or after their local steps:
+
+{mixing}
+"""
+
 TEXTS = {
+    "choices": CHOICES,
     "kernels": KERNELS,
     "real_size": REAL_SIZE,
     "gpu_model": GPU_MODEL,

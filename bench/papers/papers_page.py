@@ -38,8 +38,8 @@ The papers' figures come from their abstracts and from public accounts of them.
   which is a 20th of DDP's bytes. Its time is that of [the scoreboard's](scoreboard.md) ResNet,
   extrapolated for both methods. On that line the steps alone take more than an 18th of DDP's time,
   so the claim needs a slower line or faster steps.
-- The second paper also claims a linear speed-up in the workers and in H. On a noisy quadratic we
-  see both (`bench/speedup.py`), but not the gain with H squared that its rate allows."""
+- The second paper also claims a linear speed-up in the workers and in H.
+  We have no stored result on that."""
 CIFAR = f"""\
 [recipes/cifar10](../../recipes/cifar10/train.py) is a script for DDP. It trains a ResNet of 70,378
 parameters for {EPOCHS} epochs, with {WORKERS} workers and {BATCH} images a step in all. The images

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from standings import FIELDS, HOSTS, LINES, OUTER, TASKS, Entry, best_other, fastest
+from standings import FIELDS, HOSTS, LINES, OUTER, PARAMETERS, TASKS, Entry, best_other, fastest
 from stored import Row, find, source, table
 
 ABOUT = f"""\
@@ -73,7 +73,7 @@ def of_task(rows: Sequence[Row], task: str) -> str:
 
 
 def summary(rows: Sequence[Row]) -> str:
-    """Returns the README's table."""
+    """Returns the README's table, with the shortest time of each row in bold."""
     lines = []
     for task, name in TASKS.items():
         ddp = ddps_run(rows, task)
@@ -82,9 +82,12 @@ def summary(rows: Sequence[Row]) -> str:
             own, other = found["thinwire"], best_other(found)
             key = {"kind": "run", "method": "thinwire", "steps": ddp["steps"]}
             (whole,) = find(rows, task=task, line=line, **key)
+            shown = found["DDP"], other, own
+            least = min(entry.seconds for entry in shown if entry.seconds)
+            times = [f"**{seconds(e)}**" if e.seconds == least else seconds(e) for e in shown]
             lines.append([
-                f"{name}, to {score(ddp)}" * (n == 0), line, seconds(found["DDP"]),
-                f"{seconds(other)}, {other.method}", f"**{seconds(own)}**",
+                f"{name} of {PARAMETERS[task]:,} parameters, to {score(ddp)}" * (n == 0), line,
+                times[0], f"{times[1]}, {other.method}", times[2],
                 f"{score(whole)} in {whole['seconds']:.0f} s",
             ])  # fmt: skip
     head = "model", "line", "DDP", "the best other choice", "thinwire", "with DDP's steps"

@@ -12,6 +12,7 @@ from stored import Row, find
 NAME, COMMAND = "scoreboard", "python bench/scoreboard/run.py"
 HOSTS = 4
 TASKS = {"gpt-adamw": "GPT", "resnet-sgd": "ResNet"}
+PARAMETERS = {"gpt-adamw": 117_376, "resnet-sgd": 70_378}
 LINES = {
     "20 Mbit/s, 50 ms": (20e6, 0.05),
     "100 Mbit/s, 50 ms": (100e6, 0.05),

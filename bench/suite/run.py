@@ -61,14 +61,14 @@ def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
         yield from (Run("isoloco", 4, H, late) for H, late in stages)
 
 
-def train(task: Task, run: Run, seed: int) -> dict[str, float]:
-    """Returns the scores of a run, whose workers take their steps in turn in this process."""
+def train(task: Task, run: Run, seed: int, **changed: Any) -> dict[str, float]:
+    """Returns the scores of a run in this process; `changed` replaces settings of its preset."""
     first, N, draws = task.model(seed), run.workers, torch.Generator().manual_seed(seed)
     models = [copy.deepcopy(first) for _ in range(1 if run.method == "ddp" else N)]
     inner = [task.optimizer(model) for model in models]
     workers: list[Any] = inner
     if run.method != "ddp":
-        preset = tw.PRESETS[run.method](H=run.H)
+        preset = {**tw.PRESETS[run.method](H=run.H), **changed}
         workers = [
             tw.LocalSGD(model, own, group=tw.Seat(rank, N), late=run.late, **preset)
             for rank, (model, own) in enumerate(zip(models, inner, strict=True))

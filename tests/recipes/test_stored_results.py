@@ -43,6 +43,24 @@ def test_the_readme_has_the_stored_figures() -> None:
     assert pages.readme(re.sub(r"\*\*\d+ s", "**1 s", text)) == text
 
 
+def test_the_readmes_table_has_the_shortest_time_in_bold() -> None:
+    for row in pages.scoreboard_page.summary(stored.rows_of("scoreboard")).splitlines()[2:]:
+        times = re.findall(r"\| (\**)(\d+) s", row)
+        assert [int(s) for bold, s in times if bold] == [min(int(s) for _, s in times)]
+
+
+def test_the_readmes_table_has_the_sizes_of_the_models() -> None:
+    tasks = importlib.import_module("suite_tasks").tasks(Path())
+    for name, size in standings.PARAMETERS.items():
+        assert sum(p.numel() for p in tasks[name].model(0).parameters()) == size
+
+
+def test_every_experiment_has_stored_a_result() -> None:
+    commands = " ".join(row["command"] for name in pages.PAGES for row in stored.rows_of(name))
+    scripts = [f for f in ROOT.glob("bench/*.py") if "__main__" in f.read_text(encoding="utf-8")]
+    assert [f.name for f in scripts if f"bench/{f.name}" not in commands] == ["pages.py"]
+
+
 def test_the_search_ends_between_two_worse_values_and_scores_each_once() -> None:
     asked = []
     assert tuning.climb(range(9), 6, lambda n: asked.append(n) or -abs(n - 3)) == 3
