@@ -26,12 +26,6 @@ class Docstrings(griffe.Extension):
                 lambda found: f"\n**{found[1]}:** {' '.join(found[2].split())}", text
             )
 
-    def on_function_instance(self, *, func: griffe.Function, **_: Any) -> None:
-        # `LeftOut(1)` is a 1 that remembers that the caller did not give it.
-        for parameter in func.parameters:
-            if marked := re.fullmatch(r"LeftOut\((.*)\)", str(parameter.default)):
-                parameter.default = marked[1]
-
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         _show_values(pkg)
         for name in pkg["names"].exports:

@@ -32,6 +32,10 @@ class TransportError(ThinwireError):
 
 ALL = -1
 """Stands for all ranks where a collective of the engine times out without naming a rank."""
+AFTER_LOSS = (
+    "Read the last line of its log, which may name another rank; then resume from your last "
+    "checkpoint. If it ended without an error, check that all ranks take as many steps"
+)
 
 
 class PeerLost(TransportError):
@@ -47,11 +51,7 @@ class PeerLost(TransportError):
         self.why = why
         # A rank that stops closes all its connections, so the first failure spreads: the rank that
         # this one lost is rarely the rank that failed first.
-        super().__init__(
-            f"lost rank {rank}: {why}. Rank {rank} may have stopped because of another rank: read "
-            "the last line of its log. If it ended without an error, check that all ranks take as "
-            "many steps, and end training in the same way"
-        )
+        super().__init__(f"lost rank {rank}: {why}. {AFTER_LOSS}")
 
 
 class RoundTimeout(TransportError):

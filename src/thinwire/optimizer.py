@@ -19,6 +19,7 @@ from thinwire.algorithm.ledger import Ledger
 from thinwire.algorithm.stats import RoundReport, Stats
 from thinwire.base import flat
 from thinwire.base.arguments import known_names
+from thinwire.base.command import ON_ROUNDS
 from thinwire.base.log import LOG, warn
 from thinwire.base.schedules import HSchedule
 from thinwire.base.watch import Watch
@@ -37,7 +38,8 @@ from thinwire.process.traffic import ProgramTraffic
 from thinwire.replica.connect import Ranks, SiteGroup
 from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given
-from thinwire.replica.settings import Buffers, Late, LeftOut, OuterOn, ResidualDtype
+from thinwire.replica.settings import Buffers, Late, OuterOn, ResidualDtype
+from thinwire.resolve import Way, check_ranks, resolve
 from thinwire.runtime.agreed_model import AgreedModel
 from thinwire.runtime.group import Group
 from thinwire.runtime.handshake import join
@@ -77,6 +79,17 @@ UNCOMPILED: dict[Any, Any] = {}
 """Each such method, and the version that `torch.compile` skips, made with the first optimizer."""
 
 
+def _noting_names(init: F) -> F:
+    """Lets `__init__` tell an argument that was left out from one that equals its default."""
+
+    @wraps(init)
+    def call(self: LocalSGD, *args: Any, **kwargs: Any) -> None:
+        self._given_names = {*kwargs}
+        init(self, *args, **kwargs)
+
+    return cast(F, call)
+
+
 class _Shown(Generic[T]):
     """An attribute of the worker or of its runner, which can be read and set on the optimizer."""
 
@@ -107,7 +120,8 @@ class _Setting(Generic[T]):
         )
 
     def __set__(self, optimizer: LocalSGD, value: T) -> None:
-        optimizer.worker.configure(**{self._name: value})
+        resolve({self._name: value})  # Refuses to overrule the command line.
+        optimizer.worker.configure("script", **{self._name: value})
 
 
 class LocalSGD(torch.optim.Optimizer):
@@ -173,7 +187,8 @@ class LocalSGD(torch.optim.Optimizer):
             random.
 
     Raises:
-        ConfigError: settings disagree with each other or with another rank's; on every rank.
+        ConfigError: settings disagree with each other, with an option of `thinwire run`, or with
+            another rank's; on every rank.
 
     Example:
         >>> import thinwire as tw
@@ -217,19 +232,23 @@ class LocalSGD(torch.optim.Optimizer):
     _warns_of_scores = _names_machines = True
     _to_lose_less = "To keep it, load the state into LocalSGD, not into the optimizer inside it"
 
+    _way: Way = "call"
+    _given_names: set[str]
+
+    @_noting_names
     @known_names
     def __init__(
         self,
         model_or_params: Given,
         optimizer: torch.optim.Optimizer,
         *,
-        H: HSchedule = LeftOut(1),  # noqa: B008
+        H: HSchedule = 1,
         compressor: Compressor | Mapping[str, Compressor] | None = None,
         exchange: Exchange | None = None,
         outer: Outer | None = None,
         group: Ranks | Group = None,
         site: SiteGroup = None,
-        seed: int = LeftOut(0),
+        seed: int = 0,
         buffers: Buffers = "auto",
         clear_residual_at_drop: float | None = None,
         watch: Watch | None = None,
@@ -250,10 +269,16 @@ class LocalSGD(torch.optim.Optimizer):
             "H": H, "compressor": compressor, "exchange": exchange, "outer": outer, "seed": seed,
             "buffers": buffers, "clear_residual_at_drop": clear_residual_at_drop, "watch": watch,
             "due": due, "ledger": ledger, "late": late, "fragments": fragments,
-            "outer_on": outer_on, "residual": residual,
+            "outer_on": outer_on, "residual": residual, "group": group,
         }  # fmt: skip
+        options = resolve({n: v for n, v in options.items() if n in self._given_names}, self._way)
         self.inner = optimizer
         joined, self.worker = as_group(group).enter(model_or_params, optimizer, options, site)
+        try:
+            check_ranks(self.worker.site.size)
+        except ConfigError:
+            joined.leave(self.worker)
+            raise
         if self._names_machines:
             _name_machines(self.worker.members)
         self.runner = RoundRunner(self.worker, joined, on_round)
@@ -264,6 +289,8 @@ class LocalSGD(torch.optim.Optimizer):
             self._agreed.watch_scores()
         self._show_inner()
         self.runner.resume_from_mark(self._to_lose_less)
+        for call in ON_ROUNDS:
+            call(self)
 
     if not TYPE_CHECKING:  # A type checker would accept any name.
 
@@ -328,6 +355,11 @@ class LocalSGD(torch.optim.Optimizer):
         with self.worker.lock:
             held = self.worker.state.exchange_state.get("residual")
             return None if held is None else held.to(torch.float32, copy=True)
+
+    @property
+    def sources(self) -> dict[str, str]:
+        """Who has decided each setting: "script", "command line", "stored run" or "default"."""
+        return dict(self.worker.settings.sources)
 
     @property
     def notes(self) -> list[str]:

@@ -313,21 +313,6 @@ def _is_plain(spans: Spans, t: int, plain: tuple[str, ...]) -> bool:
     return len(spans.shapes[t]) < 2 or any(fnmatchcase(name, pattern) for pattern in plain)
 
 
-def former_default(saved: Any) -> Outer | None:
-    """Returns the outer step of this JSON if a release had it where `Evened` is now; else None.
-
-    Example:
-        >>> former_default(Isotropic().to_json()), former_default(Isotropic(lr=3.0).to_json())
-        (Isotropic(), None)
-    """
-    if saved == Average().to_json():
-        return Average()
-    chosen = saved.get("Isotropic") if isinstance(saved, dict) else None
-    if isinstance(chosen, dict) and chosen.keys() <= {"plain"}:
-        return Isotropic(plain=tuple(chosen.get("plain", ())))
-    return None
-
-
 def _is_narrow(spans: Spans, t: int) -> bool:
     # A shard counts with the rows of the whole tensor.
     columns = spans.sizes[t] // spans.shapes[t][0]

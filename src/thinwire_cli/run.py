@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 import ast
-import inspect
 import json
 import os
+import re
 import signal
+import sys
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
 import typer
 
-from thinwire.base.command import VARIABLE
+from thinwire.base.command import SETTINGS, VARIABLE
+from thinwire.base.files import check_writable, encoding_of
 from thinwire.base.text import brief
 from thinwire.ddp import prefix
 from thinwire.errors import ConfigError
 
-PAPERS = "qsparse_local_sgd"
-"""The preset of a command that names none, but gives one of its arguments, such as a density."""
-SETTINGS = (
-    "late",
-    "fragments",
-    "outer_on",
-    "residual",
-    "buffers",
-    "clear_residual_at_drop",
-    "seed",
-)
-"""The arguments of `LocalSGD` that `--set` takes, beside the preset's own."""
 PARSING = {"allow_interspersed_args": False}
 """Everything after the command's name belongs to the command."""
+INSIDE = "Put `thinwire run` inside it, right before torchrun or python"
+LAUNCHERS = {
+    **dict.fromkeys(("ssh", "pdsh", "sudo", "docker", "podman", "kubectl", "sky", "qsub"), INSIDE),
+    **dict.fromkeys(("mpirun", "mpiexec"), f"{INSIDE}, or give Open MPI -x PYTHONPATH"),
+    **dict.fromkeys(
+        ("ray", "torchx", "modal"),
+        "Use `from thinwire import DistributedDataParallel` in the script",
+    ),
+}
+"""Commands whose ranks may not inherit the environment, each with the way out."""
 
 
 def run(
@@ -71,6 +71,10 @@ def run(
         Path | None,
         typer.Option(help="A file from `thinwire key`, with which the rounds are encrypted."),
     ] = None,
+    log: Annotated[
+        Path | None,
+        typer.Option(help="A file that gets a line for each round, for `thinwire report`."),
+    ] = None,
 ) -> None:
     """Run a script that was written for DDP, with compressed rounds.
 
@@ -81,16 +85,49 @@ def run(
     trainers of Hugging Face and Lightning get their plug-in. Exit code,
     signals and output are the command's own.
     """
-    given = dict(map(_named_value, values or ())) | ({} if H is None else {"H": _steps(H)})
+    given = _once([*map(_named_value, values or ()), *([] if H is None else [("H", _steps(H))])])
     settings = {name: given.pop(name) for name in SETTINGS if name in given}
     settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
-    preset = preset or (PAPERS if given.keys() - {"H"} else None)
     file = None if key is None else str(key.resolve())
     chosen = {"preset": preset, "arguments": given, "settings": settings, "key": file}
+    if log is not None:
+        _check_log(log)
+        chosen["log"] = str(log.absolute())
     # The check imports torch, which takes seconds.
     if preset or values or key or isinstance(given.get("H"), tuple):
         _check(chosen)
+    if way_out := _loses_environment(command):
+        _warn(
+            f"{Path(command[0]).name} may start ranks without this environment. Those would run "
+            f"plain DDP{', unencrypted' * bool(key)}. {way_out}"
+        )
     _start(command, chosen)
+
+
+def _warn(text: str) -> None:
+    print(f"thinwire: {text}", file=sys.stderr, flush=True)
+
+
+def _once(typed: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Returns the values by name; raises a ConfigError if a name has two."""
+    given = dict(typed)
+    for name, value in typed:
+        if value is not given[name] and value != given[name]:
+            raise ConfigError(
+                f"{brief(name)} is given twice, as {brief(value)} and as {brief(given[name])}: "
+                "leave one out"
+            )
+    return given
+
+
+def _loses_environment(command: list[str]) -> str | None:
+    """Returns the way out if the command's ranks may not inherit the environment; else None."""
+    name, words = Path(command[0]).name, " ".join(command[1:])
+    if re.search(rf"\b({VARIABLE}|PYTHONPATH)\b(?!=)", words):
+        return None  # It passes one of them on.
+    if name in ("srun", "sbatch") and re.search(r"--export[= ](?!ALL\b)", words):
+        return "Give it --export=ALL"
+    return LAUNCHERS.get(name)
 
 
 def _steps(text: str) -> Any:
@@ -133,24 +170,37 @@ def _named_value(text: str) -> tuple[str, Any]:
         return name.replace("-", "_"), value
 
 
+def _check_log(file: Path) -> None:
+    """Raises a ConfigError if the log cannot be written, or would replace another kind of file."""
+    check_writable(file)
+    try:
+        if not file.is_file():
+            return
+        with file.open("r+b") as held:
+            head = held.read(4096)
+    except OSError as error:
+        raise ConfigError(f"--log {brief(str(file))}: {error.strerror}") from None
+    if head and not re.match(r'\s*\{.*"event"', head.decode(encoding_of(head), "replace")):
+        raise ConfigError(f"--log {file} holds no log, and would be overwritten: name another file")
+
+
 def _check(chosen: dict[str, Any]) -> None:
     """Raises a ConfigError now for what each rank would refuse once the script has loaded."""
     from thinwire.base.encryption import read_key_file
-    from thinwire.ddp.options import check_options
-    from thinwire.presets import PRESETS
+    from thinwire.replica.settings import Settings
+    from thinwire.resolve import preset_of, resolve
 
-    preset = chosen["preset"] or "isoloco"
-    if preset not in PRESETS:
-        raise ConfigError(f"--preset {brief(preset)}: choose from {', '.join(PRESETS)}")
-    takes = inspect.signature(PRESETS[preset]).parameters
-    if unknown := sorted(chosen["arguments"].keys() - takes.keys()):
-        raise ConfigError(
-            f"the preset {preset} has no argument {brief(unknown[0])}; --set takes "
-            f"{', '.join(dict.fromkeys((*takes, *SETTINGS)))}"
-        )
-    check_options(prefix.options(chosen))
+    Settings.of(options := resolve({}, "wrapper", chosen)).check()
     if chosen["key"]:
         read_key_file(chosen["key"])
+    if (preset := preset_of(chosen)) != chosen["preset"]:
+        name = min(chosen["arguments"].keys() - {"H"})
+        sparse = ", one bit an entry, no denser first rounds" * ("density" in chosen["arguments"])
+        _warn(
+            f"--set {name} selects the preset {preset} in place of the default: "
+            f"H={options['H']}{sparse}, and no evened updates. That can cost loss. If you want "
+            f"it, add --preset {preset}"
+        )
 
 
 def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:

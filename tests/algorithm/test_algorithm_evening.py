@@ -154,7 +154,7 @@ def test_a_run_that_was_stored_with_an_earlier_default_resumes_as_it_was(former,
     for worker, state in zip(workers, states, strict=True):
         worker.load_state_dict(state)
     assert torch.equal(train(range(5, 10)), end)
-    assert caplog.text.count(f"began with outer={former['outer']!r}") == 1
+    assert caplog.text.count(f"began with the outer step {type(former['outer']).__name__} ") == 1
 
 
 def test_a_state_that_does_not_fit_leaves_the_method_alone() -> None:

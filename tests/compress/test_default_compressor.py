@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import thinwire as tw
-from thinwire.compress.default import FORMER, SPARSE
+from thinwire.compress.default import SPARSE
 
-OLD, NEW = FORMER[SPARSE], SPARSE
+OLD, NEW = tw.TopK(density=0.01) >> tw.Sign(), SPARSE
 
 
 def worker(**method) -> tw.LocalSGD:

@@ -741,7 +741,7 @@ def sparse_gradients():
 
 def refused(function):
     def run():
-        if "thinwire.ddp.prefix" not in sys.modules:
+        if "thinwire.ddp.loads" not in sys.modules:
             return None
         try:
             function()
@@ -776,7 +776,7 @@ def checkpoints_of_different_runs():
 
 def from_the_second_rank(older: int, before_wrapping: bool):
     """The second machine has the checkpoint of step 16, and the first an older one or none."""
-    if "thinwire.ddp.prefix" not in sys.modules:
+    if "thinwire.ddp.loads" not in sys.modules:
         return None
     states, raw = [checkpoint(older or 1)[0], checkpoint(16)[0]], net()
     optimizer, second = adam(raw), dist.get_rank() >= dist.get_world_size() // 2

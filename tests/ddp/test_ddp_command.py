@@ -15,7 +15,31 @@ import thinwire as tw
 import thinwire_cli
 from tests.ddp.ddp_runs import THINWIRE_RUN, command
 from thinwire.base.command import VARIABLE, key_of_run
+from thinwire.base.encryption import make_key_file
 from thinwire.ddp import prefix
+from thinwire.resolve import PLAIN, resolve, resolve_ranks
+
+
+def check_method(method: dict, command: dict | None = None) -> None:
+    chosen = resolve({}, "plug-in", command)
+    assert {name: chosen[name] for name in PLAIN} == {**PLAIN, **method}
+
+
+@pytest.fixture
+def typed(monkeypatch):
+    """Gives this process the environment that `thinwire run` would give its command."""
+
+    def started(program, arguments, environment):
+        monkeypatch.setenv(VARIABLE, environment[VARIABLE])
+        sys.exit(0)
+
+    def run(words: str) -> None:
+        with pytest.raises(SystemExit, match="0"):
+            thinwire_cli.main(["run", *words.split()])
+
+    monkeypatch.setattr("os.execvpe", started)
+    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
+    return run
 
 
 def python(code: str, *options: str, **environment: str):
@@ -51,7 +75,7 @@ def test_options_pass_a_launcher_that_hands_on_pythonpath_alone() -> None:
     H = tuple((first, 8, 0, 0) for first in range(40))  # Longer than the name of a file may be.
     code = f"import os; print(os.environ[{VARIABLE!r}])"
     done = command(*THINWIRE_RUN, "--H", H, "env", "-u", VARIABLE, sys.executable, "-c", code)
-    assert prefix.options(json.loads(done.stdout)) == tw.isoloco(H)
+    check_method(tw.isoloco(H), json.loads(done.stdout))
 
 
 def test_a_process_that_the_options_have_not_reached_stops(tmp_path: Path) -> None:
@@ -89,6 +113,11 @@ def test_a_script_that_replaces_pythonpath_and_trains_alone_is_reached() -> None
         ("--H fast true", "a whole number of at least 1, auto"),
         ("--H ((1,8,0,0),) true", "from round 0 upwards"),
         ("--H auto --set late=2 true", "chooses the overlap, too"),
+        ("--H 4 --set H=8 true", "given twice, as 8 and as 4"),
+        ("--set lr=2 true", "--preset isoloco has it"),
+        ("--preset topk_sgd --set k=3 --set density=0.1 true", "k=3 and --set density=0.1"),
+        ("--log missing/run.jsonl true", "there is no folder missing"),
+        (f"--log {__file__} true", "holds no log, and would be overwritten"),
         ("--key missing.key true", "missing.key"),
         ("missing.py", "write `python missing.py`"),
         ("", "COMMAND"),
@@ -114,38 +143,54 @@ def test_a_wrong_option_is_refused_in_one_line(words: str, told: str, capsys, mo
         ("--H ((0,8,0,0),(3,8,8,1))", tw.isoloco(((0, 8, 0, 0), (3, 8, 8, 1)))),
         ("--set late=2", {**tw.isoloco(8), "late": 2}),
         ("--set density=0.02", tw.qsparse_local_sgd(density=0.02)),
+        ("--preset streaming_diloco --set late=3", tw.streaming_diloco(late=3)),
         ("--preset qsparse_local_sgd", tw.qsparse_local_sgd()),
         ("--preset qsparse_local_sgd --H auto", tw.qsparse_local_sgd("auto")),
     ],
 )
-def test_the_default_fits_what_the_command_has_chosen(words, method, monkeypatch) -> None:
-    def started(program, arguments, environment):
-        monkeypatch.setenv(VARIABLE, environment[VARIABLE])
-        sys.exit(0)
-
-    monkeypatch.setattr("os.execvpe", started)
-    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
-    with pytest.raises(SystemExit):
-        thinwire_cli.main(["run", *words.split(), "x"])
-    assert prefix.options() == method
+def test_the_default_fits_what_the_command_has_chosen(words, method, typed, capsys) -> None:
+    typed(f"{words} x")
+    check_method(method)
+    assert ("selects the preset qsparse" in capsys.readouterr().err) == ("density" in words)
 
 
-def test_options_reach_the_wrapper(tmp_path: Path, monkeypatch) -> None:
-    def started(program, arguments, environment):
-        monkeypatch.setenv(VARIABLE, environment[VARIABLE])
-        sys.exit(0)
+def test_options_reach_the_wrapper(tmp_path: Path, typed) -> None:
+    make_key_file(key := tmp_path / "run.key")
+    typed(f"--preset isoloco --H 4 --set lr=2 --set late=1 --ranks-per-worker 2 --key {key} x")
+    assert (key_of_run(), resolve_ranks(None)) == (str(key), 2)
+    check_method({**tw.isoloco(H=4, lr=2), "late": 1})
 
-    monkeypatch.setattr("os.execvpe", started)
-    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
-    key = tmp_path / "run.key"
-    for words in (
-        f"key {key}",
-        f"run --preset isoloco --H 4 --set lr=2 --set late=1 --ranks-per-worker 2 --key {key} x",
-    ):
-        with pytest.raises(SystemExit):
-            thinwire_cli.main(words.split())
-    assert key_of_run() == str(key)
-    assert prefix.options() == {**tw.isoloco(H=4, lr=2), "late": 1, "ranks_per_worker": 2}
+
+@pytest.mark.parametrize(
+    ("words", "way_out"),
+    [
+        ("/usr/bin/mpirun -n 2 python train.py", "-x PYTHONPATH"),
+        ("mpirun -x PYTHONPATH python train.py", ""),
+        ("mpirun -x PYTHONPATH=/mine python train.py", "-x PYTHONPATH"),
+        ("ray job submit -- python train.py", "from thinwire import"),
+        ("docker run image torchrun train.py", "inside it"),
+        ("srun --export=NONE python train.py", "--export=ALL"),
+        ("srun --export=ALL,A=1 python train.py", ""),
+        ("torchrun ray", ""),
+    ],
+)
+def test_a_launcher_that_may_drop_the_environment_is_named(words, way_out, typed, capsys) -> None:
+    typed(words)
+    lines = capsys.readouterr().err.splitlines()
+    assert [way_out in line and "plain DDP" in line for line in lines] == [True] * bool(way_out)
+
+
+@pytest.mark.parametrize("rank", ["pass", "takeover.found_something()", "exit(1)"])
+def test_a_launcher_says_at_its_end_that_no_rank_has_trained(rank: str, tmp_path: Path) -> None:
+    start = (
+        "import sys, subprocess; from unittest.mock import Mock\n"
+        "from thinwire.ddp import takeover; takeover.watch(Mock())\n"
+    )
+    code = f"{start}subprocess.run([sys.executable, '-c', {start + rank!r}], check=True)"
+    done = command(sys.executable, "-c", code, TMPDIR=str(tmp_path))
+    assert done.returncode == (rank == "exit(1)")
+    assert done.stderr.count("none of its processes on this machine") == (rank == "pass")
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 
 import pytest
@@ -26,8 +25,10 @@ def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     assert (first["outer"], first["position"]) == ("Evened", 160)
     assert first["loss"] < 0.1
     assert (first["H"][1][:3], first["H"][-1][1:3]) == ((3, 8, 8), (4, 0))
-    logged = tuple(map(ast.literal_eval, re.findall(r"schedule gains (.*)", log)))
-    assert logged == first["H"][1:]
+    told = r"from round (\d+) on, a round begins every (\d+) steps, and [a-z ]+(\d*)(; updates)?"
+    lines = re.findall(told, log)
+    logged = [(*(int(n or 0) for n in line[:3]), bool(line[3])) for line in lines]
+    assert tuple(logged) == first["H"][1:]
     assert again["end"] == first["end"]
     assert "a few percent of loss" not in log
 

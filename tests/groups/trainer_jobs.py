@@ -22,10 +22,12 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import thinwire as tw
+from tests.groups import settings_jobs
 from tests.groups.auto_jobs import dictate_times, schedule_of
 from tests.groups.key_jobs import with_key
 from tests.groups.loop_jobs import values
 from tests.groups.ways import H, Me, net
+from thinwire.ddp import prefix
 from thinwire.huggingface import ThinwireCallback
 from thinwire.lightning import ThinwireStrategy
 
@@ -292,6 +294,30 @@ def trains(me: Me, trainer: str, **asked: Any) -> dict[str, Any]:
 
 def trains_with_key(me: Me, key: str, **asked: Any) -> int:
     return with_key(me, trains, [key] * me.N, **asked)
+
+
+def decides(me: Me, **given: Any) -> list[Any]:
+    launched(me)
+    prefix.in_transformers(transformers)
+    prefix.in_lightning(pl)
+    return settings_jobs.decides(me, step=one_step, **given)
+
+
+def one_step(me: Me, way_in: str, own: dict[str, Any]) -> None:
+    task, folder = Task(me, plan := Plan(steps=1)), me.folder / "out"
+    if way_in in TRAINERS:
+        task.note = lambda *_: None  # Not every method has a residual.
+        TRAINERS[way_in](task, plan, folder, own)
+    elif way_in == "prefix, Trainer":
+        args = TrainingArguments(
+            str(folder), max_steps=1, use_cpu=True, report_to=[], save_strategy="no"
+        )
+        Trainer(task, args, train_dataset=dataset(plan)).train()
+    else:
+        pl.Trainer(
+            accelerator="cpu", devices=me.N, strategy="ddp", max_steps=1, barebones=True,
+            plugins=[TorchElasticEnvironment()], limit_val_batches=0,
+        ).fit(task, loader(plan))  # fmt: skip
 
 
 def is_given_localsgd(me: Me, callback: bool) -> dict[str, Any]:

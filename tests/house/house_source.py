@@ -23,7 +23,7 @@ ROOMS = (
     ("replica",),
     ("runtime",),
     ("process",),
-    ("optimizer", "presets"),
+    ("optimizer", "presets", "resolve"),
     ("simulate",),
     ("hub", "runs", "snapshots", "elastic", "bucket", "trainers"),
     ("ddp",),

@@ -33,8 +33,8 @@ LIVE = (
     "transport.process_group", "transport.board", "transport.lanes", "transport.lines",
     "transport.emulated", "base.network",
     "process.group", "ddp.ending", "ddp.in_step", "replica.miniature", "replica.probe",
-    "base.command", "ddp.startup.sitecustomize", "ddp.startup.thinwire_startup",
-    "runtime.clock", "runtime.pacer",
+    "base.command", "ddp.takeover", "ddp.startup.sitecustomize", "ddp.startup.thinwire_startup",
+    "runtime.clock", "runtime.pacer", "runtime.progress",
     "replica.machines",
     "kernels.meanwhile", "version",
 )  # fmt: skip

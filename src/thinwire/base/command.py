@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,12 @@ from thinwire.errors import ConfigError
 
 VARIABLE = "THINWIRE_RUN"
 """The environment variable that holds the options, as JSON."""
+SETTINGS = (
+    "late", "fragments", "outer_on", "residual", "buffers", "clear_residual_at_drop", "seed",
+)  # fmt: skip
+"""The arguments of `LocalSGD` that `--set` takes, beside the preset's own."""
+ON_ROUNDS: list[Callable[[Any], None]] = []
+"""What `thinwire run` calls with each `LocalSGD` of this process, however the script makes it."""
 
 
 def command_options() -> dict[str, Any]:

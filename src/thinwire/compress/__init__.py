@@ -2,7 +2,7 @@
 
 from thinwire.compress.base import Chain, Compressor, Identity, Quantizer, Sparsifier
 from thinwire.compress.by_tensor import ByTensor, compressor_of
-from thinwire.compress.default import FOR_HUBS, SPARSE, THINNING, goes_on
+from thinwire.compress.default import FOR_HUBS, SPARSE, THINNING
 from thinwire.compress.layout import Codes, Layout, Payload
 from thinwire.compress.levels import Levels, Rotated
 from thinwire.compress.qsgd import QSGD, Ternary
@@ -32,5 +32,4 @@ __all__ = [
     "TopK",
     "TwoLevel",
     "compressor_of",
-    "goes_on",
 ]

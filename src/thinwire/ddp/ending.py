@@ -8,11 +8,11 @@ in the rounds of those that still train; see in_step.py.
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Sequence
 from typing import Any
 
+from thinwire.base.ending import has_failed
 from thinwire.ddp.in_step import GLANCE, InStep
 from thinwire.ddp.rounds import Rounds
 from thinwire.internals.torch import is_known, store_of
@@ -79,11 +79,3 @@ def _agree(store: Any, key: str, N: int, able: bool, patience: float) -> bool:
     while able and verdict == "no" and time.monotonic() < until and not store.check([key]):
         time.sleep(GLANCE)
     return bool(store.compare_set(key, "", verdict) == b"yes")
-
-
-def has_failed() -> bool:
-    """Returns whether an error has ended the script, or is about to."""
-    error = sys.exc_info()[1]
-    if isinstance(error, SystemExit):
-        return bool(error.code)
-    return error is not None or hasattr(sys, "last_value")

@@ -75,7 +75,7 @@ class Rounds(PluggedIn):
         saved = LOADED.get(optimizer)
         trainable = _trainable(optimizer) if saved is None else _trainable_as_saved(part, saved)
         with trainable, _keeping_weights(optimizer, saved is not None, self):
-            super().__init__(part, optimizer, **settings)
+            super().__init__(part, optimizer, way="wrapper", **settings)
             evaluation.add(self, part.wrapped)
             self.skips, self._joined = Skips(self.worker.named[0][1]), 0
             self._hooks.append(self.skips)

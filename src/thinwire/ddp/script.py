@@ -19,11 +19,13 @@ from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from thinwire.algorithm.stats import Stats
+from thinwire.base.ending import has_failed
 from thinwire.base.heap import objects_of
 from thinwire.base.log import LOG, show_log, warn
-from thinwire.ddp import loads, prefix
-from thinwire.ddp.ending import AT_DESTROY, AT_EXIT, all_can_finish, has_failed
+from thinwire.ddp import loads, takeover
+from thinwire.ddp.ending import AT_DESTROY, AT_EXIT, all_can_finish
 from thinwire.ddp.in_step import FIRST_STEP, InStep, wait_for
+from thinwire.ddp.lost import shorten_losses
 from thinwire.ddp.rounds import Rounds
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.torch import (
@@ -208,11 +210,12 @@ class Script:
         loads.watch(torch.optim.Optimizer)
         watch_collectives(self._collective_begins)
         before_destroy(functools.partial(self.end, AT_DESTROY))
+        shorten_losses()
         atexit.register(self.end, AT_EXIT)
 
     def add(self, wrapper: Any, options: dict[str, Any], sends_start: bool) -> Wrapped:
         """Follows a new wrapper; all ranks then hold rank 0's weights, if `sends_start`."""
-        prefix.found_something()
+        takeover.found_something()
         size = options.pop(ARGUMENT, None)
         wrapped = Wrapped(wrapper, options)
         show_log()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from thinwire.base.arguments import of_kind, whole
 from thinwire.base.flat import Spans
@@ -19,7 +19,6 @@ from thinwire.exchange.base import (
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.gather import Gather
 from thinwire.exchange.outcome import Outcome, Streaming
-from thinwire.exchange.server import Server
 from thinwire.exchange.sharded import Sharded, compressors_in, why_not_sharded
 from thinwire.exchange.traffic import Traffic, TrafficContext
 from thinwire.transport.base import CommCoroutine
@@ -108,17 +107,3 @@ def _why_not_denser(compressor: Compressor) -> str | None:
         if C.sparsifier.drops and C.quantizer.scales and not C.quantizer.rounds_biased:
             return f"{C!r} rounds without bias, whose error grows with the entries that it keeps"
     return None
-
-
-def replaces(saved: Any, own: Any) -> bool:
-    """Returns whether a run with `Auto` resumes one that an earlier default has saved.
-
-    That was `Server`, which keeps the same state and, like `Gather`, takes the exact mean: with
-    feedback in the default preset, and without it where a program gave no exchange.
-
-    Args:
-        saved: the JSON of the saved run's exchange.
-        own: the JSON of the exchange in the run that resumes.
-    """
-    defaults = (Auto(), Auto(NoFeedback()), UNCOMPRESSED)
-    return any((saved, own) == (Server(new.feedback).to_json(), new.to_json()) for new in defaults)

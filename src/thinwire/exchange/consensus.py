@@ -28,9 +28,7 @@ from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
 from thinwire.base.log import LOG
 from thinwire.base.text import one_line
-from thinwire.compress import goes_on
 from thinwire.errors import ConfigError, DivergedError, FrameError, NonFiniteError
-from thinwire.exchange.auto import replaces
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
@@ -312,22 +310,6 @@ def mismatch(mine: dict[str, Any], theirs: dict[str, Any], strict: bool = False)
         if a != b:
             return Mismatch("tensors", f"tensor {number}", show_tensor(a), show_tensor(b))
     return None
-
-
-def mismatch_with_saved(mine: dict[str, Any], saved: dict[str, Any]) -> Mismatch | None:
-    """Returns where a saved run differs first from the one that resumes it, as `mismatch` does.
-
-    A run that was saved with an older version's default compressor or exchange may resume with this
-    version's.
-    """
-    own, other = mine.get("settings", {}), saved.get("settings", {})
-    return mismatch(mine, {**saved, "settings": {**other, **newer_defaults(own, other)}})
-
-
-def newer_defaults(own: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
-    """Returns those of a run's settings, as JSON, that replace a default of the saved run."""
-    rules = {"compressor": goes_on, "exchange": replaces}
-    return {name: own[name] for name, fits in rules.items() if fits(saved.get(name), own.get(name))}
 
 
 def without_memory(settings: Any) -> Any:

@@ -39,7 +39,7 @@ from thinwire.replica.parameters import (
     summed,
     unwrapped,
 )
-from thinwire.replica.settings import LeftOut, Settings
+from thinwire.replica.settings import Settings
 from thinwire.replica.statistics import Layout, Statistics, layers_of, layout_of, statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import resumed
@@ -83,6 +83,8 @@ class HubGroup(Group):
         >>> group = tw.HubGroup("hub.example:7077", worker="berlin-3")  # doctest: +SKIP
         >>> tw.LocalSGD(model, inner, group=group, **tw.qsparse_local_sgd(H=8))  # doctest: +SKIP
     """
+
+    takes_mean = False
 
     def __init__(
         self,
@@ -182,7 +184,9 @@ class HubGroup(Group):
                 "isoloco lengthens updates for a mean of all workers, but a hub steps at each "
                 "update: leave out the preset, or use qsparse_local_sgd"
             )
-        if (outer := options["outer"]) not in (None, Adopt(), Average(), hub.exchange.outer):
+        sources = options["sources"]
+        plain = () if sources["outer"] == "command line" else (Average(),)
+        if (outer := options["outer"]) not in (None, Adopt(), *plain, hub.exchange.outer):
             raise ConfigError(
                 f"outer is {outer!r} here and {hub.exchange.outer!r} on the hub, which takes the "
                 "outer steps for all: leave it out, or start the hub with --outer"
@@ -191,7 +195,10 @@ class HubGroup(Group):
         self._claimed = {**theirs, **chosen}
         H = options["H"] if isinstance(options["H"], Timed) else hub.H
         adopted = {"H": H, "compressor": hub.compressor, "exchange": hub.exchange, "seed": hub.seed}
-        settings = replace(Settings.of({**options, **adopted, "outer": None}), seconds=hub.seconds)
+        own = {*chosen, "H"} if isinstance(H, Timed) else {*chosen}
+        sources = sources | dict.fromkeys({*adopted, "outer"} - own, "stored run")
+        rest = {"outer": None, "seconds": hub.seconds, "sources": sources, "preset": ""}
+        settings = Settings.of({**options, **adopted, **rest})
         settings.check()
         return settings
 
@@ -272,6 +279,9 @@ class HubGroup(Group):
 
         yield from round.attempt(confirm=confirm)
 
+    def waited_for(self, worker: Worker) -> str:
+        return "the hub"
+
     def rounds_ahead(self, worker: Worker) -> int:
         """Returns the rounds that faster or earlier workers have had beyond this one's own."""
         return max(0, self.transport.rounds - worker.round)
@@ -324,17 +334,18 @@ def _chosen(options: Options) -> Description:
     """
     H, compressor, exchange, seed = (options[n] for n in ("H", "compressor", "exchange", "seed"))
     chosen: Description = {}
+    sources = options["sources"]
     if isinstance(staged(H), Stages):
         raise ConfigError(
             f"H={H!r} needs a process group. A hub has its own H, so leave it out; for rounds by "
             "the clock give H=tw.Timed(seconds=...)"
         )
-    if not isinstance(H, (LeftOut, Timed)):
+    if sources["H"] != "default" and not isinstance(H, Timed):
         check_schedule(H)
         chosen["H"] = schedule_json(H)
     if compressor is not None:
         of_kind("LocalSGD", "compressor", compressor := compressor_of(compressor), Compressor)
-    if compressor not in (None, SPARSE):
+    if compressor not in (None, SPARSE) or sources["compressor"] == "command line":
         chosen["compressor"] = compressor.to_json()
     if isinstance(exchange, Hub):
         chosen["exchange"] = exchange.to_json()
@@ -344,7 +355,7 @@ def _chosen(options: Options) -> Description:
             "preset that sets it, and choose the rules when you start the hub, such as `thinwire "
             "hub --bound 1`"
         )
-    if not isinstance(seed, LeftOut):
+    if sources["seed"] != "default":
         chosen["seed"] = seed
     return chosen
 

@@ -39,8 +39,9 @@ from thinwire.hub.influence import Influence
 from thinwire.hub.journal import Journal
 from thinwire.hub.metrics import serve_metrics
 from thinwire.hub.service import LOG, Service
-from thinwire.hub.settings import Description, HubSettings, spans_of, with_former_defaults
+from thinwire.hub.settings import Description, HubSettings, spans_of
 from thinwire.hub.state import about_of, check_same_run, decode, encode, first_state
+from thinwire.replica.earlier import as_hub_stored
 from thinwire.replica.parameters import check_model, described
 from thinwire.runs.machine import cores
 
@@ -180,7 +181,7 @@ class HubServer:
 
     def _keep_former_defaults(self, saved: Description) -> None:
         own = self.settings.as_dict()
-        if (kept := with_former_defaults(own, saved)) != own:
+        if (kept := as_hub_stored(own, saved)) != own:
             LOG.info("this run began with a constant density, and keeps it")
             self.settings, self.description["settings"] = HubSettings.from_dict(kept), kept
 

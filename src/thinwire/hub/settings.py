@@ -11,7 +11,7 @@ from thinwire.base.flat import Spans
 from thinwire.base.schedules import HSchedule, check_schedule, schedule_json
 from thinwire.base.text import brief, one_line
 from thinwire.base.value import Value
-from thinwire.compress import FOR_HUBS, Compressor, goes_on
+from thinwire.compress import FOR_HUBS, Compressor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Hub
 from thinwire.exchange.consensus import mismatch
@@ -137,19 +137,3 @@ def spans_of(tensors: list[list[str]]) -> Spans:
         tuple(t[0] for t in tensors),
         tuple(tuple(int(n) for n in shape if n.strip()) for shape in shapes),
     )
-
-
-def with_former_defaults(own: Any, saved: Any) -> Any:
-    """Returns settings in which default compressors are replaced by those that a saved run had.
-
-    Its journal and its workers hold frames of those, so a run keeps the defaults of its release.
-
-    Args:
-        own: this hub's settings, as plain data.
-        saved: those in the state that it has opened.
-    """
-    if not (isinstance(own, dict) and isinstance(saved, dict)):
-        return own
-    if goes_on(saved, own):
-        return saved
-    return {name: with_former_defaults(value, saved.get(name)) for name, value in own.items()}

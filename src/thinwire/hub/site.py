@@ -103,7 +103,8 @@ class HubSite(Group):
         hub = HubSettings.from_dict(first["settings"])
         # Random gaps follow from the seed and the worker's number.
         worker.members.rank = first["rank"]
-        worker.configure(H=hub.H, seconds=hub.seconds, compressor=hub.compressor, seed=hub.seed)
+        taken = {name: getattr(hub, name) for name in ("H", "seconds", "compressor", "seed")}
+        worker.configure("stored run", **taken)
         worker.run_coroutine(self._broadcast_model(worker, None))
 
     def _enter(self, worker: Worker) -> None:
@@ -127,6 +128,9 @@ class HubSite(Group):
         yield from _on_first(worker, exchange)
         round.report = yield from self._broadcast_model(worker, next(iter(reports), None))
         round.report = replace(round.report, round=round.number, local_steps=round.local_steps)
+
+    def waited_for(self, worker: Worker) -> str:
+        return "the hub"
 
     def rounds_ahead(self, worker: Worker) -> int:
         return self._ahead

@@ -13,7 +13,7 @@ from isal.isal_zlib import crc32
 from thinwire.base.heap import gradient_senders
 from thinwire.base.log import warn
 from thinwire.base.watch import Deadline, Watch
-from thinwire.errors import ConfigError, TransportError
+from thinwire.errors import ALL, ConfigError, TransportError
 from thinwire.exchange import AllReduce
 from thinwire.exchange.consensus import digests
 from thinwire.internals.torch import default_store
@@ -76,6 +76,7 @@ class ProcessGroup(Group):
     def __init__(self, ranks: Ranks) -> None:
         self._ranks, self.needs_others = ranks, True
         self._site: SiteGroup = None
+        self._waited: dict[int, float] = {}
         self._awaits_group = self._stepped = False
         self.watchdog = Watchdog(0, Deadline(), lambda: None)
 
@@ -144,6 +145,16 @@ class ProcessGroup(Group):
             if keys and members.is_first:
                 _compare_first(keys)
         yield from compare_at_times(worker)
+
+    def waited_for(self, worker: Worker) -> str:
+        machines = worker.members.machines
+        total: dict[int, float] = dict(getattr(worker.members.transport, "waited", {}))
+        since = {rank: seconds - self._waited.get(rank, 0.0) for rank, seconds in total.items()}
+        self._waited, rank = total, max(since, key=since.__getitem__, default=ALL)
+        if rank == ALL:
+            return super().waited_for(worker)
+        name = f"rank {self.global_ranks[rank] if self.global_ranks else rank}"
+        return f"machine {machines[rank]} ({name})" if len({*machines}) > 1 else name
 
     def _post_first(self, round: Round) -> list[str]:
         """Writes the checksum of a first update to torch's store; returns the keys of all ranks."""

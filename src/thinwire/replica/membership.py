@@ -130,6 +130,12 @@ class Membership:
         return self.together.rank == self.site.rank == 0
 
     @property
+    def speaks_for_machine(self) -> bool:
+        """Whether this rank logs how a run with others goes on its machine: the first one there."""
+        first = not self.machines or self.machines.index(self.machines[self.rank]) == self.rank
+        return first and self.site.rank == 0 and self.has_peers and not self.is_simulated
+
+    @property
     def is_simulated(self) -> bool:
         """Whether this worker sits on a `Seat`, so that a `LockStep` runs its rounds."""
         return self.transport is None

@@ -6,7 +6,7 @@ All ranks compare what `Settings.to_json` returns before the first round.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from thinwire.algorithm.ledger import Ledger
@@ -27,7 +27,7 @@ from thinwire.compress import Compressor, Identity, compressor_of
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.auto import default_exchange
-from thinwire.outer import Adopt, Average, Evened, Outer, former_default
+from thinwire.outer import Adopt, Average, Outer
 
 OWNER = "LocalSGD"
 """The class that errors name, since a user gives these settings to it."""
@@ -35,10 +35,10 @@ Buffers = Literal["auto", "local", "average", "broadcast"]
 Late = int | Literal["auto"]
 OuterOn = Literal["model", "cpu"]
 ResidualDtype = Literal["float32", "bfloat16"]
-
-
-class LeftOut(int):
-    """Marks the default value of an argument, to tell it from an equal one that a program gives."""
+Source = Literal["script", "command line", "stored run", "default"]
+"""Who has decided a setting. The run on a hub counts as a stored one."""
+METHOD = ("compressor", "exchange", "outer")
+"""The settings that tell one preset from another."""
 
 
 @dataclass(frozen=True)
@@ -61,13 +61,14 @@ class Settings:
     residual: ResidualDtype
     seconds: float | None = None
     """A hub's limit on the time of a round, beside H."""
+    sources: Mapping[str, Source] = field(default_factory=dict, compare=False)
+    preset: str = field(default="", compare=False)
+    """The name of the preset that has this method, if one has."""
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> Settings:
-        """Returns the settings for the arguments of `LocalSGD`, with defaults in place of None."""
-        own: dict[str, Any] = {
-            n: int(v) if isinstance(v, LeftOut) else v for n, v in options.items()
-        }
+        """Returns the settings for what `resolve` has returned, with objects in place of None."""
+        own = dict(options)
         own["H"] = staged(own["H"])
         compressor, exchange = own["compressor"], own["exchange"]
         own["compressor"] = Identity() if compressor is None else compressor_of(compressor)
@@ -112,19 +113,15 @@ class Settings:
         """True if rounds may overlap, or `fragments` or a bfloat16 residual is set."""
         return self.overlaps or (self.fragments, self.residual) != (1, "float32")
 
-    def as_stored(self, saved: Mapping[str, Any]) -> Settings:
-        """Returns these settings with the defaults that an earlier release had in their place.
+    def is_typed(self, name: str) -> bool:
+        """Returns whether the command line has decided a setting."""
+        return self.sources.get(name) == "command line"
 
-        A stored run resumes as it was: its learning rate may have been tuned for that method.
-
-        Args:
-            saved: the JSON of a stored run's settings.
-        """
-        former = former_default(saved.get("outer")) if isinstance(self.outer, Evened) else None
-        if former is None:
-            return self
-        H = 8 if self.auto_stages and saved.get("H") == 8 else self.H
-        return replace(self, outer=former, H=H)
+    def changed(self, source: Source, **values: Any) -> Settings:
+        """Returns these settings with other values, which `source` has decided."""
+        new = {name: source for name, value in values.items() if value != getattr(self, name)}
+        preset = "" if new.keys() & METHOD else self.preset
+        return replace(self, **values, sources={**self.sources, **new}, preset=preset)
 
     @property
     def in_step(self) -> bool:

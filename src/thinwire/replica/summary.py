@@ -12,11 +12,14 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm.stats import Stats
+from thinwire.base.command import SETTINGS
+from thinwire.base.ending import ending_error, is_lost_rank
 from thinwire.base.flat import Spans
 from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Stages, Timed
 from thinwire.base.units import format_size
-from thinwire.compress import ByTensor, Compressor, TwoLevel
-from thinwire.outer import Evened
+from thinwire.compress import ByTensor, Compressor, Identity, RandK, Sign, TopK, TwoLevel
+from thinwire.exchange import Auto, Hub
+from thinwire.outer import Adopt, Average, Evened
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import Named, Site
 from thinwire.wire.frame import HEADER
@@ -60,13 +63,61 @@ def announce(run: Summarized, workers: str) -> Summary:
     about = "up to" if _may_shrink_much(C, run.spans) else "about"
     LOG.info(
         "%s train %s parameters. After every %s each sends an update of %s %s; "
-        "uncompressed it would have %s. Method: %r, %r%s",
-        workers, f"{d:,}", when, about, size, format_size(4 * d), C, settings.exchange,
-        ", with evened updates" * isinstance(settings.outer, Evened),
+        "uncompressed it would have %s. Method: %s%s",
+        workers, f"{d:,}", when, about, size, format_size(4 * d), method_in_words(settings),
+        _typed(settings),
     )  # fmt: skip
+    if settings.H == 1 and Identity() == C and settings.sources.get("compressor") == "default":
+        LOG.warning(
+            "this run saves nothing: with no method given, every step sends the whole model. Give "
+            "a preset, such as **thinwire.isoloco(H=8)"
+        )
     summary = Summary(run)
     finalize(run, summary.ended, run.stats, os.getpid())
     return summary
+
+
+def method_in_words(settings: Settings) -> str:
+    """Returns the name of the preset, if it is one, and what a round sends."""
+    C = settings.compressor.settled
+    words = [settings.preset] if settings.preset else []
+    if isinstance(C, ByTensor):
+        words.append("a compressor for each tensor")
+    elif Identity() == C:
+        words.append("no compression")
+    else:
+        words.append(_kept(C) + _coded(C))
+    if isinstance(settings.outer, Evened):
+        words.append("with evened updates")
+    elif not (settings.preset or isinstance(settings.outer, (Average, Adopt))):
+        words.append(f"with the outer step {type(settings.outer).__name__}")
+    if not (settings.preset or isinstance(settings.exchange, (Auto, Hub))):
+        words.append(f"over the exchange {type(settings.exchange).__name__}")
+    return ", ".join(words)
+
+
+def _kept(C: Compressor) -> str:
+    S = C.sparsifier
+    if not S.drops:
+        return "all entries"
+    if not isinstance(S, (TopK, RandK)):
+        return f"the entries that {type(S).__name__} keeps"
+    many = f"{100 * S.density:g} % of entries" if S.density else f"{S.k} entries of a {S.scope}"
+    return f"the largest {many}" if isinstance(S, TopK) else f"a random {many}"
+
+
+def _coded(C: Compressor) -> str:
+    Q = C.quantizer
+    if isinstance(Q, (Sign, TwoLevel)):
+        return " in 2 bits each" if isinstance(Q, TwoLevel) else " in 1 bit each"
+    return f" quantized by {type(Q).__name__}" if Q.scales else " unquantized"
+
+
+def _typed(settings: Settings) -> str:
+    """Returns a sentence with the options of `thinwire run` that have taken effect, or ""."""
+    typed = ["the method"] * settings.is_typed("compressor")
+    typed += [f"{n}={getattr(settings, n)!r}" for n in ("H", *SETTINGS) if settings.is_typed(n)]
+    return f". From the command line: {', '.join(typed)}" if typed else ""
 
 
 def round_length(H: HSchedule) -> str:
@@ -133,12 +184,14 @@ class Summary:
 
     Attributes:
         stages: what `H="auto"` has chosen, if anything.
+        lost_after: the number of rounds after which the worker has last lost the others.
     """
 
     def __init__(self, run: Summarized) -> None:
         self._start: Tensor | None = sampled(run.anchor)
         self._problem: str | None = None
         self.stages: Stages | None = None
+        self.lost_after: int | None = None
 
     def forget_start(self) -> None:
         """Stops judging: after a checkpoint was loaded, how far the model has moved is unknown."""
@@ -155,10 +208,13 @@ class Summary:
         """Logs what a run has sent, and whether that was too little."""
         if not stats.rounds or process != os.getpid():
             return
-        LOG.info("training ended after %r", stats)
+        error = ending_error()
+        if self.lost_after == stats.rounds or is_lost_rank(error):
+            return  # The error stays the last line, where other ranks' messages point.
+        LOG.info("training %s after %r", "ended" if error is None else "was cut short", stats)
         if self.stages is not None:
             LOG.info("to repeat this run bit for bit, give this as H: %s", self.stages.text)
-        if self._problem is not None:
+        if self._problem is not None and error is None:
             LOG.warning(self._problem)
 
 

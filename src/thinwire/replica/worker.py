@@ -30,6 +30,7 @@ from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.changes import Change, TrackedModel, carried
 from thinwire.replica.copies import AgreedCopies
+from thinwire.replica.earlier import as_stored
 from thinwire.replica.edits import Edits
 from thinwire.replica.frozen import FrozenWatch, quantized_sums
 from thinwire.replica.inner import InnerWatch
@@ -47,7 +48,7 @@ from thinwire.replica.parameters import (
     named_parameters,
     summed,
 )
-from thinwire.replica.settings import OWNER, Settings
+from thinwire.replica.settings import OWNER, Settings, Source
 from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Named, Site, fail_together, local, real_shape
 from thinwire.replica.statistics import shared_buffers
@@ -153,13 +154,13 @@ class Worker:
         self.lr = self.learning_rate()
         self.restart(flat.read(self.params, device=self.device))
 
-    def configure(self, **changed: Any) -> None:
-        """Changes settings during a run.
+    def configure(self, source: Source, **changed: Any) -> None:
+        """Changes settings during a run, as `source` has decided.
 
         Raises:
             ConfigError: the new ones are wrong, or do not fit together; nothing is changed.
         """
-        settings = replace(self.settings, **changed)
+        settings = self.settings.changed(source, **changed)
         settings.check(self.site.size)
         settings.exchange.check(settings.compressor, self.spans)
         self.settings = settings
@@ -172,15 +173,16 @@ class Worker:
 
     def resume_as(self, saved: Mapping[str, Any]) -> bool:
         """Takes the earlier defaults of a stored run, given as JSON; returns whether it has any."""
-        settings = self.settings.as_stored(saved)
+        settings = as_stored(self.settings, saved)
         if settings is self.settings:
             return False
         self.take_settings(settings)
         self.has_former_method = True
         if self.members.is_first:
             LOG.warning(
-                "this run began with outer=%r and H=%r, and continues with them. For today's "
-                "method, start a new run from its model", settings.outer, settings.H,
+                "this run began with the outer step %s and H=%r, and continues with them. For "
+                "today's method, start a new run from its model",
+                type(settings.outer).__name__, settings.H,
             )  # fmt: skip
         return True
 

@@ -39,7 +39,7 @@ LOG = logging.getLogger("thinwire")
 GROUP = "elastic"
 """The key of a `state_dict` that holds what `Group.save` returned."""
 Options = Mapping[str, Any]
-"""The arguments of `LocalSGD` that make its `Settings`, as the program gave them."""
+"""The fields of `Settings`, as `resolve` returns them."""
 
 
 class Share(NamedTuple):
@@ -63,11 +63,14 @@ class Group(ABC):
         name: this worker's, as the log calls it; empty where its rank says all.
         global_ranks: the workers' ranks in `torch.distributed`, if they have any.
         needs_others: whether a worker can run no round once the others have ended.
+        takes_mean: whether a round applies the mean of all workers' updates, as `isoloco` needs.
+        auto_by_default: whether a script for DDP gets H="auto" in this group, and not H=8.
     """
 
     name = ""
     global_ranks: Sequence[int] = ()
-    needs_others = False
+    needs_others = auto_by_default = False
+    takes_mean = True
     _entered: ref[Worker] | None = None
     _sent_first = _warned_of_bound = False
 
@@ -101,6 +104,10 @@ class Group(ABC):
     def rounds_ahead(self, worker: Worker) -> int:
         """Returns how many more rounds the run has had than `worker.round` counts."""
         return 0
+
+    def waited_for(self, worker: Worker) -> str:
+        """Returns whom this worker has waited for longest since the last call, for the log."""
+        return "the other workers"
 
     def before_step(self, worker: Worker) -> None:  # noqa: B027
         """Is called before each local step, and before `sync()`."""

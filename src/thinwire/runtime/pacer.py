@@ -177,12 +177,15 @@ class Pacer:
                 worker.summary.stages = stages
         if worker.members.is_first:
             stage, step = stages.chosen[-1], times.step / 1e6
-            sparser = stage.hurry and times.next_size > times.settled_size
+            sparser = "; updates reach their final size sooner" * stage.hurry
+            overlap = (
+                f"runs beside the next {stage.late}" if stage.late else "training waits for it"
+            )
             LOG.info(
-                "a step takes %.3g s, and a round %.3g s of coding and up to %.3g s on the wire: "
-                "from round %d on, H=%d and late=%d%s. The schedule gains %s",
-                step, cost.coding * step, cost.slow * step, stage.first, stage.H, stage.late,
-                ", with fewer entries" * sparser, tuple(stage),
+                "from round %d on, a round begins every %d steps, and %s%s. Measured: a step takes "
+                "%.2g s, and a round %.2g s of coding and up to %.2g s on the wire",
+                stage.first, stage.H, overlap, sparser,
+                step, cost.coding * step, cost.slow * step,
             )  # fmt: skip
 
     def _warn(self, stage: Stage, cost: Cost, position: int) -> None:

@@ -31,6 +31,7 @@ from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.group import Group
 from thinwire.runtime.pacer import NUMBERS, Pacer
 from thinwire.runtime.position import Position, steps_of
+from thinwire.runtime.progress import Progress
 from thinwire.runtime.resume import MARK, Loaded, compare_loaded, keep_what_fits
 from thinwire.runtime.round import Round
 from thinwire.runtime.state_dict import (
@@ -68,6 +69,7 @@ class RoundRunner:
     Attributes:
         before_round: called before each round.
         on_begin: called then, too; `before_round` belongs to the program.
+        on_applied: called with the `RoundReport`, too; `on_round` belongs to the program.
         on_wait: called with the number of a round before the program waits for it.
         on_peer_lost: called with a `TransportError`, before it is raised.
         note: given a round's number, returns the numbers that travel with it to all ranks, or None.
@@ -76,6 +78,7 @@ class RoundRunner:
         local: local steps since the last round began.
         clock: measures the time since then, for `Timed`.
         pacer: measures steps and rounds, for `H="auto"` and `late="auto"`.
+        progress: adds up bytes and waits, and logs them now and then.
         loaded: what this rank has loaded, until the ranks have compared that.
     """
 
@@ -85,11 +88,13 @@ class RoundRunner:
         self.worker, self.group, self.on_round = worker, group, on_round
         self.before_round: Callable[[], None] | None = None
         self.on_begin: list[Callable[[], None]] = []
+        self.on_applied: list[Callable[[RoundReport], None]] = []
         self.on_wait: Callable[[int], None] = lambda round: None
         self.on_peer_lost: list[Callable[[Exception], None]] = []
         self.note: Callable[[int], list[int] | None] | None = None
         self.noted: list[int] | None = None
         self.local, self.clock, self.pacer = 0, RoundClock(), Pacer(worker)
+        self.progress = Progress(worker, group)
         self._on_way: deque[Round] = deque()
         self._position = Position()
         self.loaded: Loaded | None = None
@@ -110,6 +115,8 @@ class RoundRunner:
         try:
             return worker.members.run_coroutine(self._thread.beside(coroutine), worker.stats)
         except TransportError as error:
+            if worker.summary is not None:
+                worker.summary.lost_after = worker.stats.rounds
             for call in self.on_peer_lost:
                 call(error)
             raise
@@ -258,6 +265,7 @@ class RoundRunner:
     def local_step_done(self) -> None:
         """Counts a local step, applies rounds that are over, and begins those that are due."""
         self.pacer.step_ends()
+        self.progress.step_ends()
         self._run(self.steps_beside(self.count_local_step()))
         self.pacer.step_begins()
 
@@ -465,23 +473,31 @@ class RoundRunner:
         if noted[:times]:
             # The local steps of the next round have begun, unless they have waited for this one.
             self.pacer.decide(noted[:times], self.begun + round.is_late, self.position)
+        took, members = round.took.seconds, worker.members
+        if report and not report.took and members.has_peers and not members.is_simulated:
+            report = replace(report, took=took, waited=took)  # Its group has no clock of its own.
+        waited = self._thread.waited - waited if round.is_late else took - round.coding.seconds
         if round.is_late:
-            report = report and replace(report, waited=self._thread.waited - waited)
+            report = report and replace(report, waited=waited)
             if len(worker.parts) == 1:
                 worker.unsent.sent_all_but(round.taken)
         elif len(worker.parts) == 1:
             worker.all_sent()
         self.clock.restart()
         if report is not None:
-            self._report(report)
+            self._report(report, waited)
 
-    def _report(self, report: RoundReport) -> None:
+    def _report(self, report: RoundReport, waited: float) -> None:
         """Reports a round to the log and to `on_round`, once it is applied."""
         worker = self.worker
         N = worker.members.N if worker.members.fixed else 0
         worker.stats.count_round(worker.spans.d, N, report.local_steps, worker.dense_bytes())
         if worker.site.rank == 0:
             report.log(worker.members.rank)
+        if worker.members.speaks_for_machine:
+            self.progress.round_ended(report, self.position, waited)
+        for call in self.on_applied:
+            call(report)
         if self.on_round is not None:
             self.on_round(report)
 

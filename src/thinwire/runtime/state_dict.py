@@ -15,8 +15,9 @@ from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
-from thinwire.exchange.consensus import mismatch_with_saved, newer_defaults, show, without_memory
+from thinwire.exchange.consensus import show, without_memory
 from thinwire.replica.changes import Change
+from thinwire.replica.earlier import mismatch_with_saved, newer_defaults
 from thinwire.replica.edits import EDITS
 from thinwire.replica.monitor import MONITOR
 from thinwire.replica.parameters import unwrapped

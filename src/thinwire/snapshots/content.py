@@ -18,8 +18,9 @@ from thinwire.base import host
 from thinwire.base.files import Content
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.exchange.consensus import mismatch, mismatch_with_saved
+from thinwire.exchange.consensus import mismatch
 from thinwire.optimizer import LocalSGD
+from thinwire.replica.earlier import mismatch_with_saved
 from thinwire.replica.frozen import quantized_sums
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped

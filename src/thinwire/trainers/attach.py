@@ -29,6 +29,7 @@ from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Given
 from thinwire.replica.site import is_sharded
 from thinwire.replica.summary import LOG
+from thinwire.resolve import Way, resolve_ranks
 from thinwire.runtime.modes import Modes
 from thinwire.runtime.state_dict import marked
 from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
@@ -104,6 +105,8 @@ class Attached(LocalSGD):
         A loop that has made its own wrapper gets sites only if it asks for them.
         """
         check_size(size)
+        if settings.get("site") is None:
+            size = resolve_ranks(size)
         group, params = process_group_of(settings.get("group")), params_of(self.inner)
         found = []
         if group is not None and settings.get("site") is None and not any(map(is_sharded, params)):
@@ -117,7 +120,8 @@ class Attached(LocalSGD):
         if size not in (None, 1):
             raise ConfigError(
                 f"{ARGUMENT}={size} needs a process group, no site=, and a model that is wrapped "
-                "in DistributedDataParallel over all its ranks before attach() is called"
+                "in DistributedDataParallel over all its ranks before attach() is called. Else "
+                f"only {ARGUMENT}=1 is possible"
             )
         self._names_machines = self._names_machines and size is None
         return settings
@@ -346,6 +350,12 @@ class PluggedIn(Attached):
     """
 
     _warns_of_scores = _in_users_loop = False
+
+    def __init__(
+        self, given: Given, optimizer: torch.optim.Optimizer, *, way: Way = "call", **settings: Any
+    ) -> None:
+        self._way = way
+        super().__init__(given, optimizer, **settings)
 
 
 def innermost(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

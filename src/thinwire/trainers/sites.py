@@ -21,12 +21,13 @@ from thinwire.errors import ConfigError
 from thinwire.replica.connect import group_of_ranks, ranks_across, with_key
 from thinwire.replica.machines import here, numbered, ranks_by_machine
 from thinwire.replica.site import Site
+from thinwire.resolve import RANKS, resolve
 from thinwire.runtime.group import Group
 from thinwire.transport import Paced, Private
 from thinwire.transport.groups import group_of
 from thinwire.transport.waits import waiting
 
-ARGUMENT = "ranks_per_worker"
+ARGUMENT = RANKS
 HOW = f"{ARGUMENT}= (thinwire run --ranks-per-worker)"
 
 _LOGGED: WeakKeyDictionary[Any, set[str]] = WeakKeyDictionary()
@@ -86,8 +87,9 @@ def with_sites(
                 f"{described[0][1]}; all ranks must be given the same"
             )
     machines = numbered([machine for machine, _ in described])
+    chosen = resolve(settings)
     # The ranks of a site would apply such a round after different steps.
-    apart = size is None and isinstance(settings.get("H"), Timed) and bool(settings.get("late"))
+    apart = size is None and isinstance(chosen["H"], Timed) and bool(chosen["late"])
     sites = divided(machines, 1 if apart else size)
     if group.rank() == 0:
         _log(machines, sites, size, apart, isinstance(with_key(settings.get("group")), Private))

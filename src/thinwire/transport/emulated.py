@@ -103,6 +103,11 @@ class PacedTransport:
         self._last: dict[int, float] = {}
 
     @property
+    def waited(self) -> dict[int, float]:
+        """The seconds for which this rank has waited so far, by the rank that it waited for."""
+        return self._stamped.waited
+
+    @property
     def awaited(self) -> int | None:
         """The rank that this one waits for, or None."""
         return self._stamped.awaited

@@ -9,6 +9,7 @@ and messages take them in turn.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -125,13 +126,24 @@ def or_peer_lost(rank: int, call: Callable[..., R], *arguments: Any) -> R:
     try:
         return call(*arguments)
     except RuntimeError as error:
-        why = (str(error).splitlines() or ["no reason given"])[0]
+        why = reason_of(error)
         # Gloo writes "timed out", and NCCL how long it ran "before timing out".
         if "timed out" in why.lower() or "timing out" in why:
             raise RoundTimeout(rank, why) from error
         if rank == ALL:
             raise TransportError(f"lost one of the ranks: {why}") from error
         raise PeerLost(rank, why) from error
+
+
+def reason_of(error: BaseException) -> str:
+    """Returns what an engine's error says, without Gloo's source line and its general advice.
+
+    Example:
+        >>> reason_of(RuntimeError("[gloo/pair.cc:5] Read error. This is typically caused by ..."))
+        'Read error'
+    """
+    first = (str(error).splitlines() or ["no reason given"])[0]
+    return re.sub(r"^\[\S+:\d+\] |\.? This is typically caused by.*", "", first)
 
 
 class _AllToAll:

@@ -137,6 +137,11 @@ class PrivateTransport:
         self._passed: Counter[int] = Counter()
 
     @property
+    def waited(self) -> dict[int, float]:
+        """The seconds for which this rank has waited so far, by the rank that it waited for."""
+        return getattr(self._carrier, "waited", {})
+
+    @property
     def awaited(self) -> int | None:
         """The rank that this one waits for, or None."""
         return getattr(self._carrier, "awaited", None)

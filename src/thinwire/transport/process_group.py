@@ -31,7 +31,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.host import LINE, Bytes
-from thinwire.errors import ALL, ConfigError, FrameError, RoundTimeout, TransportError
+from thinwire.errors import ALL, ConfigError, FrameError, PeerLost, RoundTimeout, TransportError
 from thinwire.internals.torch import is_known
 from thinwire.transport.base import CommStep, Recv, Send
 from thinwire.transport.groups import group_of, nccl_beside, own_group
@@ -216,6 +216,7 @@ class DistributedTransport:
         look: called while waiting for others; raises an error if they will never come.
 
     Attributes:
+        waited: the seconds for which this rank has waited so far, by the rank that it waited for.
         awaited: the rank that this one waits for, -1 for all others, or None.
 
     Raises:
@@ -242,6 +243,7 @@ class DistributedTransport:
         self._header, self._length = header, length
         self._nccl = _is_nccl(given)
         self._device = torch.device("cuda", torch.cuda.current_device()) if self._nccl else host.CPU
+        self.waited: dict[int, float] = {}
         self.awaited: int | None = None
         self._hard = None if hard is None else timedelta(seconds=hard)
         self._lanes, self._tag = Lanes([given]), 0
@@ -493,7 +495,9 @@ class DistributedTransport:
         """Waits until a rank, or `ALL` others, reach that number in their count of that kind."""
         self.awaited, most = rank, self._hard if most is None else most
         self._progress.wait = (kind, rank, number)
+        began = time.monotonic()
         self._tried(rank, work.wait, *(() if most is None else (most,)))
+        self.waited[rank] = self.waited.get(rank, 0.0) + time.monotonic() - began
         self.awaited = self._progress.wait = None
 
     def _tried(self, rank: int, call: Callable[..., R], *arguments: Any) -> R:
@@ -503,12 +507,16 @@ class DistributedTransport:
             self._progress.wait = None
             if self._progress.problem:
                 raise TransportError(self._progress.problem) from error
+            named = self._progress.ranks[rank] if self._progress.ranks and rank != ALL else rank
+            if isinstance(error, PeerLost) and named != rank:
+                raise PeerLost(
+                    rank, f"it is rank {named} of the job. {error.why}"
+                ) from error.__cause__
             if not isinstance(error, RoundTimeout):
                 raise
             if len(self._lanes.groups) > 1:
                 # Gloo has closed one lane; the others may wait in another.
                 self._lanes.close()
-            named = self._progress.ranks[rank] if self._progress.ranks and rank != ALL else rank
             if (fault := LINES.fault(self._lanes.peers, named)) is not None:
                 raise RoundTimeout(rank, error.why, fault) from error.__cause__
             raise

@@ -280,13 +280,13 @@ class ThinwireCallback:
                 logs["fewer_than_ddp"] = round(stats.fewer_than_ddp, 2)
 
 
-def plug_into(trainer: Any, settings: dict[str, Any]) -> None:
+def plug_into(trainer: Any) -> None:
     """Gives a trainer that would use DDP a `ThinwireCallback`, unless it runs rounds already."""
     sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
     has_one = any(isinstance(one, ThinwireCallback) for one in trainer.callback_handler.callbacks)
     has_rounds = has_one or isinstance(trainer.optimizer, LocalSGD)
     if trainer.args.world_size > 1 and not (sharded or has_rounds):
-        trainer.add_callback(callback := ThinwireCallback(**settings))
+        trainer.add_callback(callback := ThinwireCallback(way="plug-in"))
         callback.prepare(trainer)
 
 

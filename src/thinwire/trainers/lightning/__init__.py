@@ -27,7 +27,7 @@ def __getattr__(name: str) -> Any:
     return _strategy_of("pytorch_lightning" if old else "lightning.pytorch")
 
 
-def plug_into(trainer: Any, settings: dict[str, Any]) -> None:
+def plug_into(trainer: Any) -> None:
     """Turns a trainer's `DDPStrategy` into a `ThinwireStrategy`; it keeps its launcher and timeout.
 
     A subclass is left alone, and gets thinwire's wrapper in place of DDP.
@@ -36,7 +36,7 @@ def plug_into(trainer: Any, settings: dict[str, Any]) -> None:
     package, _, module = type(strategy).__module__.partition(".strategies.")
     if module == "ddp" and strategy.num_processes * strategy.num_nodes > 1:
         strategy.__class__ = _strategy_of(package)
-        strategy.configure_rounds(settings)
+        strategy.configure_rounds({"way": "plug-in"})
 
 
 def _strategy_of(package: str) -> type:

@@ -24,6 +24,7 @@ from thinwire.internals.lightning import (
     ddp_arguments,
 )
 from thinwire.replica.site import Site
+from thinwire.resolve import resolve_ranks
 from thinwire.runtime.group import Group
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.follow import follower_of
@@ -106,7 +107,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
     ) -> None:
         """Sets all that this class adds to a `DDPStrategy`."""
         self._settings, self._reorders, self._follows = dict(settings), reorder, follow
-        self._size: int | None = self._settings.pop(ARGUMENT, None)
+        self._size = resolve_ranks(self._settings.pop(ARGUMENT, None))
         self._of_fit = self._settings
         self._share = share_of(settings.get("group"))
         self._pace: Pace | None = None
