@@ -16,7 +16,7 @@ y = (x @ torch.randn(32, 4)).argmax(1)
 loader = DataLoader(TensorDataset(x, y), batch_size=32, shuffle=True)
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 
-rounds = tw.attach(model, optimizer, **tw.qsparse_local_sgd(H=8))  # The loop stays as it was.
+rounds = tw.attach(model, optimizer, **tw.isoloco(H=8))  # The loop stays as it was.
 for _ in range(4):
     for inputs, targets in loader:
         with accelerator.accumulate(model):

@@ -15,7 +15,7 @@ def worker(rank: int, folder: str) -> None:
 
     # On several machines each starts its own rank, with "s3://bucket/run" or a folder that all see.
     group = tw.Bucket(folder, rank=rank, N=2)
-    method = tw.sparseloco(H=tw.Timed(seconds=0.5), thinning=0.75)
+    method = tw.isoloco(H=tw.Timed(seconds=0.5))
     optimizer = tw.LocalSGD(model, inner, group=group, **method)
 
     task = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))

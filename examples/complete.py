@@ -30,7 +30,7 @@ loader = tw.ResumableLoader(DataLoader(train, batch_size=64, sampler=sampler))
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 4))
 inner = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-optimizer = tw.LocalSGD(model, inner, **tw.qsparse_local_sgd(H=H))
+optimizer = tw.LocalSGD(model, inner, **tw.isoloco(H=H))
 
 stop_on = (signal.SIGTERM, signal.SIGINT)  # A snapshot first; torchrun's traceback is harmless.
 with tw.Snapshots(FOLDER, every_steps=200, signals=stop_on) as snapshots:

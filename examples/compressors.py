@@ -15,6 +15,7 @@ for C in (
     tw.Rotated(levels=15),
     tw.TopK(density=0.01) >> tw.Sign(),
     tw.TopK(density=0.01, scope="chunk") >> tw.QSGD(bits=4),
+    tw.TopK(density=0.05) >> tw.TwoLevel(),  # The default's, after the first rounds.
 ):
     payload = C.compress(u, tw.Key(seed=0))
     body = pack(payload, C)

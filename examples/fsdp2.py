@@ -19,7 +19,7 @@ model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 4))
 for layer in (model[0], model[2], model):
     fully_shard(layer, mesh=mesh["gpus"])
 inner = torch.optim.AdamW(model.parameters(), lr=0.005)
-optimizer = tw.LocalSGD(model, inner, group=mesh["sites"], **tw.qsparse_local_sgd(H=8))
+optimizer = tw.LocalSGD(model, inner, group=mesh["sites"], **tw.isoloco(H=8))
 
 task = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
 draws = torch.Generator().manual_seed(100 + dist.get_rank())

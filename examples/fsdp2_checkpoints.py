@@ -25,7 +25,7 @@ def start() -> tuple[nn.Module, torch.optim.Optimizer, tw.LocalSGD]:
     for layer in (model[0], model[2], model):
         fully_shard(layer, mesh=mesh["gpus"])
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.005)
-    rounds = tw.attach(model, optimizer, group=mesh["sites"], **tw.qsparse_local_sgd(H=8))
+    rounds = tw.attach(model, optimizer, group=mesh["sites"], **tw.isoloco(H=8))
     return model, optimizer, rounds
 
 
@@ -41,17 +41,17 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, first: int, last: 
 
 
 model, optimizer, rounds = start()
-train(model, optimizer, 0, 100)
+train(model, optimizer, 0, 28)
 rounds.sync()  # What is saved is the model that all sites agree on.
 dcp.save({"model": get_model_state_dict(model), "rounds": tw.PerRank(rounds)}, checkpoint_id=folder)
-once = train(model, optimizer, 100, 200)
+once = train(model, optimizer, 28, 56)
 rounds.sync()
 
 model, optimizer, rounds = start()
 state = {"model": get_model_state_dict(model), "rounds": tw.PerRank(rounds)}
 dcp.load(state, checkpoint_id=folder)
 set_model_state_dict(model, state["model"])
-again = train(model, optimizer, 100, 200)
+again = train(model, optimizer, 28, 56)
 rounds.finish()  # A last round, for the steps that no round has carried yet.
 if dist.get_rank() == 0:
     shutil.rmtree(folder)

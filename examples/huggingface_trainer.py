@@ -27,5 +27,5 @@ with TemporaryDirectory() as folder:
         report_to=[], use_cpu=not torch.cuda.is_available(),
     )  # fmt: skip
     # Its logs say how many rounds there were, and what this rank has sent.
-    rounds = ThinwireCallback(**tw.qsparse_local_sgd(H=4, compressor=tw.TopK(density=0.05)))
+    rounds = ThinwireCallback(**tw.isoloco(H=4))
     Trainer(model, args, train_dataset=data, callbacks=[rounds]).train()

@@ -37,7 +37,7 @@ if __name__ == "__main__":  # The other processes import this file.
     x = torch.randn(8192, 32)
     data = TensorDataset(x, (x @ torch.randn(32, 4)).argmax(1))
     learned, judged = torch.utils.data.random_split(data, [7168, 1024])
-    strategy = ThinwireStrategy(**tw.qsparse_local_sgd(H=8))  # The only line that is thinwire's.
+    strategy = ThinwireStrategy(**tw.isoloco(H=8))  # The only line that is thinwire's.
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy=strategy, max_epochs=4, logger=False,
         enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,

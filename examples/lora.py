@@ -25,12 +25,13 @@ parser.add_argument("--authority", help="the hub's certificate, or its issuer's"
 parser.add_argument("--rank", type=int, default=0, help="with a bucket or a hub: 0 or 1")
 given = parser.parse_args()
 
-group = None  # Under torchrun: its process group.
+group, method = None, tw.isoloco(H="auto")  # Under torchrun: its process group.
 if given.bucket:
-    group = tw.Bucket(given.bucket, rank=given.rank, N=2)
+    group, method = tw.Bucket(given.bucket, rank=given.rank, N=2), tw.isoloco(H=8)
 if given.hub:
     name, token = f"machine-{given.rank}", os.environ.get("HUB_TOKEN")
     group = tw.HubGroup(given.hub, worker=name, token=token, authority=given.authority)
+    method = tw.qsparse_local_sgd(H=8)  # A hub does not run isoloco.
 
 set_seed(0)  # Both machines make the same adapters, so not even those are sent at the start.
 lora = LoraConfig(r=8, task_type="CAUSAL_LM")
@@ -44,7 +45,7 @@ args = SFTConfig(
     eval_strategy="steps", eval_steps=40, save_steps=40, save_total_limit=2,
     save_on_each_node=True, use_cpu=not gpu, bf16=gpu, report_to=[],
 )  # fmt: skip
-rounds = ThinwireCallback(group=group, **tw.qsparse_local_sgd(H=8))
+rounds = ThinwireCallback(group=group, **method)
 trainer = SFTTrainer(
     model, args, train_dataset=data["train"], eval_dataset=data["test"], callbacks=[rounds]
 )

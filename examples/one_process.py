@@ -1,19 +1,19 @@
-"""Eight workers in one process: the same rounds, the same frames, the same bits, no wire."""
+"""Four workers in one process: the same rounds, the same frames, the same bits, no wire."""
 
 import torch
 from torch import nn
 
 import thinwire as tw
 
-N = 8
+N = 4
+torch.manual_seed(0)
 models = [nn.Linear(16, 1) for _ in range(N)]
 workers = [
     tw.LocalSGD(
         model,
         torch.optim.SGD(model.parameters(), lr=0.05),
-        H=4,
-        compressor=tw.TopK(k=4) >> tw.QSGD(bits=4),
         group=tw.Seat(rank, N),
+        **tw.isoloco(H=4),
     )
     for rank, model in enumerate(models)
 ]
@@ -21,7 +21,7 @@ cluster = tw.LockStep(workers)  # all start from rank 0's parameters
 
 task = torch.arange(16.0)
 draws = torch.Generator().manual_seed(0)
-for _ in range(400):
+for _ in range(240):
     for model, worker in zip(models, workers, strict=True):
         x = torch.randn(8, 16, generator=draws)
         worker.zero_grad()

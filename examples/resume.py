@@ -19,7 +19,7 @@ def train(folder: str, steps: int, stop_after: int | None = None) -> torch.Tenso
     torch.manual_seed(int(os.environ.get("RANK", "0")))
     model = nn.Sequential(nn.Linear(16, 32), nn.Dropout(0.1), nn.ReLU(), nn.Linear(32, 1))
     inner = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    optimizer = tw.LocalSGD(model, inner, **tw.qsparse_local_sgd(H=4))
+    optimizer = tw.LocalSGD(model, inner, **tw.isoloco(H=4))
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
 
     with tw.Snapshots(folder, every=5) as snapshots:

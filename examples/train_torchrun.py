@@ -15,7 +15,7 @@ rank = dist.get_rank() if dist.is_initialized() else 0
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-optimizer = tw.LocalSGD(model, optimizer, **tw.qsparse_local_sgd(H=8))
+optimizer = tw.LocalSGD(model, optimizer, **tw.isoloco(H=8))  # Or H="auto".
 
 task = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
 draws = torch.Generator().manual_seed(100 + rank)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import json
 import itertools
 import re
 import subprocess
@@ -128,6 +129,24 @@ def run(program: str | Path, folder: Path, *, code: bool = False, ranks: int = 0
     return done.stdout
 
 
+@pytest.fixture(scope="module")
+def forked(tmp_path_factory):
+    """Like `run` for a file, without the wait for torch; also returns the files that it leaves."""
+    command = [sys.executable, "-W", "error", "-m", "tests.house.forked_programs"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, env=users_environment(), **pipes) as server:
+
+        def forked(program: Path, ranks: int = 0) -> tuple[str, list[str]]:
+            folder = tmp_path_factory.mktemp("program")
+            (folder / "work").mkdir()
+            print(json.dumps([str(program), ranks, str(folder)]), file=server.stdin, flush=True)
+            codes = json.loads(server.stdout.readline())
+            assert not any(codes), (folder / "err").read_text()[-3000:]
+            return (folder / "out").read_text(), [p.name for p in (folder / "work").iterdir()]
+
+        yield forked
+
+
 LONGER = [
     pytest.param(f"docs/{name}.md", marks=pytest.mark.slow) for name in ("overlap", "trainers")
 ]
@@ -154,6 +173,9 @@ SMALL = r"loss 0\.[0-4]\d\d"
 ALONE = {
     "compressors.py": r"^    1\.0x smaller, 100\.0% sent   Identity\(\)\n"
     r"(.*x smaller.*\n){5}  3\d\d\.\dx smaller,  [45]\d\.\d% sent   TopK\(density=0\.01\) >> Sign",
+    "ddp.py": r"^step 1: loss 4\.\d+\n(.*\n){3}test accuracy (4[5-9]|5\d)\.\d%\n",
+    "qsparse_local_sgd.py": rf"^the preset: {SMALL}, .*\nsigns, through a master: {SMALL}, ",
+    "qprsgd.py": rf"^ring: {SMALL}, .*\ngossip: {SMALL}, ",
     "one_process.py": r"^greatest error 0\.00\d\d; all replicas equal to the last bit: True\n",
     "resume.py": r"^from step 0\nfrom step 0\nfrom step 52\nbit-identical: True\n",
     "train_torchrun.py": rf"^{SMALL} after 25 rounds: sent ",
@@ -164,7 +186,7 @@ TOGETHER = {
     "bucket.py": (0, r"(rank [01]: loss \d\.\d+ after \d+ steps; \d+ rounds: sent .*\s*){2}"),
     "complete.py": (2, r"^epoch 1: (.*\n){19}epoch 20: 9\d\.\d%\n"),
     "fsdp2.py": (4, rf"^{SMALL}; for this rank's half of the model, 25 rounds: sent "),
-    "fsdp2_checkpoints.py": (4, r"^loss (0\.\d{6}), and \1 from the checkpoint on; 26 rounds\n"),
+    "fsdp2_checkpoints.py": (4, r"^loss (0\.\d{6}), and \1 from the checkpoint on; 8 rounds\n"),
 }
 """For each example of several processes: the ranks that torchrun starts, and what it prints."""
 OF_TRAINERS = {"huggingface_trainer.py", "lightning_trainer.py", "lora.py"}
@@ -175,21 +197,34 @@ def test_every_example_is_run() -> None:
     assert {path.name for path in EXAMPLES} == {*ALONE, *TOGETHER, *OF_TRAINERS}
 
 
-@pytest.mark.slow
-def test_the_examples_of_one_process_print_their_results(tmp_path: Path) -> None:
-    # In one process, since torch takes longer to start than they take to run.
-    paths = [str(ROOT / "examples" / name) for name in ALONE]
-    program = f"import runpy\nfor p in {paths}: runpy.run_path(p, run_name='__main__'); print('@')"
-    printed = run(program, tmp_path, code=True).split("@\n")[:-1]
-    for (name, expected), text in zip(ALONE.items(), printed, strict=True):
-        assert re.search(expected, text), f"{name}: {text}"
-    assert list(tmp_path.iterdir()) == []
+def test_the_plain_script_knows_nothing_of_thinwire() -> None:
+    _, _, code = (ROOT / "examples" / "ddp.py").read_text(encoding="utf-8").split('"""', 2)
+    assert "thinwire" not in code
 
 
 @pytest.mark.slow
+@pytest.mark.xdist_group("forked")
+@pytest.mark.parametrize("name", [*ALONE, *TOGETHER])
+@pytest.mark.in_ci(*ALONE, "complete.py", "bucket.py", "fsdp2_checkpoints.py")
+def test_an_example_prints_its_result(name: str, forked) -> None:
+    ranks, expected = TOGETHER.get(name) or (0, ALONE[name])
+    printed, left = forked(ROOT / "examples" / name, ranks)
+    assert re.search(expected, printed), printed
+    assert left == (["runs"] if name == "complete.py" else [])
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("forked")
+def test_forked_fails_if_a_program_warns_or_one_rank_fails(forked, tmp_path: Path) -> None:
+    for ranks, code in ((0, "warnings.warn('wrong')"), (2, "int(os.environ['RANK']) and wrong")):
+        (tmp_path / "program.py").write_text(f"import os, warnings; {code}")
+        with pytest.raises(AssertionError, match="wrong"):
+            forked(tmp_path / "program.py", ranks)
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", TOGETHER)
-@pytest.mark.in_ci("complete.py", "bucket.py", "fsdp2_checkpoints.py")
-def test_an_example_of_several_processes_prints_its_result(name: str, tmp_path: Path) -> None:
+def test_an_example_of_several_processes_runs_by_its_own_command(name: str, tmp_path: Path) -> None:
     ranks, expected = TOGETHER[name]
     printed = run(ROOT / "examples" / name, tmp_path, ranks=ranks)
     assert re.search(expected, printed), printed
@@ -214,14 +249,15 @@ dist.destroy_process_group()
 
 
 @pytest.mark.slow
-def test_the_readmes_three_lines_train_one_model_on_two_ranks(tmp_path: Path) -> None:
+@pytest.mark.xdist_group("forked")
+def test_the_readmes_three_lines_train_one_model_on_two_ranks(forked, tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     diff = re.findall(r"^```diff\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)[-1].splitlines()
     assert sum(line.startswith("+") for line in diff) == 3
     program = tmp_path / "train.py"
     program.write_text(BEFORE + "\n".join(x[1:] for x in diff if not x.startswith("-")) + AFTER)
     # 100 steps: 12 rounds of 8, and finish() for the last 4.
-    assert run(program, tmp_path, ranks=2) == "13 rounds, equal: True, learned: True\n"
+    assert forked(program, ranks=2)[0] == "13 rounds, equal: True, learned: True\n"
 
 
 def test_run_fails_on_a_program_that_fails_or_warns(tmp_path: Path) -> None:
