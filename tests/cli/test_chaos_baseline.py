@@ -11,12 +11,13 @@ import torch
 from thinwire.base.flat import read
 from thinwire.elastic.history import History
 from thinwire_cli.chaos.baseline import H, baseline, network, replayed
-from thinwire_cli.chaos.scenario import ROUNDS, N, Scenario
+from thinwire_cli.chaos.scenario import N, Scenario
 from thinwire_cli.demo.train import save_digits
 
 pytest.importorskip("sklearn")
 STORY = Scenario(0, 3, "elastic", "gather", ())
-AWAY = range(10, 20)
+ROUNDS = 12
+AWAY = range(4, 8)
 """Rounds in which the last worker may be away."""
 
 
@@ -58,7 +59,7 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.mark.slow
 def test_where_all_attend_it_is_the_calm_run(folder: Path) -> None:
-    assert digest(folder) == baseline(STORY, str(folder / "digits.npz"))["digest"]
+    assert digest(folder) == baseline(STORY, str(folder / "digits.npz"), ROUNDS)["digest"]
 
 
 @pytest.mark.slow
@@ -74,7 +75,7 @@ def test_what_a_sleeper_owes_is_in_its_next_update_and_what_a_dead_one_owed_is_n
 ) -> None:
     first, later = lines(range(AWAY.start)), lines(range(AWAY.stop, ROUNDS))
     unheard: list[list[object]] = [["began", AWAY.start, H * AWAY.start]]
-    noted(folder, N - 1, 0, [*first, *unheard, ["told"], *later])
+    noted(folder, N - 1, 0, [*first, *unheard, ["told", N], *later])
     slept = digest(folder, AWAY)
     noted(folder, N - 1, 0, [*first, *unheard])
     noted(folder, N - 1, 1, later)

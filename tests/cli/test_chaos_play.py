@@ -34,7 +34,7 @@ def play() -> Iterator[Play]:
 
 @pytest.mark.network
 @pytest.mark.xdist_group("player")
-@pytest.mark.in_ci("gather-kill", "gather-stop", "ring-exit")
+@pytest.mark.in_ci("gather-stop")
 @pytest.mark.parametrize("what", ["exit", "kill", "stop"])
 @pytest.mark.parametrize("form", ["gather", "server", "ring"])
 def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(
@@ -49,12 +49,16 @@ def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(
 
 @pytest.mark.network
 @pytest.mark.xdist_group("player")
-@pytest.mark.parametrize("kind", ["sync", "ring", "gossip"])
-@pytest.mark.in_ci("sync", "gossip")
-def test_a_group_that_is_restarted_ends_in_the_bits_of_its_baseline(play: Play, kind: str) -> None:
-    forms = {"sync": "server", "ring": "two-phase", "gossip": "gossip"}
+@pytest.mark.parametrize(
+    ("kind", "form"),
+    [("sync", "gather"), ("sync", "server"), ("ring", "two-phase"), ("gossip", "gossip")],
+)
+@pytest.mark.in_ci("sync-gather")
+def test_a_group_that_is_restarted_ends_in_the_bits_of_its_baseline(
+    play: Play, kind: str, form: str
+) -> None:
     harm = (Event("kill", 1, 9, 1), Event("flip", 2, 21, 3), Event("term", 0, 30, 2))
-    result = play(scenario(kind, forms[kind], *harm, Event("full", 3, 36, 0)))
+    result = play(scenario(kind, form, *harm, Event("full", 3, 36, 0)))
     check(result, 0.0)
     assert result["same_bits_as_calm"]
     assert result["starts"] == 4 * 4

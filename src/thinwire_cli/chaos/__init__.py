@@ -63,6 +63,8 @@ def chaos(
     """Disturb training runs with random faults, and check that no update is lost.
 
     In each story, four worker processes on this machine learn to read digits.
+    Where all send to all (sync or elastic, gather) they use the default method,
+    isoloco; with a master, a ring or gossip they use the papers' methods.
     Meanwhile workers are killed or stopped, links slowed or cut, disks filled, or
     snapshots altered. At the end of each story, every update must be accounted
     for; the accuracy must be that of the same run without faults, within the

@@ -24,9 +24,13 @@ from thinwire.algorithm.ledger import Ledger, fold
 from thinwire.algorithm.one_round import RoundState
 from thinwire.compress import QSGD, Compressor, Sign, TopK
 from thinwire.elastic.history import History, TermId
-from thinwire.exchange import Choco, Exchange, Feedback, Gather, Gossip, Ring, Server
+from thinwire.exchange import Choco, Exchange, Feedback, Gossip, Ring, Server
 from thinwire.optimizer import LocalSGD
+from thinwire.outer import Average
+from thinwire.presets import Preset, isoloco
 from thinwire.replica.membership import Seat
+from thinwire.runtime.evened import take_lead
+from thinwire.runtime.round import Round
 from thinwire.simulate import LockStep
 from thinwire.topology import RingGraph
 from thinwire.transport.network import Network
@@ -45,16 +49,21 @@ def network(seed: int) -> nn.Sequential:
     return nn.Sequential(nn.Linear(PIXELS, HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, CLASSES))
 
 
-def method(kind: str, form: str) -> tuple[Exchange, Compressor]:
-    """Returns the exchange and the compressor of a scenario's workers."""
+def method(kind: str, form: str) -> Preset:
+    """Returns the method of a scenario's workers: the default where all send to all."""
+    if form == "gather" and kind != "ring":
+        return isoloco(H)
+    exchange, compressor = _of_the_papers(kind, form)
+    return Preset(H=H, compressor=compressor, exchange=exchange, outer=Average())
+
+
+def _of_the_papers(kind: str, form: str) -> tuple[Exchange, Compressor]:
     sparse, codes = TopK(density=0.05) >> Sign(), QSGD(bits=8, norm="max", bucket=256)
     if form == "server":
         return Server(Feedback()), sparse
     if kind == "gossip":
         plain = QSGD(bits=8, norm="max", scale="none", bucket=256)
         return (Choco(RingGraph()), codes) if form == "choco" else (Gossip(RingGraph()), plain)
-    if form == "gather" and kind != "ring":
-        return Gather(Feedback()), sparse
     if form == "gather":
         return Ring("gather", Feedback()), sparse
     return Ring("ring" if form == "ring" else "two-phase", Feedback()), codes
@@ -62,12 +71,9 @@ def method(kind: str, form: str) -> tuple[Exchange, Compressor]:
 
 def optimizer_of(scenario: Scenario, model: nn.Module, group: Any) -> LocalSGD:
     """Returns the optimizer of a worker of this scenario."""
-    exchange, compressor = method(scenario.kind, scenario.form)
+    preset = method(scenario.kind, scenario.form)
     inner = torch.optim.SGD(model.parameters(), lr=LR)
-    return LocalSGD(
-        model, inner, H=H, compressor=compressor, exchange=exchange, group=group,
-        seed=scenario.seed, ledger=Ledger(),
-    )  # fmt: skip
+    return LocalSGD(model, inner, group=group, seed=scenario.seed, ledger=Ledger(), **preset)
 
 
 def batch(digits: Digits, step: int) -> tuple[Tensor, Tensor]:
@@ -106,13 +112,13 @@ SEEDS = 16
 """How many baselines give the spread of a form."""
 
 
-def baseline(scenario: Scenario, data: str) -> dict[str, Any]:
+def baseline(scenario: Scenario, data: str, rounds: int = ROUNDS) -> dict[str, Any]:
     """Runs the scenario without its events, in this process, and returns how it ends."""
     models = [network(scenario.seed) for _ in range(N)]
     workers = [optimizer_of(scenario, m, Seat(rank, N)) for rank, m in enumerate(models)]
     cluster = LockStep(workers)
     shares = [Digits(data, rank, N, scenario.seed) for rank in range(N)]
-    for step in range(H * ROUNDS):
+    for step in range(H * rounds):
         for model, worker, share in zip(models, workers, shares, strict=True):
             backward(model, worker, share, step)
         cluster.step()
@@ -133,15 +139,20 @@ class LocalSteps:
         life: how often the worker had been restarted.
         round: the round in which the worker was.
         step: the first of these steps, as the worker counts.
+        present: the number of workers that it knew of when it began; its gains depend on that.
+        monitor: its brake then, which it may have from any other worker; None to compute it.
         attempts: the attempts of that round to which it sent its update.
-        notified: whether it received the round's result from others.
+        notified: if it received the round's result from others, the number of workers that it
+            knew of then; else 0.
     """
 
     life: int
     round: int
     step: int
+    present: int = N
+    monitor: dict[str, Any] | None = None
     attempts: set[TermId] = field(default_factory=set)
-    notified: bool = False
+    notified: int = 0
 
 
 class ReplayedWorker:
@@ -180,19 +191,30 @@ class ReplayedWorker:
             self.worker.worker.restore(
                 replace(deepcopy(past[steps.round]), exchange_state=exchange_state), torch.empty(0)
             )
+            self._take_gains(steps)
             if steps.round == len(past) - 1 and decided in steps.attempts:
                 return steps
             if steps.notified:
                 self._keep_pending(steps)
 
+    def _take_gains(self, steps: LocalSteps) -> None:
+        worker = self.worker.worker
+        worker.count_workers(steps.present)
+        if steps.monitor is not None:
+            takes = worker.monitor.catch_up(
+                steps.monitor, worker.anchor, worker.site, worker.at_site
+            )
+            Network([takes]).run()
+
     def _keep_pending(self, steps: LocalSteps) -> None:
+        worker = self.worker.worker
         for step in range(steps.step, steps.step + H):
             backward(self.model, self.worker, self.digits, step)
             self.worker.inner.step()
-        worker = self.worker.worker
-        exchange_state, _ = fold(
-            self.worker.exchange, worker.learned(), worker.state.exchange_state
-        )
+            take_lead(worker, steps.round, ())
+        worker.count_workers(steps.notified)
+        learned = Round.of(worker, steps.round, H, late=0, called=False).learned()
+        exchange_state, _ = fold(self.worker.exchange, learned[:], worker.state.exchange_state)
         worker.restore(replace(worker.state, exchange_state=exchange_state), worker.shared.agreed)
 
 
@@ -221,6 +243,8 @@ def replayed(
         for step in range(H):
             for who, steps in zip(there, all_steps, strict=True):
                 backward(who.model, who.worker, who.digits, steps.step + step)
+                if step == H - 1:
+                    who.worker.worker.count_workers(len(there))
             optimizers = [who.worker for who in there]
             Network([w.steps() for w in optimizers], [w.stats for w in optimizers]).run()
         past.append(there[0].worker.worker.capture()[0])
@@ -240,6 +264,6 @@ def _all_steps(folder: Path, rank: int) -> Iterator[LocalSteps]:
             elif steps is not None and what == "said":
                 steps.attempts.add((facts[0], facts[1]))
             elif steps is not None:
-                steps.notified = True
+                (steps.notified,) = facts
         if steps is not None:
             yield steps

@@ -26,6 +26,7 @@ import torch
 from thinwire.algorithm.ledger import conservation_error
 from thinwire.elastic.history import History
 from thinwire.errors import ThinwireError
+from thinwire.kernels import cpu
 from thinwire.snapshots.content import LAST_ROUND, head_of
 from thinwire.snapshots.folder import File, folder_of
 from thinwire_cli.chaos.baseline import baseline, baseline_accuracies, method, outcome, replayed
@@ -430,9 +431,10 @@ def main() -> None:
         data = str(Path(folder) / "digits.npz")
         save_digits(data, 0)
         accuracies = BaselineAccuracies(launcher, data, Path(folder))
-        # Kernels that are loaded here are in every worker, too.
+        # Kernels and modules that are loaded here are in every worker, too.
+        cpu.warm()
         for kind, number in zip(KINDS, range(len(KINDS)), strict=True):
-            baseline(draw_scenario(0, number, (kind,)), data)
+            baseline(draw_scenario(0, number, (kind,)), data, rounds=2)
         print(json.dumps({"ready": True}), flush=True)
         try:
             for line in sys.stdin:

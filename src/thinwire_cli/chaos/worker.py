@@ -22,7 +22,7 @@ from thinwire.algorithm.ledger import Ledger, fold
 from thinwire.algorithm.stats import KEYS, category_of
 from thinwire.base.host import Bytes
 from thinwire.elastic import Quorum
-from thinwire.elastic.history import Attempt
+from thinwire.elastic.history import Attempt, TermId
 from thinwire.elastic.meet import ElasticOp, ElasticResult, QuorumRequest
 from thinwire.errors import PeerLost, SnapshotError
 from thinwire.optimizer import LocalSGD
@@ -245,6 +245,7 @@ class RecordedQuorum(Quorum):
     faults: Faults
     file: Path
     notes: Path
+    tries: tuple[tuple[int, TermId, dict[str, Tensor]], ...] = ()
 
     def note(self, what: str, *facts: Any) -> None:
         """Notes what `thinwire_cli.chaos.baseline` needs to repeat this run's absences."""
@@ -257,7 +258,7 @@ class RecordedQuorum(Quorum):
         """Takes the group's state, and notes that."""
         yield from super().adopt(worker, record, round)
         if round is not None:
-            self.note("told")
+            self.note("told", worker.present)
 
     def answer(self, ask: ElasticOp, worker: Worker, observer: Observer) -> ElasticResult:
         """Does the same as `Quorum`, unless a fault is due."""
@@ -273,21 +274,18 @@ class RecordedQuorum(Quorum):
         """
         attempt, worker = super().attempt(round, tried), round.worker
         assert worker.settings.ledger is not None
-        exchange_state, _ = fold(
-            worker.settings.exchange, worker.learned(), worker.state.exchange_state
-        )
-        tries = []
-        earlier = (t for t in self.standing.attempts if t.round == attempt.round)
-        for t in (*earlier, attempt):
-            assert t.entry is not None
-            assert t.sent is not None
-            books = Ledger()
-            books.load_state_dict(worker.settings.ledger.state_dict())
-            books.book(t.entry)
-            left = {"residual": exchange_state["residual"].clone()}
-            t.sent.subtract_from(left["residual"])
-            tries.append((t.round, t.generation, books.closed(worker.settings.exchange, left, 1)))
-        _save({"books": worker.books(), "tries": tries}, self.file)
+        assert attempt.entry is not None
+        assert attempt.sent is not None
+        exchange, books = worker.settings.exchange, Ledger()
+        books.load_state_dict(worker.settings.ledger.state_dict())
+        books.book(attempt.entry)
+        exchange_state, _ = fold(exchange, round.learned()[:], worker.state.exchange_state)
+        left = {"residual": exchange_state["residual"].clone()}
+        attempt.sent.subtract_from(left["residual"])
+        earlier = (each for each in self.tries if each[0] == attempt.round)
+        closed = books.closed(exchange, left, 1)
+        self.tries = (*earlier, (attempt.round, attempt.generation, closed))
+        _save({"books": worker.books(), "tries": self.tries}, self.file)
         self.note("said", *attempt.generation)
         return attempt
 
@@ -310,7 +308,8 @@ def _run_elastic(job: Job) -> int:
         while optimizer.round < ROUNDS:
             began = time.monotonic()
             if steps % H == 0:
-                group.note("began", optimizer.round, snapshots.step)
+                gains = optimizer.worker.present, optimizer.worker.monitor.to_json()
+                group.note("began", optimizer.round, snapshots.step, *gains)
             steps += 1
             backward(model, optimizer, digits, snapshots.step)
             optimizer.step()
