@@ -51,7 +51,7 @@ def peak_memory(rank, N, args, say):
     """The peak memory of each preset's first rounds, which are its densest."""
     # Modules and kernels take memory that does not grow with the model.
     cpu.warm()
-    first_rounds("qsparse_local_sgd", [(64, 64)], rank, 2)
+    first_rounds("isoloco", [(64, 64)], rank, 2)
     for preset, tensors, rounds in args["runs"]:
         peak = first_rounds(preset, [(1024, 1024)] * tensors, rank, rounds)
         say("peak", preset=preset, tensors=tensors, bytes=peak)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import math
 from dataclasses import replace
 
 import pytest
+import torch
 
 import thinwire as tw
 from thinwire.base.link import Link
@@ -20,12 +20,11 @@ from thinwire.simulate.plan import (
     advice,
     cost,
     costs,
-    most_compared,
     options,
-    sent_entries,
+    quicker,
     totals,
 )
-from thinwire.simulate.plan_isotropic import isotropic
+from thinwire.simulate.plan_auto import auto_plan
 from thinwire.simulate.run import Method, run_sizes
 from thinwire.simulate.virtual_time import Compute
 from thinwire.wire.frame import HEADER
@@ -71,7 +70,7 @@ def test_a_master_hears_all_and_answers_all() -> None:
 @pytest.mark.parametrize("N", [3, 12])
 def test_the_defaults_total_is_that_of_all_its_rounds(N: int) -> None:
     option, job = BY_NAME[DEFAULT], replace(JOB, params=1 << 17, workers=N, steps=80)
-    assert option.code == "tw.qsparse_local_sgd(H={H})"
+    assert option.code == "tw.isoloco(H={H})"
     method = Method(option.preset["exchange"], Sizes(option.preset["compressor"], job.params), 8)
     ended = run_sizes(method, [job.link] * N, 10, Compute(job.step))
     _, link = totals(cost(option, job), 8, job)
@@ -130,16 +129,16 @@ def test_memory_is_the_anchor_and_what_the_exchange_keeps() -> None:
     assert kept["CHOCO TopK 10 %"] == 3
 
 
-def test_advice_takes_few_steps_and_few_bytes_and_says_when_nothing_helps() -> None:
+def test_advice_takes_the_default_and_says_when_nothing_helps() -> None:
     best, H, reason = advice(JOB, costs(JOB))
-    assert best.H_needed == H <= MOST_H
-    assert f"H = {H} keeps the machines 90% busy and sends the fewest bytes" in reason
+    assert (best.option.name, H) == (DEFAULT, max(4, best.H_needed))
+    assert f"H = {H} keeps the machines at least 90% busy" in reason
     fast = replace(JOB, link=Link(1e12, 1e-6), step=10.0)
     assert advice(fast, costs(fast))[:2] == (costs(fast)[0], 1)
     slow = replace(JOB, link=Link(1e3, 1.0), step=0.01)
     best, H, reason = advice(slow, costs(slow))
     assert H == MOST_H
-    assert "No method keeps the machines 90% busy. This one comes closest" in reason
+    assert "No fixed H up to 512 keeps the machines 90% busy. H = 512 comes closest" in reason
 
 
 def test_a_short_run_is_advised_to_have_rounds_enough_to_learn() -> None:
@@ -147,13 +146,8 @@ def test_a_short_run_is_advised_to_have_rounds_enough_to_learn() -> None:
     found = costs(short)
     best, H, reason = advice(short, found)
     assert H == short.most_H == 100 // LEAST_ROUNDS
-    assert "busy in a run of 100 steps" in reason
-    assert sent_entries(best.option, 100 // H) >= 1
-    # 1 % at each of 50 steps has sent half of the entries.
-    sparse = next(c for c in found if c.option.name == "TopK-SGD 1 %")
-    fast = replace(JOB, steps=50, link=Link(1e9, 1e-4), step=5.0)
-    dense = [cost(c.option, fast) for c in found[:2]]
-    assert advice(fast, [*dense, sparse])[0].option.name != sparse.option.name
+    assert "in a run of 100 steps" in reason
+    assert best.option.name == DEFAULT
 
 
 CODED = {name: Coding(3e-8, 5e-9) for name in BY_NAME if "all-reduce" not in name}
@@ -182,28 +176,18 @@ def test_a_method_of_one_step_a_round_is_never_recommended_with_more() -> None:
     vanilla, local = found["vanilla, all-reduce"], found["local SGD, all-reduce"]
     assert vanilla.H_needed == local.H_needed > 1
     assert (vanilla.possible, local.possible) == (False, True)
-    best, H, reason = advice(job, list(found.values()))
-    assert (best, H) == (local, local.H_needed)
-    assert "With gradients at every step they would be busy" in reason
+    assert advice(job, list(found.values()))[0] is found[DEFAULT]
+    assert quicker(job, list(found.values())) is local
 
 
-@pytest.mark.parametrize("job", [JOB, *LAN[::5]])
-def test_what_is_recommended_sends_least_of_those_that_it_is_compared_with(job) -> None:
-    found = costs(job)
-    best, H, reason = advice(job, found)
-    if "sends the fewest bytes" not in reason:
-        assert "No method" in reason or "The link is fast" in reason
-        return
-    within = [c for c in found if c.possible and c.H_needed <= job.most_H]
-    able = [c for c in within if c.H_needed <= most_compared(within)]
-    assert best in able
-    assert all(max(best.sent, best.received) <= max(c.sent, c.received) for c in able)
-    assert math.ceil(4 / 3 * min(c.H_needed for c in able)) >= H
+def test_no_other_method_is_named_while_the_defaults_rounds_are_short() -> None:
+    assert quicker(JOB, costs(JOB)) is None
 
 
 def test_every_options_code_makes_its_preset() -> None:
     for option in options():
         made = made_by(option.code.format(H=5))
+        assert made.get("outer", tw.Average()) == option.preset["outer"]
         assert made["exchange"] == option.preset["exchange"]
         assert made.get("compressor", tw.Identity()) == option.preset["compressor"]
         assert made["H"] == (5 if option.chooses_H else 1)
@@ -289,7 +273,9 @@ def test_workers_of_several_ranks_are_told_of_their_mesh(capsys, monkeypatch, tm
     assert set(mesh_code(8, 4)) <= {line.strip() for line in lines}
     told = json.loads(file.read_text())
     assert told["job"]["shards"] == 4
-    for code, what in zip(codes, ("take", "overlapped", "isotropic"), strict=True):
+    assert told["isotropic"]["code"] == told["take"]["code"]
+    assert "    thinwire run torchrun --nnodes 8 --nproc-per-node 4 ... train.py" in lines
+    for code, what in zip(codes, ("take", "overlapped"), strict=True):
         assert 'tw.LocalSGD(model, optimizer, group=mesh["sites"], **tw.' in code
         assert told[what]["code"].splitlines()[-1] == code
 
@@ -340,12 +326,40 @@ def test_speeds_recommend_rounds_by_the_clock(tmp_path, capsys) -> None:
     assert timed["code"] in capsys.readouterr().out.replace("    optimizer", "optimizer")
 
 
-def test_the_isotropic_step_costs_a_share_of_the_local_steps_and_needs_a_slow_link() -> None:
-    found = [cost(BY_NAME[name], JOB) for name in ("vanilla, all-reduce", DEFAULT)]
-    few, many = isotropic(JOB, found, tokens=512), isotropic(JOB, found, tokens=1 << 19)
-    assert few.seconds == 4 * JOB.step == 1024 * many.seconds
-    assert few.H - found[1].H_needed == pytest.approx(9 * 4, abs=1)
-    assert many.H - found[1].H_needed <= 1
-    assert 0.9 <= few.utilisation < 0.91
-    assert isotropic(JOB, found, tokens=1) is None
-    assert isotropic(JOB, [replace(found[0], H_needed=1), found[1]], tokens=4096) is None
+def test_evening_costs_a_share_of_the_local_steps_and_memory_but_no_byte() -> None:
+    plain = cost(BY_NAME["Qsparse 5 %"], replace(JOB, tokens=512))
+    few, many = (cost(BY_NAME[DEFAULT], replace(JOB, tokens=n)) for n in (512, 1 << 19))
+    assert few.code == 4 * JOB.step == 1024 * many.code
+    assert few.H_needed - plain.H_needed == pytest.approx(9 * 4, abs=1)
+    assert many.H_needed - plain.H_needed <= 1
+    assert (few.sent, few.received) == (plain.sent, plain.received)
+    assert few.peak > plain.peak + 2 * JOB.params
+
+
+@pytest.mark.parametrize(
+    ("rate", "schedule"), [(1e9, (8, 4, 0, 0)), (1e4, (3, 8, 8, 1))], ids=["fast", "slow"]
+)
+def test_the_bytes_of_auto_are_those_that_the_default_sends(rate, schedule) -> None:
+    job = Job(256 * 256, 0.1, 2, Link(rate, 1e-4), steps=96)
+    planned = auto_plan(job, cost(BY_NAME[DEFAULT], job))
+    assert schedule[1:3] == (planned.H, planned.late)
+    torch.manual_seed(0)
+    models = [torch.nn.Linear(256, 256, bias=False) for _ in range(2)]
+    models[1].load_state_dict(models[0].state_dict())
+    method = tw.isoloco(H=((0, 8, 0, 0), schedule))
+    workers = [
+        tw.LocalSGD(m, torch.optim.SGD(m.parameters(), 1e-3), group=tw.Seat(rank, 2), **method)
+        for rank, m in enumerate(models)
+    ]
+    cluster = tw.LockStep(workers)
+    for _ in range(job.steps):
+        for model in models:
+            model.weight.grad = torch.randn(256, 256)
+        cluster.step()
+    assert planned.busiest_link == pytest.approx(workers[0].stats.link, rel=0.05)
+
+
+@pytest.mark.parametrize(("steps", "H"), [(1, 8), (2000, 16), (1 << 40, 128)])
+def test_on_a_slow_line_auto_lengthens_its_rounds_with_the_run(steps, H) -> None:
+    job = replace(JOB, workers=2, link=Link(1e4, 0.01), steps=steps)
+    assert auto_plan(job, cost(BY_NAME[DEFAULT], job)).H == H

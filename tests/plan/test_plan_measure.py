@@ -61,9 +61,13 @@ def test_a_job_of_two_processes_plans_for_itself(tmp_path) -> None:
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="reads Linux's peak, trims by glibc")
 @pytest.mark.parametrize(
     ("N", "presets"),
-    [(2, ["qsparse_local_sgd", "sparseloco", "qprsgd_ring", "diloco"]), (5, ["qsparse_local_sgd"])],
+    [
+        (2, ["qsparse_local_sgd", "sparseloco", "qprsgd_ring", "diloco"]),
+        (5, ["qsparse_local_sgd"]),
+        (2, ["isoloco"]),
+    ],
 )
-@pytest.mark.in_ci("2-*")
+@pytest.mark.in_ci("2-presets0")
 def test_a_plans_memory_is_within_a_fifth_of_the_peak(N, presets, jobs) -> None:
     tensors, rounds = 30, 4
     runs = [(preset, tensors, rounds) for preset in presets]

@@ -17,7 +17,6 @@ from thinwire.simulate.plan import (
     costs,
     options,
     overlapped,
-    with_density,
 )
 from thinwire_cli import main
 
@@ -52,18 +51,10 @@ def test_where_nothing_waits_nothing_is_late() -> None:
     assert overlapped(slow, costs(slow)) is None
 
 
-def test_a_denser_method_is_the_same_but_for_what_it_keeps() -> None:
-    for option in options():
-        denser = with_density(option, 0.05)
-        if "1 %" not in option.name or not option.chooses_H:
-            assert denser is None
-            continue
-        assert denser is not None
-        assert "5 %" in denser.name
-        made = eval(denser.code.format(H=7), {"tw": tw})
-        assert made["compressor"] == denser.preset["compressor"]
-        assert made["compressor"].sparsifier.density == 0.05
-        assert made["exchange"] == option.preset["exchange"]
+def test_overlap_does_not_hide_the_evening() -> None:
+    job = replace(JOBS[0], tokens=512)
+    beside = overlapped(job, costs(job))
+    assert (beside.H, beside.utilisation) == (36, pytest.approx(0.9, abs=0.005))
 
 
 def test_the_command_has_the_line_to_write_and_the_file_its_parts(tmp_path, capsys) -> None:

@@ -5,15 +5,14 @@ talk   the round's frames in virtual time: bytes with headers at line rate; one 
        `message` s of software a frame
 tcp    what slow start, the send buffer and loss add to that on a long line; see `simulate.tcp`
 code   what coding adds to that: `own` s an entry before a round's first frame, and `decode` s an
-       entry for each message that arrives, when it arrives
+       entry for each message that arrives, when it arrives; and the time to even out an update
 utilisation = H step / seconds of a round
 
-Chooses H, lateness, fragments and density that keep machines busy while rounds are on their way.
+It also chooses H, lateness and fragments with which the default's rounds overlap the local steps.
 
 seconds of a round of a fragment = talk + tcp + code, as in a plan for an F-th of the model
 late      the local steps in that time, and a tenth more
-H         at least 4 late, since up to H / 4 costs no accuracy; and F rounds must fit into H steps
-density   the greatest for which that H is enough: bytes that the link has time for cost nothing
+H         at least 4 late; F rounds must fit into H steps; and evening, which is never late
 """
 
 from __future__ import annotations
@@ -24,6 +23,8 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
 
+from thinwire.algorithm.evening import BATCH
+from thinwire.algorithm.pacing import COSTLY, LADDER
 from thinwire.base import host
 from thinwire.base.arguments import whole
 from thinwire.base.busiest import ddp_link, ring_bytes
@@ -46,12 +47,13 @@ from thinwire.exchange import (
 from thinwire.exchange.outcome import Streaming
 from thinwire.exchange.statistics import DIRECT, OWNERS
 from thinwire.exchange.traffic import TENSOR, Sizes, TrafficContext
-from thinwire.outer import Average
+from thinwire.outer import Average, Evened
 from thinwire.presets import (
     Preset,
     choco_sgd,
     diloco,
     ef_sign_sgd,
+    isoloco,
     qprsgd_gossip,
     qprsgd_ring,
     qsparse_local_sgd,
@@ -80,10 +82,15 @@ SLICE = 1 / 3
 BUFFERS = 32 << 20
 """Bytes of such a round that do not grow with the model: pieces of 2^20 entries as float32, free
 memory that is kept for reuse, and the transport's windows. Measured."""
+AS_TOKENS = 2048
+"""Evening is matrix products, like a local step, and takes about as long as one on so many tokens:
+fewer at GPT-2's shapes (bench/results/evening.md), and more in wider models. Measured on a CPU."""
+COPIES = 6
+"""Temporaries of evening, each of the size of a batch of matrices."""
 
 CIFAR = "a ResNet on CIFAR-10, beside DDP: bench/results/papers.md"
-DEFAULT = "Qsparse 5 %, default"
-"""The row of `qsparse_local_sgd` with no argument but H."""
+DEFAULT = "isoloco, default"
+"""The row of `isoloco`, the method of `thinwire run`."""
 NOTHING = "not measured here"
 
 
@@ -128,6 +135,7 @@ class Job:
         shards: ranks of a worker, which hold one replica together and share its link.
         steps: local steps that each worker takes in the whole run.
         channels: of all the model's BatchNorm layers together; rounds share their statistics.
+        tokens: in one local step of a worker; None leaves out the time to even out an update.
 
     Raises:
         ConfigError: a number is out of range.
@@ -144,6 +152,7 @@ class Job:
     shards: int = 1
     steps: int = USUAL_STEPS
     channels: int = 0
+    tokens: int | None = None
 
     def __post_init__(self) -> None:
         check_shards(self.shards, self.params)
@@ -241,6 +250,7 @@ class Cost:
         peak: further bytes while its densest round runs.
         exact: whether sizes are exact, not expected.
         tcp: seconds that TCP adds to `talk`, since it cannot fill a long line.
+        evening: the part of `code` that evens out the update; no local step runs beside it.
     """
 
     option: Option
@@ -254,6 +264,7 @@ class Cost:
     peak: int
     exact: bool
     tcp: float = 0.0
+    evening: float = 0.0
 
     @property
     def wire(self) -> float:
@@ -315,13 +326,16 @@ def cost(option: Option, job: Job) -> Cost:
         coded = job.coding[option.name].on(silent, sizes, job.shards)
         # Workers that share cores drift, and a few rounds may happen to end a little sooner.
         code = max(0.0, _settled(method, links, coded)[0] - seconds)
+    evens = isinstance(preset["outer"], Evened)
+    evening = job.step * AS_TOKENS / job.tokens if evens and job.tokens else 0.0
+    code += evening
     kept, peak = memory(preset, job.part, N, max(received) // job.shards)
     tcp = _tcp(method, job, talk, math.inf if option.chooses_H else job.step)
     if job.channels:
         talk += job.link.seconds(job.statistics) + job.link.latency * (N > DIRECT)
     out, back = (max(each) + job.statistics for each in (sent, received))
     needed = job.H_for(talk + tcp + code)
-    return Cost(option, out, back, talk, code, H, needed, kept, peak, sizes.exact, tcp)
+    return Cost(option, out, back, talk, code, H, needed, kept, peak, sizes.exact, tcp, evening)
 
 
 def _tcp(method: Method, job: Job, talk: float, idle: float) -> float:
@@ -345,7 +359,21 @@ def _tcp(method: Method, job: Job, talk: float, idle: float) -> float:
     return max(0.0, most - max(0.0, talk - line)) if most else 0.0
 
 
+def relative_size(compressor: Compressor, exchange: Exchange, N: int, round: int) -> float:
+    """Returns a round's bytes on the busiest link, divided by those of a run's last rounds."""
+    since = max(change for change in compressor.changes if change <= round)
+    # Only the proportion counts, so a small model and a few workers stand for all.
+    own, last = (_link(compressor, exchange, min(N, 8), r) for r in (since, compressor.changes[-1]))
+    return own / last
+
+
 @lru_cache
+def _link(compressor: Compressor, exchange: Exchange, N: int, round: int) -> int:
+    method = Method(exchange, Sizes(compressor, 1 << 17).in_round(round), 1)
+    ended = run_sizes(method, [Link(1e9, 0.0)] * N, 1, Compute(1.0))
+    return max(*ended.sent, *ended.received)
+
+
 def early_rounds(compressor: Compressor, exchange: Exchange, N: int, rounds: int) -> int:
     """Returns what the first rounds of a run cost in addition, as a number of later rounds.
 
@@ -366,17 +394,10 @@ def early_rounds(compressor: Compressor, exchange: Exchange, N: int, rounds: int
     """
     if not compressor.thins:
         return 0
-    # Only the proportion counts, so a small model and a few workers stand for all.
-    sizes, few, changes = Sizes(compressor, 1 << 17), min(N, 8), compressor.changes
-
-    def link(round: int) -> int:
-        method = Method(exchange, sizes.in_round(round), 1)
-        ended = run_sizes(method, [Link(1e9, 0.0)] * few, 1, Compute(1.0))
-        return max(*ended.sent, *ended.received)
-
+    changes = compressor.changes
     short = [*(change for change in changes if change < rounds), min(rounds, changes[-1])]
-    sent = sum((b - a) * link(a) for a, b in pairwise(short))
-    return round(sent / link(changes[-1])) - short[-1]
+    sent = sum((b - a) * relative_size(compressor, exchange, N, a) for a, b in pairwise(short))
+    return round(sent) - short[-1]
 
 
 def totals(cost: Cost, H: int, job: Job) -> tuple[float, float]:
@@ -391,7 +412,7 @@ def totals(cost: Cost, H: int, job: Job) -> tuple[float, float]:
     """
     rounds, preset = max(1, job.steps // H), cost.option.preset
     early = early_rounds(preset["compressor"], preset["exchange"], job.workers, rounds)
-    seconds = rounds * cost.seconds(H, job.step) + early * cost.pause
+    seconds = rounds * cost.seconds(H, job.step) + early * (cost.pause - cost.evening)
     link = max(cost.sent, cost.received)
     return seconds, rounds * link + early * (link - job.statistics)
 
@@ -439,7 +460,13 @@ def memory(preset: Preset, d: int, N: int, received: int) -> tuple[int, int]:
         return kept, vectors + round(received * frame / _bytes_an_entry(C.settled))
     places = ROOM if C.sends_index else 0.0
     frames = _frames_held(exchange, C, N, frame, feedback="residual" in states[0])
-    return kept, round(d * (frames + places + SLICE)) + min(BUFFERS, vectors)
+    evening = evening_bytes(d, "cpu") if isinstance(preset["outer"], Evened) else 0
+    return kept, round(d * (frames + places + SLICE)) + min(BUFFERS, vectors) + evening
+
+
+def evening_bytes(d: int, device: str) -> int:
+    """Returns the memory in which a rank evens out an update of d entries, on "cpu" or "cuda"."""
+    return 2 * d + 4 * COPIES * min(d, BATCH[device])
 
 
 def _bytes_an_entry(C: Compressor) -> float:
@@ -461,67 +488,42 @@ def _frames_held(exchange: Exchange, C: Compressor, N: int, frame: float, feedba
     return means + (2 * (N - 1) / N * frame if feedback else 0.0)
 
 
-def advice(job: Job, found: list[Cost]) -> tuple[Cost, int, str]:
-    """Returns the method to take, its H, and the reason, in a sentence or two.
+def default_of(found: Sequence[Cost]) -> Cost:
+    """Returns the default's cost, of those of all methods."""
+    return next(each for each in found if each.option.name == DEFAULT)
 
-    More local steps a round cost quality. So this compares the methods that keep machines as busy
-    as asked with the smallest H, or up to a third more, and takes the one that sends least. A
-    method that takes one step a round is compared at H = 1 only. A method that would not have sent
-    each entry once by the end of the run is left out, since it could not learn. If no method keeps
-    machines so busy, the one that comes closest is taken.
+
+def advice(job: Job, found: list[Cost]) -> tuple[Cost, int, str]:
+    """Returns the method to take, a fixed H for it, and the reason, in a sentence or two.
+
+    That is the default, unless the link is fast enough for DDP. Some methods send less, but none
+    has been compared with DDP's loss on as many tasks.
 
     Args:
         job: what is to be trained.
         found: the cost of each method.
     """
-    asked, plain = f"{job.utilisation:.0%}", found[0]
-    most = job.most_H
-
-    def learns(cost: Cost, H: int) -> bool:
-        return sent_entries(cost.option, job.steps // H) >= 1
-
-    within = [c for c in found if c.possible and c.H_needed <= most and learns(c, c.H_needed)]
-    if not within:
-        able = [c for c in found if c.option.chooses_H and learns(c, most)]
-        best = min(able, key=lambda c: c.pause)
-        why = "" if most == MOST_H else f" in a run of {job.steps:,} steps"
-        reason = (
-            f"No method keeps the machines {asked} busy{why}. This one comes closest, with "
-            f"{best.utilisation(most, job.step):.1%}. A faster link, fewer workers or fewer kept "
-            "entries would help"
-        )
-        return best, most, reason
+    asked, plain, best = f"{job.utilisation:.0%}", found[0], default_of(found)
     if plain.H_needed == 1:
         reason = f"The link is fast: with gradients at every step machines are {asked} busy"
         return plain, 1, reason
-    bound = most_compared(within)
-    close = [c for c in within if c.H_needed <= bound]
-    best = min(close, key=lambda c: (max(c.sent, c.received), c.H_needed))
-    at_every_step = plain.utilisation(1, job.step)
-    reason = (
-        f"H = {best.H_needed} keeps the machines {asked} busy and sends the fewest bytes. With "
-        f"gradients at every step they would be busy {at_every_step:.2%} of the time"
-    )
-    return best, best.H_needed, reason
+    H = min(max(best.H_needed, LADDER[0]), job.most_H)
+    reason = f"A fixed H = {H} keeps the machines at least {asked} busy in the later rounds"
+    if best.H_needed > H:
+        why = f"up to {MOST_H}" if H == MOST_H else f"in a run of {job.steps:,} steps"
+        reason = (
+            f"No fixed H {why} keeps the machines {asked} busy. H = {H} comes closest, with "
+            f"{best.utilisation(H, job.step):.1%}"
+        )
+    return best, H, reason
 
 
-def most_compared(found: list[Cost]) -> int:
-    """Returns the largest H at which a method is still compared: a third above the smallest."""
-    return math.ceil(min(c.H_needed for c in found) * 4 / 3)
-
-
-def sent_entries(option: Option, rounds: int) -> float:
-    """Returns how often a run of so many rounds sends each entry of the model, on average.
-
-    Example:
-        >>> by_name = {option.name: option for option in options()}
-        >>> sent_entries(by_name["TopK-SGD 1 %"], 50), sent_entries(by_name["8-bit ring"], 50)
-        (0.5, 50.0)
-    """
-    C = option.preset["compressor"]
-    # A method whose later rounds keep fewer entries sends all of them in the first.
-    share = 1.0 if C.thins or not C.sparsifier.drops else C.sparsifier.density or 1.0
-    return rounds * share
+def quicker(job: Job, found: Sequence[Cost]) -> Cost | None:
+    """Returns a method that needs at most half the default's H, if that H is long; else None."""
+    needed = default_of(found).H_needed
+    most = min(needed // 2, job.most_H) if needed > COSTLY else 0
+    # The table begins with the methods that drop least.
+    return next((c for c in found if c.option.chooses_H and c.H_needed <= most), None)
 
 
 @dataclass(frozen=True)
@@ -569,15 +571,21 @@ def options() -> tuple[Option, ...]:
         Option("EF-SignSGD", "tw.ef_sign_sgd()", ef_sign_sgd(), NOTHING),
         Option(
             DEFAULT,
+            "tw.isoloco(H={H})",
+            isoloco(),
+            "all tasks of the suite, beside DDP: bench/results/suite.md",
+        ),
+        Option(
+            "Qsparse 5 %",
             "tw.qsparse_local_sgd(H={H})",
             qsparse_local_sgd(),
-            "five tasks, beside DDP: bench/results/suite.md",
+            "a higher loss than the default on five tasks: bench/results/suite.md",
         ),
         Option(
             "Qsparse 5 %, gather",
             "tw.qsparse_local_sgd(H={H}, exchange=tw.Gather())",
             qsparse_local_sgd(exchange=Gather(Feedback())),
-            "as the default with up to 4 workers, to the last bit",
+            "as Qsparse 5 % with up to 4 workers, to the last bit",
         ),
         Option(
             "Qsparse 1 %, server",
@@ -622,12 +630,10 @@ def options() -> tuple[Option, ...]:
 
 
 FRAGMENTS = (1, 2, 4, 8)
-DENSITIES = (0.1, 0.05, 0.03, 0.02)
-"""Kept fractions that are tried beside a method's own, the greatest first."""
 SPARE = 1.1
 """A round gets so many times the steps that it needs, since some rounds take longer."""
 SHARE = 4
-"""A round that is late by up to H / SHARE steps costs no accuracy (docs/overlap.md)."""
+"""A round that is late by up to H / SHARE steps costs little more loss than one on time."""
 LOOKED_AT = 8
 """The utilisation is measured over so many times H steps."""
 
@@ -637,7 +643,7 @@ class Overlapped:
     """A method whose rounds run while local steps go on.
 
     Args:
-        option: the method, with the chosen density.
+        option: the method.
         H: local steps from a tensor's round to its next.
         late: local steps that a round may take.
         fragments: parts of the model that take turns.
@@ -654,13 +660,11 @@ class Overlapped:
     def code(self) -> str:
         """The arguments of `LocalSGD` that make it."""
         turns = "" if self.fragments == 1 else f", fragments={self.fragments}"
-        line = self.option.code.format(H=self.H)
-        line = line if line.startswith("H=") else f"**{line}"
-        return f"{line}, late={self.late}{turns}"
+        return f"**{self.option.code.format(H=self.H)}, late={self.late}{turns}"
 
 
 def overlapped(job: Job, found: Sequence[Cost]) -> Overlapped | None:
-    """Returns a method with overlap that keeps machines busy; None if none is needed or possible.
+    """Returns an overlap that keeps machines busy; None if none is needed or possible.
 
     Args:
         job: what is to be trained.
@@ -668,38 +672,21 @@ def overlapped(job: Job, found: Sequence[Cost]) -> Overlapped | None:
     """
     if found[0].H_needed == 1:
         return None
-    able = [c.option for c in found if c.option.chooses_H]
-    able = [option for option in able if sent_entries(option, job.steps // job.most_H) >= 1]
-    fits = [(option, *fit) for option in able if (fit := _fitted(option, job)) is not None]
-    if not fits:
-        return None
-    fewest = min(H for _, H, _, _ in fits)
-    sent = {c.option.name: max(c.sent, c.received) for c in found}
-    close = [fit for fit in fits if fit[1] <= math.ceil(fewest * 4 / 3)]
-    option, H, late, F = min(close, key=lambda fit: (sent[fit[0].name], fit[1]))
-    for density in DENSITIES:
-        denser = with_density(option, density)
-        if denser is not None and option.name in job.coding:
-            job = replace(job, coding={**job.coding, denser.name: job.coding[option.name]})
-        if denser is not None and (now := _steps(denser, job, F)) <= H // SHARE and F * now <= H:
-            option, late = denser, now
-            break
-    return Overlapped(option, H, late, F, _utilisation(option, job, H, late, F))
-
-
-def _fitted(option: Option, job: Job) -> tuple[int, int, int] | None:
-    """Returns the smallest H, with its lateness and fragments; None if even that is too large."""
-    fits = []
+    default = default_of(found)
+    option, fits = default.option, []
     for F in FRAGMENTS:
         late = _steps(option, job, F)
-        fits.append((max(SHARE * late, F * late), late, F))
-    best = min(fits, key=lambda fit: (fit[0], fit[2]))
-    return best if best[0] <= job.most_H else None
+        fits.append((max(SHARE * late, F * late, job.H_for(default.evening)), F, late))
+    H, F, late = min(fits)
+    if job.most_H < H:
+        return None
+    slowdown = 1 / _utilisation(option, job, H, late, F) + default.evening / (H * job.step)
+    return Overlapped(option, H, late, F, 1 / slowdown)
 
 
 def _steps(option: Option, job: Job, F: int) -> int:
     """Returns the local steps that a round of one of F parts of the model takes."""
-    part = replace(job, params=max(job.shards, job.params // F))
+    part = replace(job, params=max(job.shards, job.params // F), tokens=None)
     return max(1, math.ceil(SPARE * cost(option, part).pause / job.step))
 
 
@@ -714,28 +701,3 @@ def _utilisation(option: Option, job: Job, H: int, late: int, F: int) -> float:
         compute = job.coding[option.name].on(compute, turn, job.shards)
     first, both = (run_sizes(method, job.links, n * F, compute) for n in (2, 2 + LOOKED_AT))
     return LOOKED_AT * H * job.step / (both.now - first.now)
-
-
-def with_density(option: Option, density: float) -> Option | None:
-    """Returns the same method with that density; None if the method has no smaller one to raise.
-
-    Example:
-        >>> from thinwire.simulate.plan import options
-        >>> with_density(options()[6], 0.05).name
-        'Qsparse 5 %, server'
-    """
-    C, exchange = option.preset["compressor"], option.preset["exchange"]
-    sparsifier = C.sparsifier
-    if not isinstance(sparsifier, TopK) or not option.chooses_H or isinstance(exchange, AllReduce):
-        return None
-    if sparsifier.density is None or density <= sparsifier.density:
-        return None
-    denser = replace(sparsifier, density=density) >> C.quantizer
-    own, new = f"density={sparsifier.density}", f"density={density}"
-    code = option.code.replace(own, new)
-    if own not in option.code:
-        made = " >> ".join(f"tw.{half!r}" for half in (denser.sparsifier, denser.quantizer))
-        code = option.code.replace("H={H}", f"H={{H}}, compressor={made}")
-    name = option.name.replace(f"{100 * sparsifier.density:g} %", f"{100 * density:g} %")
-    name = name.removesuffix(", default")
-    return replace(option, name=name, code=code, preset={**option.preset, "compressor": denser})

@@ -1,8 +1,7 @@
-"""`thinwire plan`: which method for this job over this link, what it costs, and the code."""
+"""`thinwire plan`: what a job costs over a link, with the default and with other methods."""
 
 from __future__ import annotations
 
-import math
 import os
 import textwrap
 from dataclasses import replace
@@ -25,7 +24,7 @@ from thinwire_cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan
 
 if TYPE_CHECKING:
     from thinwire.simulate.plan import Cost, Job, Overlapped
-    from thinwire.simulate.plan_isotropic import IsotropicPlan
+    from thinwire.simulate.plan_auto import AutoPlan
 
 
 def plan(
@@ -130,7 +129,7 @@ def plan(
         Path | None, typer.Option(metavar="FILE", help="Also write the plan as JSON.")
     ] = None,
 ) -> None:
-    """Recommend a method for a model and a link, with its cost and the code.
+    """Estimate a run's time and bytes over a link, and show how to start it.
 
     With --measure run it on the real machines, as one process each: torchrun
     --nnodes 4 ... -m thinwire_cli plan --measure --params 1.1e9 ...; it then
@@ -171,7 +170,7 @@ def plan(
                 drawn.add("coding", 0)
                 job = replace(job, coding=measured_coding())
                 drawn.finish("coding", "measured on this machine")
-    report(job, batch, each, json, how_coded(coding, measure))
+    report(replace(job, tokens=batch), each, json, how_coded(coding, measure))
 
 
 def how_coded(coding: bool, measure: bool) -> str:
@@ -181,18 +180,17 @@ def how_coded(coding: bool, measure: bool) -> str:
     return "measured in rounds of this job" if measure else "measured on this machine, alone"
 
 
-def report(job: Job, batch: int, each: tuple[float, ...], json: Path | None, how: str) -> None:
+def report(job: Job, each: tuple[float, ...], json: Path | None, how: str) -> None:
     """Compares the methods for a job, and prints the plan.
 
     Args:
         job: what is planned for.
-        batch: tokens in one step of a worker.
         each: the speeds of the machines, if they differ.
         json: a file that also gets the plan.
         how: the time of coding was found, in words.
     """
     from thinwire.simulate.plan import advice, cost, options, overlapped
-    from thinwire.simulate.plan_isotropic import isotropic
+    from thinwire.simulate.plan_auto import auto_plan
 
     listed = options()
     costs = []
@@ -203,7 +201,6 @@ def report(job: Job, batch: int, each: tuple[float, ...], json: Path | None, how
             drawn.advance("simulating", "done" if option is listed[-1] else option.name)
     best, H, reason = advice(job, costs)
     beside = overlapped(job, costs)
-    even = isotropic(job, costs, batch)
     by_clock = timed_plan(best, H, job, each)
     if json is not None:
         results = [{**record(c, job), "code": code(c, c.H, job)} for c in costs]
@@ -215,16 +212,15 @@ def report(job: Job, batch: int, each: tuple[float, ...], json: Path | None, how
                 "fragments": beside.fragments, "utilisation": beside.utilisation,
                 "code": lines_of(beside.code, job),
             }  # fmt: skip
-        if even is not None:
-            plan["isotropic"] = {**vars(even), "code": lines_of(f"**tw.isoloco(H={even.H})", job)}
+        if best.option.chooses_H:
+            plan["auto"] = {**vars(auto_plan(job, best)), "command": command(job)}
+            plan["isotropic"] = evening_record(best, H, job)
         write_json(json, plan | timed_record(best, by_clock, job))
     show(job, costs, best, H, reason, how)
     if by_clock is not None:
         show_timed(by_clock, H, timed_code(best, by_clock, job))
     if beside is not None:
         show_overlapped(beside, job)
-    if even is not None:
-        show_isotropic(even, job, batch)
 
 
 def measured_job(
@@ -315,6 +311,7 @@ def facts(job: Job) -> dict[str, Any]:
         "coding": {k: {"own": v.own, "hear": v.decode} for k, v in job.coding.items()},
         "cores": job.cores,
         "steps": job.steps,
+        "tokens": job.tokens,
         **({"batchnorm_channels": job.channels} if job.channels else {}),
     }
 
@@ -354,6 +351,19 @@ def advice_record(best: Cost, H: int, reason: str, job: Job) -> dict[str, Any]:
     }
 
 
+def evening_record(default: Cost, H: int, job: Job) -> dict[str, Any]:
+    """Returns what evening adds to the default's rounds as plain data; its memory is a GPU's."""
+    from thinwire.simulate.plan import evening_bytes
+
+    return {
+        "H": H,
+        "seconds": default.evening,
+        "utilisation": default.utilisation(H, job.step),
+        "peak_bytes": evening_bytes(job.part, "cuda"),
+        "code": code(default, H, job),
+    }
+
+
 USUAL_LATENCY = "20ms"
 """Between machines of one country."""
 WELL_TRIED = 16
@@ -363,6 +373,7 @@ link: bytes on the busiest link in a round: sent or received, whichever is more.
 wire: time on the wire in a round, with headers, and with TCP's slow start
 and the limits that its buffers and lost packets set on a long line.
 codec: time to compress and decompress, {coding}.
+isoloco's includes evening out the update, estimated from --tokens.
 round: time of a whole round with the method's usual H: local steps, wire and
 codec. busy: what part of that time the machines compute.
 H for {asked}: the fewest local steps between two rounds that keep machines
@@ -370,11 +381,18 @@ H for {asked}: the fewest local steps between two rounds that keep machines
 memory: what {busiest} needs beside model, gradients and inner
 optimizer, at the peak of its densest round."""
 EARLY = """
-The first rounds of Qsparse and TopK 1 % 4 bit send more than the table shows."""
+The first rounds of isoloco, Qsparse and TopK 1 % 4 bit send more than this."""
 SHARED = """
 A worker is a machine's {shards} GPUs. Each codes and remembers its part, and the link
 is the machine's. The code below shards the model inside each machine. Under
 `thinwire run` and in trainers a machine's GPUs form a worker without a mesh."""
+
+
+def command(job: Job, H: int | None = None) -> str:
+    """Returns the command that starts a script for DDP with the default, and perhaps a fixed H."""
+    fixed = "" if H is None else f" --H {H}"
+    ranks = f"--nnodes {job.workers} --nproc-per-node {job.shards}"
+    return f"thinwire run{fixed} torchrun {ranks} ... train.py"
 
 
 def code(cost: Cost, H: int, job: Job) -> str:
@@ -403,36 +421,23 @@ def lines_of(arguments: str, job: Job) -> str:
     return "\n".join([*mesh, f"optimizer = tw.LocalSGD(model, optimizer, {inner})"])
 
 
-def show_isotropic(found: IsotropicPlan, job: Job, tokens: int) -> None:
-    """Prints what `isoloco` costs, and what it is for."""
-    console = Console(highlight=False)
-    text = (
-        "isoloco sends the same bytes and reaches a lower loss, with DDP's learning rate. With "
-        f"steps of {tokens:,} tokens, evening out an update adds about "
-        f"{units.format_seconds(found.seconds)} to a round, and up to {size(found.peak_bytes)} of "
-        f"memory. With H = {found.H} the machines are {busy(found.utilisation)} busy. That time is "
-        'estimated from a CPU. With H="auto", as under thinwire run, the run measures it and '
-        "chooses H and the overlap itself."
-    )
-    console.print(textwrap.fill(text, 78))
-    lines = textwrap.indent(lines_of(f"**tw.isoloco(H={found.H})", job), "    ")
-    console.print(f"\n{lines}\n", markup=False, soft_wrap=True)
+def paragraph(text: str, lines: str = "") -> None:
+    """Prints a paragraph, and below it the lines to copy."""
+    below = f"\n{textwrap.indent(lines, '    ')}\n" if lines else ""
+    shown = textwrap.fill(text, 78, break_on_hyphens=False)
+    Console(highlight=False).print(f"{shown}\n{below}", markup=False, soft_wrap=True)
 
 
 def show_overlapped(found: Overlapped, job: Job) -> None:
     """Prints what keeps machines busy while rounds are on their way."""
-    console = Console(highlight=False)
     turns = "" if found.fragments == 1 else f", in {found.fragments} fragments that take turns"
     late = f"{found.late} local step{'s' * (found.late > 1)}"
     text = (
-        "Start with that. If it works, you can let the machines continue training while a round is "
-        f"on its way, which needs fewer local steps: {found.option.name}, H = {found.H}. Each "
-        f"round travels during the next {late}{turns}, and the machines are "
+        "With a fixed H the machines can also train on while a round is on its way. Take "
+        f"H = {found.H}. Each round travels during the next {late}{turns}, and the machines are "
         f"{busy(found.utilisation)} busy."
     )
-    console.print(textwrap.fill(text, 78))
-    lines = textwrap.indent(lines_of(found.code, job), "    ")
-    console.print(f"\n{lines}\n", markup=False, soft_wrap=True)
+    paragraph(text, lines_of(found.code, job))
 
 
 def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: str) -> None:
@@ -463,7 +468,7 @@ def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: s
             c.option.name,
             size(max(c.sent, c.received)),
             figures(c.wire),
-            figures(c.code) if job.coding else "-",
+            figures(c.code) if job.coding or c.code else "-",
             f"{c.H}",
             figures(c.seconds(c.H, job.step)),
             busy(c.utilisation(c.H, job.step)),
@@ -484,42 +489,64 @@ def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: s
             textwrap.fill(f"{c.option.name}: {c.option.quality}", 78, subsequent_indent="  "),
             style="dim",
         )
-    length = (
-        f"For a run of {job.steps:,} steps (--steps), {job.steps // H:,} rounds, take "
-        f"{best.option.name}. {reason}."
-    )
-    console.print(f"\n{textwrap.fill(length, 78)}")
-    lines = textwrap.indent(code(best, H, job), "    ")
-    console.print(f"\n{lines}\n", markup=False, soft_wrap=True)
-    console.print(textwrap.fill(prospect(job, costs[0], best, H), 78))
     console.print()
+    show_advice(job, costs, best, H, reason)
 
 
-def prospect(job: Job, plain: Cost, best: Cost, H: int) -> str:
-    """Returns what the whole run takes beside one with gradients at every step, and what to check.
+def show_advice(job: Job, costs: list[Cost], best: Cost, H: int, reason: str) -> None:
+    """Prints how to start the run and what it takes, without an option and with a fixed H."""
+    from thinwire.simulate.plan import quicker, totals
+    from thinwire.simulate.plan_auto import auto_plan
 
-    Args:
-        job: what is planned for.
-        plain: the cost of gradients at every step.
-        best: the recommended method.
-        H: its local steps.
-    """
-    from thinwire.simulate.plan import totals
+    length, (slow, _) = f"For a run of {job.steps:,} steps (--steps)", totals(costs[0], 1, job)
+    ddp = f"DDP takes {span(slow)}, with {size(job.ddp_link)} of float32 on each link."
+    if not best.option.chooses_H:
+        paragraph(f"{length}, stay with DDP. {reason}. {ddp}")
+        return
+    auto = auto_plan(job, best)
+    paragraph(f'{length}, start with the default, isoloco(H="auto"):', command(job))
+    quick = " On this link DDP is the quicker of the two." * (slow < auto.seconds)
+    paragraph(f"{auto_prospect(job, auto)} {ddp}{quick}")
+    paragraph(f"{reason}. {prospect(job, best, H)}", command(job, H))
+    paragraph("The same in a loop of your own:", code(best, H, job))
+    if (other := quicker(job, costs)) is not None:
+        paragraph(
+            f'The row "{other.option.name}" needs only H = {other.H_needed}, but its loss may be '
+            "higher. Compare it with the default in a short run:",
+            code(other, other.H_needed, job),
+        )
 
-    (seconds, link), (slow, _) = totals(best, H, job), totals(plain, 1, job)
+
+def whole_run(job: Job, seconds: float, link: float) -> str:
+    """Returns a run's time and bytes in a sentence."""
     times = times_fewer(link, job.ddp_link)
     assert times is not None
-    text = (
-        f"The run then takes about {span(seconds)}. If all workers start from the same model, its "
-        f"busiest link carries {size(link)}: {fewer_or_more(times)}. "
-        f"DDP takes {span(slow)}, with {size(job.ddp_link)} of float32 on each link."
+    return (
+        f"The run takes about {span(seconds)}, and its busiest link carries {size(link)}: "
+        f"{fewer_or_more(times)}."
     )
-    asked = job.utilisation / (1 - job.utilisation)
-    fewest = max(1, math.ceil(asked * best.wire / job.step))
+
+
+def auto_prospect(job: Job, auto: AutoPlan) -> str:
+    """Returns what a run without an option chooses, and what it takes."""
+    late = f" and {auto.late} step{'s' * (auto.late > 1)} of overlap" * bool(auto.late)
+    return (
+        f"It measures the line, and should end with H = {auto.H}{late}. The machines are "
+        f"{busy(auto.utilisation)} busy. {whole_run(job, auto.seconds, auto.busiest_link)}"
+    )
+
+
+def prospect(job: Job, best: Cost, H: int) -> str:
+    """Returns what the whole run takes with a fixed H, and what to check."""
+    from thinwire.algorithm.pacing import LADDER
+    from thinwire.simulate.plan import totals
+
+    text = whole_run(job, *totals(best, H, job))
+    fewest = max(LADDER[0], job.H_for(best.wire + best.evening))
     if 4 * fewest < 3 * H:
         text += (
-            f" H is {H} because compressing takes {figures(best.code)} s of a round on this "
-            f"machine; on faster ones H = {fewest} may be enough. "
+            f" H is {H} because compressing takes {figures(best.code - best.evening)} s of a "
+            f"round on this machine; on faster ones H = {fewest} may be enough. "
             "Run the plan there, with --measure."
         )
     if H > WELL_TRIED:

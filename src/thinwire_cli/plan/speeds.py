@@ -113,7 +113,7 @@ def timed_plan(cost: Cost, H: int, job: Job, speeds: tuple[float, ...]) -> Timed
         steps = [compute.steps_of_round(each, 0, rank, 0) for rank in range(job.workers)]
         took = run_sizes(Method(cost.option.preset["exchange"], sizes, each), links, 1, compute)
         computed = sum(compute.steps(rank, 0, n) for rank, n in enumerate(steps))
-        shares.append(computed / (job.workers * took.now))
+        shares.append(computed / (job.workers * (took.now + cost.evening)))
     each_speed = tuple(compute.steps_of_round(timed, 0, r, 0) for r in range(len(speeds)))
     return TimedPlan(speeds, seconds, at_most, each_speed, *shares)
 
