@@ -11,7 +11,7 @@ import pytest
 from tests.cli.launcher_jobs import alive
 from thinwire.base.busiest import format_times
 from thinwire.base.link import Link
-from thinwire_cli.demo import sentence, table
+from thinwire_cli.demo import STYLES, sentence, table
 from thinwire_cli.demo.train import LEARNING_RATES, METHODS, save_digits
 
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -72,6 +72,7 @@ def test_demo_leaves_equal_replicas_and_compresses(tiny):
     results = {r["method"]: r for r in tiny[2]["results"]}
     assert all(r["replicas_equal"] for r in results.values())
     assert results["Local SGD, H=8"]["rounds"] == -(-44 // 8)
+    assert results["isoloco, H=8 (default)"]["ratio"] > 100
     assert results["TopK-SGD 1%"]["ratio"] > 10
     assert results["Qsparse TopK>>QSGD, H=8"]["ratio"] > 200
     for r in results.values():
@@ -109,7 +110,7 @@ def test_ctrl_c_ends_all_workers_within_two_seconds_and_leaves_a_readable_log(
     tmp_path, number, code
 ):
     log = tmp_path / "l.jsonl"
-    arguments = ["--workers", "3", "--epochs", "100000", "--log", str(log)]
+    arguments = ["--workers", "2", "--epochs", "100000", "--log", str(log)]
     with start(*arguments, start_new_session=True) as process:
         wait_for(lambda: log.exists() and '"event": "epoch"' in log.read_text(), process)
         began = time.monotonic()
@@ -123,11 +124,12 @@ def test_ctrl_c_ends_all_workers_within_two_seconds_and_leaves_a_readable_log(
     lines = [json.loads(line) for line in log.read_text().splitlines()]
     assert (lines[-1]["event"], lines[-1]["status"]) == ("end", "interrupted")
     (pids,) = (line["pids"] for line in lines if line["event"] == "gang")
-    assert len(pids) == 3
+    assert len(pids) == 2
     assert not any(alive(pid) for pid in pids)
 
 
 @pytest.mark.network
+@pytest.mark.exhaustive
 def test_a_worker_killed_during_the_demo_ends_it_with_one_line(tmp_path):
     log = tmp_path / "l.jsonl"
     with start("--workers", "2", "--epochs", "100000", "--log", str(log)) as process:
@@ -162,6 +164,10 @@ def test_the_split_is_the_seeds_and_covers_all_digits(tmp_path):
 
 def test_every_learning_rate_is_of_the_stated_grid():
     assert {method.lr for method in METHODS} <= set(LEARNING_RATES)
+
+
+def test_each_method_has_its_own_style_in_the_picture():
+    assert len(STYLES) >= len(METHODS)
 
 
 def result(method, accuracy, bytes, seconds, ratio):

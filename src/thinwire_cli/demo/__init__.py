@@ -1,4 +1,4 @@
-"""`thinwire demo`: five methods learn the handwritten digits, and their bytes are compared."""
+"""`thinwire demo`: six methods learn the handwritten digits, and their bytes are compared."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def demo(
         ),
     ] = None,
 ) -> None:
-    """Train digits with five methods on this machine, and compare the bytes sent.
+    """Train digits with six methods on this machine, and compare the bytes sent.
 
     The demo needs no network: the workers are processes on this machine, and
     the 1797 handwritten digits come with scikit-learn. With --link, each frame
@@ -228,9 +228,9 @@ def show(results: list[Result]) -> None:
     link = results[0]["link"]
     how = HERE if link is None else PACED.format(link=Link.parse(link).say())
     console.print(CAPTION.format(how=how), style="dim")
-    for result in results:
-        for note in result["notes"]:
-            console.print(for_rich(f"{result['method']}: {note}."), style="dim")
+    for note in dict.fromkeys(note for result in results for note in result["notes"]):
+        methods = " and ".join(r["method"] for r in results if note in r["notes"])
+        console.print(for_rich(f"{methods}: {note}."), style="dim")
     console.print()
     console.print(for_rich(sentence(results)), style="bold")
 
@@ -298,7 +298,7 @@ def _extreme(results: list[Result], which: Callable[[Iterable[float]], float]) -
     return f"{accuracy:.1%} ({there[0] if len(there) == 1 else f'{len(there)} methods'})"
 
 
-# Okabe and Ito's colours, told apart by all kinds of colour vision; marker and line style tell
+# Okabe and Ito's colours, told apart by all kinds of colour vision, and a dark violet. Markers tell
 # the curves apart without colour.
 STYLES = (
     ("#000000", "o", "-"),
@@ -306,6 +306,7 @@ STYLES = (
     ("#D55E00", "^", "-."),
     ("#009E73", "D", (0, (1, 1))),
     ("#CC79A7", "v", (0, (5, 1, 1, 1, 1, 1))),
+    ("#5B2C9F", "p", "-"),
 )
 
 
@@ -332,13 +333,16 @@ def draw(results: list[dict[str, Any]], file: Path) -> None:
             markevery=max(1, len(x) // 6), markeredgecolor="white",
         )  # fmt: skip
         axes.plot(x[-1], y[-1], color=colour, marker=marker, markersize=9, markeredgecolor="white")
+        # A lower label makes way for the line to a close neighbour's label.
+        crowded = any(x[-1] / 2 < other["busiest_link"] < x[-1] for other in results)
+        side, at = ("right", 1) if tier else ("left", 0) if crowded else ("center", 0.5)
         axes.annotate(
             f"{for_figure(result['method'])}\n{size(x[-1])}, {y[-1]:.1%}",
             (x[-1], y[-1]), xytext=(x[-1], top + height * (0.07 + 0.14 * tier)),
-            ha="right" if tier else "center", va="bottom",
+            ha=side, va="bottom",
             color=colour, fontsize=9.5, fontweight="bold",
             arrowprops={"arrowstyle": "-", "color": colour, "linewidth": 0.8, "shrinkB": 5,
-                        "relpos": (1 if tier else 0.5, 0)},
+                        "relpos": (at, 0)},
         )  # fmt: skip
     axes.set_ylim(low - 0.04 * height, top + 0.35 * height)
     axes.set_yticks([tick for tick in axes.get_yticks() if low - 0.04 * height <= tick <= 1.0])

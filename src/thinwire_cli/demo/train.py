@@ -27,7 +27,7 @@ from thinwire.errors import ConfigError
 from thinwire.exchange import Server
 from thinwire.kernels import cpu
 from thinwire.optimizer import LocalSGD
-from thinwire.presets import PRESETS, Preset, local_sgd, qsparse_local_sgd, topk_sgd
+from thinwire.presets import PRESETS, Preset, isoloco, local_sgd, qsparse_local_sgd, topk_sgd
 from thinwire.replica.membership import Seat
 from thinwire.simulate import LockStep
 from thinwire.transport import Paced
@@ -88,6 +88,8 @@ METHODS = (
         0.8,
         qsparse_local_sgd(H=8, compressor=TopK(density=0.01) >> QSGD(bits=4)),
     ),
+    # It is not tuned: like a script under `thinwire run`, it keeps DDP's rate.
+    Method("isoloco, H=8 (default)", 0.8, isoloco(H=8)),
 )
 
 
