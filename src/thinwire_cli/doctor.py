@@ -236,10 +236,10 @@ def talk(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
     from thinwire import kernels
 
     torch.manual_seed(rank)
-    model = torch.nn.Linear(100, 10)
+    model = torch.nn.Linear(100, 32)  # Wide enough for its update to be evened out.
     with kernels.use(args["kernels"]):
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
-        optimizer = tw.LocalSGD(model, inner, **tw.qsparse_local_sgd(H=1))
+        optimizer = tw.LocalSGD(model, inner, **tw.isoloco(H=1))
         for round in range(ROUNDS + 1):
             if round == 1:
                 began = time.perf_counter()
@@ -309,6 +309,7 @@ def show(findings: dict[str, Any]) -> None:
     # Where there are lines between machines, their report has the code, with settings for them.
     if "code" in mesh and not mesh["lines"]:
         code = "\n".join(f"    {line}" for line in mesh["code"])
+        console.print("\nFor a DDP script, put `thinwire run` before torchrun. In new code write:")
         console.print(f"\n{code}\n", markup=False, soft_wrap=True)
 
 

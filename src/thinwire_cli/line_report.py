@@ -16,7 +16,7 @@ HARMFUL_LOSS = 0.002
 
 
 def show_lines(found: dict[str, Any], number: int, address: str, port: int, ranks: int = 1) -> None:
-    """Prints what was found, how to start training on this machine, and with which settings.
+    """Prints what was found, how to start training on this machine, and what to expect.
 
     Args:
         found: what `examined_lines` returned.
@@ -54,11 +54,8 @@ def show_lines(found: dict[str, Any], number: int, address: str, port: int, rank
         console.print(f"\nStart training on {own['name']} with:", markup=False)
         _print_code(console, command(found, number, address, port, ranks))
         console.print("\n".join(textwrap.fill(note, 78) for note in notes(own)), markup=False)
-        text, code, plan = settings(found, ranks)
+        text, plan = outlook(found, ranks)
         console.print(f"\n{textwrap.fill(text, 78)}", markup=False)
-        _print_code(console, code)
-        console.print("`thinwire plan` also counts the time to compress, so its H may be larger.")
-        console.print("Give it your model's size and step time:")
         _print_code(console, plan)
 
 
@@ -156,24 +153,21 @@ def command(found: dict[str, Any], number: int, address: str, port: int, ranks: 
         name += "NCCL_SOCKET_FAMILY=AF_INET6 "
     meet = f"--master-addr {address} --master-port {port}"
     return (
-        f"{name}torchrun --nnodes {len(found['machines'])} --node-rank {number} "
+        f"{name}thinwire run torchrun --nnodes {len(found['machines'])} --node-rank {number} "
         f"--nproc-per-node {ranks} {meet} train.py"
     )
 
 
-def settings(found: dict[str, Any], ranks: int = 1) -> tuple[str, str, str]:
-    """Returns how often to synchronise over the slowest line, the code, and the plan's command.
+def outlook(found: dict[str, Any], ranks: int = 1) -> tuple[str, str]:
+    """Returns what the slowest line means for a typical model, and the plan's command.
 
     Args:
         found: what `examined_lines` returned.
         ranks: processes of each machine, which hold a replica together and share its line.
     """
-    import torch
-
     from thinwire import kernels
     from thinwire.base.link import Link
-    from thinwire.simulate.plan import DEFAULT, MOST_WORKERS, Job, advice, cost, options
-    from thinwire_cli.plan import code
+    from thinwire.simulate.plan import DEFAULT, MOST_WORKERS, Job, cost, options
 
     bandwidth = min(min(line["to"], line["from"]) for line in found["lines"])
     latency = max(line["round_trip_ms"] for line in found["lines"]) / 2000
@@ -184,25 +178,19 @@ def settings(found: dict[str, Any], ranks: int = 1) -> tuple[str, str, str]:
     plain, *others = options()
     default = next(option for option in others if option.name == DEFAULT)
     with kernels.use("reference"):
-        best, H, _ = advice(job, [cost(option, job) for option in (plain, default)])
-    if best.option.chooses_H:
-        H = max(H, best.H)  # A fast line would allow H = 1, but compressing takes time, too.
-    often = "at every step" if H == 1 else f"every {H} steps"
-    busy = best.utilisation(H, STEP)
+        ddp, own = (format_seconds(cost(option, job).wire) for option in (plain, default))
     text = (
-        f"Over this line a model of {PARAMS // 10**6} million parameters that takes {STEP:g} s a "
-        f"step should synchronise {often}: the machines then wait for the line {1 - busy:.0%} of "
-        "the time. In train.py write:"
+        'train.py is your script for DDP, unchanged. thinwire runs it with isoloco(H="auto"), '
+        f"which chooses how often to send. With {PARAMS // 10**6} million parameters, a round "
+        f"needs this line for {own}, and longer in the first rounds. DDP needs it for {ddp} at "
+        "every step. For the time of a whole run, give your model's size and step time to:"
     )
     plan = (
         f"thinwire plan --params {PARAMS // 10**6}M --step-time {STEP:g}s --workers {workers} "
         f"{'' if ranks == 1 else f'--shards {ranks} '}"
         f"--bandwidth {option(format_rate(bandwidth))} --latency {option(format_seconds(latency))}"
     )
-    lines = code(best, H, job)
-    if not torch.cuda.is_available():
-        lines = lines.replace('"cuda"', '"cpu"')
-    return text, lines, plan
+    return text, plan
 
 
 def option(quantity: str) -> str:

@@ -105,7 +105,7 @@ class Mesh:
     def code(self) -> list[str]:
         """Returns the lines to write."""
         mesh = [] if self.gpus == 1 else mesh_code(self.sites, self.gpus, self.device)
-        method = f"{group_code(self.gpus)}**tw.qsparse_local_sgd(H=8)"
+        method = f'{group_code(self.gpus)}**tw.isoloco(H="auto")'
         return [*mesh, f"optimizer = tw.LocalSGD(model, optimizer, {method})"]
 
 

@@ -147,7 +147,8 @@ def test_the_doctor_tests_the_line_and_shows_the_commands_of_the_page(machines) 
         assert "on machine 1 the name attic does not resolve to 192.168.1.10" in result.text
         assert command in result.text
         assert "torch would use 127.0.1.1" in result.text
-        assert "**tw.qsparse_local_sgd(H=" in result.text
+        assert 'isoloco(H="auto")' in result.text
+        assert "thinwire run torchrun" in command
 
 
 @pytest.mark.network
@@ -194,10 +195,10 @@ def test_the_doctors_commands_train_over_ipv6_alone(machines) -> None:
     assert [result.code for result in results] == [0, 0], results
     assert "NCCL_SOCKET_IFNAME=eth is set here, which leaves out wg0" in results[1].text
     shown = [re.findall(r"with: (GLOO.*? train\.py)", result.text)[0] for result in results]
-    assert "NCCL_SOCKET_IFNAME=wg0 NCCL_SOCKET_FAMILY=AF_INET6 torchrun" in shown[0]
+    assert "NCCL_SOCKET_IFNAME=wg0 NCCL_SOCKET_FAMILY=AF_INET6 thinwire run torchrun" in shown[0]
     for process in [machines.start(*each) for each in zip(TUNNEL, shown, strict=True)]:
         result = ended(process)
-        assert (result.code, "50 rounds" in result.text) == (0, True), result.text[-3000:]
+        assert (result.code, " rounds: sent " in result.text) == (0, True), result.text[-3000:]
 
 
 @pytest.mark.network

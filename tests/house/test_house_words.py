@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import ast
 import inspect
-import json
 import itertools
+import json
 import re
 import subprocess
 import sys

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import math
 import shutil
 import subprocess
 import sys
@@ -35,13 +36,15 @@ RESNET50 = 25_557_032
 LONG = (1 << 31) + 5000
 """More entries than 32 bits can count."""
 LAST = 1_000_000
+SMALL = 32 * 32
+"""Entries of the smallest matrix whose update the default evens out."""
 ROOM = 40 << 30
 """Bytes that `long_vectors` needs, on the device and on the host."""
-DEFAULT = "qsparse_local_sgd"
-PRESETS = {
-    DEFAULT: tw.qsparse_local_sgd(H=1),
-    f"{DEFAULT}, Sharded": tw.qsparse_local_sgd(H=1, exchange=tw.Sharded()),
-    f"{DEFAULT}, density 0.01": tw.qsparse_local_sgd(H=1, density=0.01),
+DEFAULT, PAPERS = "isoloco", "qsparse_local_sgd"
+PRESETS: dict[str, Any] = {
+    DEFAULT: tw.isoloco(H=1),
+    f"{DEFAULT}, Sharded": {**tw.isoloco(H=1), "exchange": tw.Sharded()},
+    f"{PAPERS}, density 0.01": tw.qsparse_local_sgd(H=1, density=0.01),
     "sparseloco": tw.sparseloco(H=1),
     "qprsgd_ring": tw.qprsgd_ring(H=1),
     "diloco": tw.diloco(H=1),
@@ -186,16 +189,15 @@ def run_selfcheck() -> None:
 
 def presets(rank: int, N: int, args: Args, emit: Emit) -> None:
     """Runs every preset for three rounds on the device and on the host, and compares all bits."""
-    chosen = ("qsparse_local_sgd", "qprsgd_ring") if args["small"] else tuple(tw.PRESETS)
+    chosen = (DEFAULT, PAPERS, "qprsgd_ring") if args["small"] else tuple(tw.PRESETS)
     methods: dict[str, Any] = {name: tw.PRESETS[name]() for name in chosen}
-    if "isoloco" in methods:
-        # A device evens out its own update in bfloat16, so that is compared by its distance.
-        methods |= {"isoloco": {"outer": tw.Evened()}, "isoloco(lr=2.5)": tw.isoloco(lr=2.5)}
+    # A device evens out its own update in bfloat16, so that is compared by its distance.
+    methods |= {DEFAULT: {"outer": tw.Evened()}, "isoloco(lr=2.5)": tw.isoloco(lr=2.5)}
     for name, method in methods.items():
         settings = {**method, "H": 1}
         with on(args) as device:
             there = _trained(device, settings)
-        same = _near if name == "isoloco" else torch.equal
+        same = _near if name == DEFAULT else torch.equal
         ok = all(map(same, there, _trained(host.CPU, settings)))
         emit(
             "row",
@@ -232,8 +234,10 @@ def mixed(rank: int, N: int, args: Args, emit: Emit) -> None:
 
     The default's first rounds send masks, and its settled ones indices: it tries both.
     """
-    first = [PRESETS[name] for name in PRESETS if name.startswith(DEFAULT)]
-    d, methods = (500, first[:1]) if args["small"] else (1_000_000, [*first, *map(_settled, first)])
+    first = [PRESETS[name] for name in PRESETS if name.startswith((DEFAULT, PAPERS))]
+    d, methods = (
+        (SMALL, first[:1]) if args["small"] else (1_000_000, [*first, *map(_settled, first)])
+    )
     with on(args) if rank == 0 else nullcontext(host.CPU) as device:
         _train(rank, device, d, methods, emit)
 
@@ -250,7 +254,8 @@ def nccl(rank: int, N: int, args: Args, emit: Emit) -> None:
             emit("row", ok=True, skipped="this machine has only one card")
         return
     group = torch.distributed.new_group([0, 1], backend="nccl")
-    _train(rank, torch.device("cuda", rank), 10_000, [tw.local_sgd(H=1)], emit, group)
+    methods = [PRESETS[DEFAULT], tw.local_sgd(H=1)]
+    _train(rank, torch.device("cuda", rank), 10_000, methods, emit, group)
 
 
 def _train(
@@ -272,7 +277,7 @@ def rounds(rank: int, N: int, args: Args, emit: Emit) -> None:
 
     It measures a settled round of each method, and the default's first two rounds.
     """
-    d = 500 if args["small"] else 100_000_000
+    d = SMALL if args["small"] else 100_000_000
     runs: list[tuple[str, Any, tuple[str, ...]]] = [(DEFAULT, PRESETS[DEFAULT], ("0", "1"))]
     for name in (DEFAULT,) if args["small"] else PRESETS:
         runs.append((name, _settled(PRESETS[name]), ("", "settled")))
@@ -342,7 +347,10 @@ def _replica(
     device: torch.device, d: int, settings: Any, group: Any = None
 ) -> tuple[nn.Module, tw.LocalSGD]:
     torch.manual_seed(0)
-    model = nn.ParameterList(nn.Parameter(torch.randn(d // 10, device=device)) for _ in range(10))
+    # Square matrices, since the default evens out no vector.
+    count = min(16, d // SMALL)
+    side = math.isqrt(d // count)
+    model = nn.ParameterList(torch.randn(side, side, device=device) for _ in range(count))
     inner = torch.optim.SGD(model.parameters(), lr=0.125)
     return model, tw.LocalSGD(model, inner, group=group, **settings)
 
