@@ -27,6 +27,13 @@ class Normalized(torch.optim.Optimizer):
         p.sub_(way, alpha=group["lr"] or 0.003)
 
 
+class Signs(Normalized):
+    """As Lion and Muon: its steps do not shrink with the gradient."""
+
+    def move(self, p, way, own, group):
+        p.sub_(own.setdefault("mean", 0 * way).lerp_(p.grad, 0.1).sign(), alpha=group["lr"])
+
+
 class OwnFactor(Normalized):
     """Its decay is not lr x weight_decay."""
 
@@ -110,6 +117,7 @@ class Subclass(torch.optim.AdamW):
 KINDS = {
     "AdamW": partial(torch.optim.AdamW, lr=0.003),
     "SGD": partial(torch.optim.SGD, lr=0.05, momentum=0.9),
+    "signs": partial(Signs, lr=0.002),
     "no rate": partial(Normalized, lr=None),
     "own factor": partial(OwnFactor, lr=1.0, weight_decay=0.1),
     "own rate": OwnRate,

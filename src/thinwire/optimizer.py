@@ -583,6 +583,8 @@ class LocalSGD(torch.optim.Optimizer):
         if found is not None and bool(found):
             return None
         unscale(self.inner, scale)
+        if not only_makes_state(self.inner):
+            closure = self.worker.with_correction(closure)
         self._steps_inner = True
         try:
             return self.inner.step() if closure is None else self.inner.step(closure)

@@ -42,6 +42,31 @@ def each_optimizer(me):
     return found
 
 
+def by_class(me, late):
+    """Each worker has five classes. Returns the loss on all, and the end of a resumed run."""
+
+    def loss_on(model, seed, labels):
+        x = noise(seed, len(labels), 32) + 0.6 * noise(3, 10, 32)[labels]
+        return nn.functional.cross_entropy(model(x), labels)
+
+    ends, stored = [], None
+    for first in (0, 129):
+        model, optimizer = wrapped(me, kind="signs", late=late)
+        for each, state in zip((model, optimizer), stored or (), strict=False):
+            each.load_state_dict(state)
+        for step in range(first, 152):
+            model.zero_grad()
+            loss_on(
+                model, 100 + 4 * step + me.process, torch.arange(30) % 5 + 5 * me.rank
+            ).backward()
+            optimizer.step()
+            if step == 128:
+                stored = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
+        ends.append(saved(model))
+    with torch.no_grad():
+        return {"saved": ends, "loss": float(loss_on(model.eval(), 7, torch.arange(2000) % 10))}
+
+
 def masters(me):
     model, optimizer = wrapped(me, kind="listed masters", H=2)
     train(me, model, optimizer, range(8))

@@ -39,6 +39,16 @@ def test_each_kind_of_optimizer_ends_near_its_loss_under_ddp(run) -> None:
     plain = [line.split()[0] for line in run.logs[0].splitlines() if "plain mean" in line]
     assert plain == ["OwnRate", "ScheduleFree"]
     assert "different weights" not in run.logs[0]
+    assert "data differs" not in run.logs[0]
+
+
+@pytest.mark.parametrize(("way", "late"), [("process group", 0), (variant(2), 2)])
+def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> None:
+    first, second = run.values(jobs.by_class, late=late)
+    assert first == second
+    assert first["saved"][0] == first["saved"][1]
+    assert run.logs[0].count("data differs") == 1
+    assert first["loss"] < 0.35
 
 
 @pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])

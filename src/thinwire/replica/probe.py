@@ -1,6 +1,7 @@
 """Measures what an optimizer does, by a few steps of its miniature on made-up gradients.
 
     with longer gradients          are its steps as long as before?          adaptive
+    with gradients that vanish     do its steps go on?                       persists
     with weight decay              does a step take lr x weight_decay?       decays
     with its own weights moved     does the model follow them?               moves
     with the model moved           are the next steps the same?              doubt
@@ -13,7 +14,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Container, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -28,6 +29,8 @@ from thinwire.replica.site import local
 
 HALF, STEPS = 6, 14
 """Weights are moved after `HALF` steps, when optimizers such as RAdam have warmed up."""
+FADED = 28
+"""After so many small gradients, little is left of a momentum of 0.95."""
 LR, DECAY, GRADIENT = 2.0**-7, 0.5, 2.0**-5
 NO_DECAY = 2.0**-20
 """Not 0, for which optimizers such as LAMB take another rule."""
@@ -49,6 +52,7 @@ class Behaviour:
         names: the keys of its state.
         undoes: whether its steps undo a move of the model all the same; None if it is not known.
         trails: whether the model follows weights that run ahead, as in schedule-free methods.
+        persists: whether its steps stay long when the gradients have become small.
     """
 
     doubt: str = ""
@@ -58,6 +62,7 @@ class Behaviour:
     names: frozenset[Any] = frozenset()
     undoes: bool | None = False
     trails: bool = False
+    persists: bool = False
 
 
 def kinds_of(inner: torch.optim.Optimizer) -> Iterator[Kind]:
@@ -74,7 +79,7 @@ def names_in(inner: torch.optim.Optimizer) -> frozenset[Any]:
 def probe(inner: torch.optim.Optimizer) -> Behaviour:
     """Returns what an optimizer does; it is left as it was.
 
-    Cost: some 60 steps of a miniature, once.
+    Cost: some 100 steps of a miniature, once.
 
     Example:
         >>> params = [torch.ones(4, 4, requires_grad=True)]
@@ -84,7 +89,8 @@ def probe(inner: torch.optim.Optimizer) -> Behaviour:
     for device in dict.fromkeys((host.CPU, params_of(inner)[0].device)):
         for fresh, sparse in ((True, False), (False, False), (True, True)):
             try:
-                return _Trials(inner, device, fresh, sparse).behaviour()
+                trials = _Trials(inner, device, fresh, sparse)
+                return replace(trials.behaviour(), persists=trials.persists())
             except _Searches:
                 return Behaviour("it computes several gradients in one step")
             except Exception as error:
@@ -137,7 +143,7 @@ class _Trials:
         self._last = inner
 
     def behaviour(self) -> Behaviour:
-        """Runs all trials."""
+        """Runs the trials that decide on gains and on the weights that it keeps."""
         plain = self._run()
         held, names = held_by(self._last), names_in(self._last)
         ways = {place: self._way(pairs) for place, pairs in held.items() if are_weights(pairs)}
@@ -171,6 +177,13 @@ class _Trials:
         decays = self._decays(plain, decayed) if adaptive else frozenset()
         return Behaviour("", adaptive, decays, moves, names)
 
+    def persists(self) -> bool:
+        """Returns whether some steps are still long after many small gradients."""
+        # Long ones, since some optimizers normalize only gradients above a limit.
+        steps = self._run(scale=256.0, faded=FADED).diff(dim=0)
+        each = torch.split(steps, [self._start[t].numel() for t in self._tried], 1)
+        return any(own[-4:].norm() > 0.5 * own[STEPS - 4 : STEPS].norm() for own in each)
+
     def _decays(self, plain: Tensor, decayed: Tensor) -> frozenset[Kind]:
         expected = LR * DECAY * decayed[:-1].sum(0)
         both = torch.stack([plain[-1] - decayed[-1] - expected, expected])
@@ -197,14 +210,16 @@ class _Trials:
         scale: float = 1.0,
         moved: Container[str] = (),
         model: bool = False,
+        faded: int = 0,
     ) -> Tensor:
-        """Returns the tried parameters before each step and after the last, (STEPS + 1, n).
+        """Returns the tried parameters before each step and after the last, (steps + 1, n).
 
         Args:
             decay: the weight decay.
             scale: a factor on the gradients.
             moved: the places of tensors that are moved uphill after `HALF` steps.
             model: moves these and the model downhill instead, as a round does.
+            faded: further steps, with far smaller gradients.
         """
         small: list[Tensor] = [nn.Parameter(each.clone()) for each in self._start]
         path = []
@@ -212,7 +227,7 @@ class _Trials:
             self._last = optimizer = miniature(self._inner, small, self._weights, self._fresh)
             _start_over(optimizer, decay)
             step = _step_of(optimizer)
-            for n in range(STEPS + 1):
+            for n in range(STEPS + faded + 1):
                 if n == HALF and (moved or model):
                     by = {id(small[t]): -up if model else up for t, up in self._uphill.items()}
                     pairs = [
@@ -225,9 +240,11 @@ class _Trials:
                         if id(p) in by:
                             like(p, held).add_(by[id(p)].to(held.device))
                 path.append(torch.cat([small[t].detach().flatten() for t in self._tried]))
-                if n < STEPS:
+                if n < STEPS + faded:
                     for t, gradients in self._gradients.items():
-                        gradient = GRADIENT * scale * gradients[n]
+                        gradient = (
+                            GRADIENT * (scale if n < STEPS else scale / 16) * gradients[n % STEPS]
+                        )
                         small[t].grad = gradient.to_sparse() if self._sparse else gradient
                     step()
         return host.to_cpu(torch.stack(path))

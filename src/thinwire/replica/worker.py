@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
 from dataclasses import replace
@@ -30,6 +30,7 @@ from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.changes import Change, TrackedModel, carried
 from thinwire.replica.copies import AgreedCopies
+from thinwire.replica.drift import Drift
 from thinwire.replica.earlier import as_stored
 from thinwire.replica.edits import Edits
 from thinwire.replica.frozen import FrozenWatch, quantized_sums
@@ -82,6 +83,7 @@ class Worker:
         lead: which tensors are ahead of the anchor by a share of the residual.
         inner_watch: knows what the inner optimizer does, and which weights it keeps.
         edits: what the program writes into the model between steps.
+        drift: corrects its gradients if its data is unlike the others'.
         monitor: follows how the anchor moves.
         spans: how this worker's part of those tensors is laid out.
         whole_spans: the same of the whole tensors, and `convolutions` the numbers of kernels.
@@ -140,7 +142,7 @@ class Worker:
         if isinstance(settings.compressor, ByTensor):
             settings.compressor.check([name for name, _ in named])
         self.tracked = TrackedModel(given, self.inner, site)
-        self.lead, self.monitor = Lead(site), Monitor()
+        self.lead, self.monitor, self.drift = Lead(site), Monitor(), Drift((), site)
         self.lay_out(self.tracked.named)
         on_device = settings.exchange.on_device and settings.outer_on == "model"
         # If the device cannot run its kernels, this shows now and not in the first round.
@@ -247,6 +249,16 @@ class Worker:
         """Runs a coroutine with other sites; if it fails on a rank of this site, it does on all."""
         return fail_together(coroutine, self.site, self.at_site)
 
+    def on_first(self, act: Callable[[], object]) -> CommCoroutine[None]:
+        """Calls `act` on the first rank of this site; if it fails, all ranks raise its error."""
+
+        def alone() -> CommCoroutine[None]:
+            if self.site.rank == 0:
+                act()
+            yield from ()
+
+        return self.fail_together(alone())
+
     # Its model.
 
     @property
@@ -276,6 +288,8 @@ class Worker:
         self.whole_spans, self.convolutions = whole, convolutions_in(self.given, named)
         self.tracked.take(named)
         self.monitor.lay_out(spans)
+        if not self.drift.is_of(named):
+            self.drift = Drift(named, self.site)
         self.parts: tuple[Fragment, ...] = whole_model(spans)
         if settings.state_in_parts:
             self.parts = fragments_of(spans, whole.sizes, settings.fragments)
@@ -509,6 +523,12 @@ class Worker:
                     "%s gets the plain mean, since %s: no update is evened out or lengthened, and "
                     "the loss may fall more slowly than with DDP", name, seen.doubt,
                 )  # fmt: skip
+            if seen.persists and evens and not self.corrects_drift:
+                LOG.warning(
+                    "the steps of %s stay long once a worker has learned its data, so shuffle the "
+                    "data across workers. Only a process group without a bound corrects for "
+                    "workers that have other classes", name,
+                )  # fmt: skip
         if watch.has_undone(self.named, round):
             raise ConfigError(
                 f"rank {self.place[0]}, round {round}: the step of {name} undoes each round, so "
@@ -516,6 +536,31 @@ class Worker:
                 "cannot move. Turn its master weights off, or keep them in its `state`, as "
                 "floating-point tensors of the parameters' shapes"
             )
+
+    @property
+    def corrects_drift(self) -> bool:
+        """Whether the workers compare their gradients, and correct them if they differ."""
+        settings, members = self.settings, self.members
+        together = members.fixed and members.has_peers and settings.in_step
+        # A bound promises that no worker moves the others further than its update does.
+        bounded = getattr(settings.exchange, "bound", None) is not None
+        evens = isinstance(settings.outer, Evened)
+        return together and evens and not bounded and self.inner_watch.behaviour.persists
+
+    def with_correction(self, closure: Callable[..., R] | None) -> Callable[..., R] | None:
+        """Corrects the gradients before an inner step, or returns a closure that does."""
+        if not self.corrects_drift:
+            return closure
+        if closure is None:
+            self.drift.correct()
+            return None
+
+        def corrected(*args: Any, **kwargs: Any) -> R:
+            loss = closure(*args, **kwargs)
+            self.drift.correct()
+            return loss
+
+        return corrected
 
     @property
     def follows_edits(self) -> bool:

@@ -22,7 +22,7 @@ Differs: training continues from the new anchor plus the steps since; the paper 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -37,6 +37,7 @@ from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
 from thinwire.algorithm.stats import HeldBack, RoundReport
 from thinwire.base import flat
 from thinwire.base.flat import ALL, Difference
+from thinwire.base.host import Bytes
 from thinwire.base.schedules import Timed
 from thinwire.base.units import format_size
 from thinwire.errors import FrameError, NonFiniteError
@@ -48,6 +49,7 @@ from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
 from thinwire.internals.torch import zero_each
 from thinwire.outer import Evened
+from thinwire.replica.drift import drift_beside
 from thinwire.replica.membership import Place
 from thinwire.replica.shared_link import added, of_machine
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
@@ -78,6 +80,7 @@ class PendingRound:
         dropped: the ranks whose updates were left out, because they were not finite.
         held: the workers whose updates were scaled down; see `RoundReport`.
         noted: the largest of the numbers in the notes of this rank and its counterparts.
+        drifts: each worker's frame for `Drift`.
     """
 
     began: RoundState
@@ -88,6 +91,7 @@ class PendingRound:
     dropped: tuple[int, ...] = ()
     held: HeldBack = ()
     noted: list[int] | None = None
+    drifts: Sequence[Bytes] = ()
 
     @property
     def skipped(self) -> bool:
@@ -122,6 +126,7 @@ class Round:
         edited: whether the program writes to the model in one round after another.
         has_gradient: False if the last step's gradients are known to be zero.
         update: the evened update of a late round, until the round has used it.
+        drift: this rank's frame for `Drift`, if it sends one.
         note: numbers that this rank sends to all others with its update; None for none.
         has_times: whether the note begins with the times of a `Pacer`.
         noted: the largest of all ranks' numbers, once the round has ended.
@@ -149,6 +154,7 @@ class Round:
     edited: bool = False
     has_gradient: bool = True
     update: Tensor | None = None
+    drift: bytes = b""
     note: list[int] | None = None
     has_times: bool = False
     noted: list[int] | None = None
@@ -167,6 +173,8 @@ class Round:
         round.large = large if worker.agrees_on_edits else []
         if isinstance(worker.settings.outer, Evened):
             round.steps = LocalSteps(worker.inner_watch.take_decays(named), written)
+        if round.part is worker.parts[-1] and worker.corrects_drift:
+            round.drift = worker.drift.frame(round._whole_ctx())
         if isinstance(shared := worker.shared, Statistics):
             round.shared = shared.read()
             if worker.has_others and worker.change is None:
@@ -259,6 +267,11 @@ class Round:
         """Returns the round's context: this worker's rank and key, and the agreed settings."""
         return self.worker.ctx(self.part, self.called, self.place)
 
+    def _whole_ctx(self) -> RoundContext:
+        """Returns its context for all tensors, also while earlier rounds are on their way."""
+        ctx = self.worker.ctx(called=self.called)
+        return replace(ctx, round=self.number, key=self.worker.key(self.number))
+
     def copies(self) -> Named:
         """Returns its parameters of which each rank of this site holds a copy."""
         now = self.begun or [local(p) for _, p in self.trained]
@@ -318,12 +331,25 @@ class Round:
             report = self._commit(pending, share, before)
         yield from self.broadcast_in_site()
         yield from self._watch(report.round)
+        if pending.drifts:
+            yield from self._take_drifts(pending.drifts)
         report = yield from self._of_site(report)
         if pending.noted is not None:
             site, at = self.worker.site, replace(self.worker.at_site, round=report.round)
             infos = yield from all_in_site({"noted": pending.noted}, site, at)
             self.noted = largest_of([info["noted"] for info in infos])
         return report
+
+    def _take_drifts(self, frames: Sequence[Bytes]) -> CommCoroutine[None]:
+        worker, at = self.worker, replace(self.worker.at_site, round=self.number)
+        begins = yield from worker.drift.take(frames, self._whole_ctx(), at)
+        if begins and worker.members.is_first:
+            LOG.info(
+                "round %d: the workers' data differs, and with %s they would pull against each "
+                "other. From now on each corrects its gradients, and sends a second update to all "
+                "others. To save these bytes, shuffle the data across workers",
+                self.number, type(worker.inner).__name__,
+            )  # fmt: skip
 
     def _watch(self, number: int) -> CommCoroutine[None]:
         """Shows the new anchor to the brake, and logs if the run diverges."""
@@ -353,8 +379,9 @@ class Round:
                 shared = yield from statistics.in_site(pending.shared, worker.at_site)
             worker.count_round(refused=False)
         except ModelChanged:
+            drift = worker.drift
             differ, exact = yield from follow_changes(worker, self.large, self.is_late)
-            self.large = []
+            self.large, self.drift = [], self.drift if worker.drift is drift else b""
             if differ:
                 # The update is the way to other weights, and must arrive as it is.
                 self.steps = None
@@ -415,6 +442,8 @@ class Round:
 
     def _exchange(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
         worker, ctx, updates = self.worker, self.ctx(), self._updates(began, exchange)
+        if self.drift:
+            updates = self._with_drift(updates)
         if self.note is not None:
             updates = self._with_note(updates, self.note)
         if (statistics := self.statistics) is None:
@@ -429,6 +458,10 @@ class Round:
             if verdict["problem"] is not None:
                 raise FrameError(verdict["problem"])
         return pending
+
+    def _with_drift(self, updates: CommCoroutine[PendingRound]) -> CommCoroutine[PendingRound]:
+        pending, frames = yield from drift_beside(updates, self.drift, self._whole_ctx())
+        return replace(pending, drifts=frames)
 
     def _with_note(
         self, updates: CommCoroutine[PendingRound], note: list[int]
@@ -653,6 +686,8 @@ class Round:
 
     def apply(self) -> None:
         """Adds the local steps since it began to the round's result, in the model."""
+        if self.part is self.worker.parts[-1]:
+            self.worker.drift.apply()
         if not self.is_late:
             return
         worker, report = self.worker, self.report

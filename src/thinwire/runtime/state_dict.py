@@ -17,6 +17,7 @@ from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.consensus import show, without_memory
 from thinwire.replica.changes import Change
+from thinwire.replica.drift import DRIFT
 from thinwire.replica.earlier import mismatch_with_saved, newer_defaults
 from thinwire.replica.edits import EDITS
 from thinwire.replica.monitor import MONITOR
@@ -32,6 +33,7 @@ FORMAT = 1
 OPTIONAL = {
     "buffers",
     "decayed",
+    DRIFT,
     EDITS,
     "layout",
     "lead",
@@ -87,6 +89,7 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         **({"lead": leads} if any(share is not None for share in leads) else {}),
         **({"decayed": decayed} if any(decayed) else {}),
         **worker.edits.state_dict(worker.named),
+        **worker.drift.state_dict(kept, _place_of(worker)),
         **_written(worker, kept),
         # `torch.distributed.checkpoint` asks older files for all keys that a new worker has.
         **(worker.monitor.state_dict() if state.round else {}),
@@ -94,6 +97,10 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
     }
     # Callers such as torch.distributed.checkpoint expect the keys of any torch optimizer.
     return {**saved["inner"], **saved}
+
+
+def _place_of(worker: Worker) -> tuple[int, ...]:
+    return *worker.place, worker.site.rank, worker.site.size
 
 
 def _written(worker: Worker, kept: Callable[[Tensor], Tensor]) -> dict[str, Any]:
@@ -180,6 +187,7 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     )
     worker.inner_watch.decayed = {id(p): share for (_, p), share in decayed}
     worker.edits.load_state_dict(saved, worker.named)
+    worker.drift.load_state_dict(saved, _place_of(worker))
     worker.forget_change()
     if fixed and (written := saved.get("written")):
         start = _at_home(written["start"], worker.device)

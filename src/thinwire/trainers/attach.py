@@ -253,6 +253,8 @@ class Attached(LocalSGD):
         # The first argument is the optimizer itself.
         given = args[1] if len(args) > 1 else kwargs.get("closure")
         closure = self.traffic.before_step(given if callable(given) else None)
+        if getattr(inner, "grad_scale", None) is None:  # Else the gradients are still scaled.
+            closure = self.worker.with_correction(closure)
         if closure is None:
             return args, kwargs
         if len(args) > 1:

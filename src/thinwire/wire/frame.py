@@ -33,6 +33,8 @@ BUFFER_PART = 0xFFFF
 """The part number under which a model's buffers are shared."""
 REPAIR_PART = 0xFFFE
 """The part number of a message with the sender's replica, for a neighbour that missed one."""
+DRIFT_PART = 0xFFFC
+"""The part of the frames by which workers compare and correct their gradients."""
 WATCH_PART = 0xFFFD
 """The part number under which ranks compare replicas, and agree to write a snapshot or to stop."""
 

@@ -1,0 +1,224 @@
+"""Corrects the gradients of a worker whose data differs from that of the others.
+
+The steps of Muon, Lion and LARS stay as long when a worker has learned its own data. Workers with
+other classes then pull against each other for good, and their mean learns neither's. So each takes
+out of its gradients what is its own:
+
+    g = gradient - shift
+    shift = KEPT shift + RATE (C(mean g of the round) - the workers' mean of that)
+
+The shifts sum to zero, so the workers together still follow the gradient of all data. This doubles
+the bytes, so it begins only when a sample of the gradients shows a lasting difference.
+
+Source: SCAFFOLD (arXiv 1910.06378). Differs: the shifts move by compressed differences, and fade.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from thinwire.base import flat, host
+from thinwire.base.host import Bytes
+from thinwire.compress.pending import Pending
+from thinwire.errors import FrameError
+from thinwire.exchange.base import add, max_update_bytes
+from thinwire.exchange.beside import frames_beside
+from thinwire.exchange.context import RoundContext
+from thinwire.exchange.updates import Codec
+from thinwire.replica.site import Named, Site, all_in_site, local
+from thinwire.replica.writes import spread
+from thinwire.transport.base import CommCoroutine, Recv, Send
+from thinwire.wire.body import as_tensor
+from thinwire.wire.frame import DRIFT_PART, Address, Kind, seal, unseal
+
+R = TypeVar("R")
+DRIFT = "drift"
+"""The key in a worker's state."""
+KEPT, RATE = 0.97, 1.0
+SAMPLE, TENSORS = 256, 16
+"""A sample has so many entries, of at most so many tensors."""
+LOOKS, EVERY = 4, 32
+"""Samples are sent in the first `LOOKS` of `EVERY` rounds."""
+LASTING = 0.3
+"""A difference lasts if its signs correlate this much from round to round, twice in a row."""
+ASKS = -1
+
+
+@dataclass(frozen=True, eq=False)
+class Known:
+    """What the rounds so far have shown.
+
+    Args:
+        count: rounds since the shifts began; 0 before, and `ASKS` if this rank calls for them.
+        shifts: float32, for each tensor as this rank holds it.
+        signs: of this worker's sample minus the mean of all, in the last rounds.
+    """
+
+    count: int = 0
+    shifts: list[Tensor] = field(default_factory=list)
+    signs: list[Tensor] = field(default_factory=list)
+
+
+class Drift:
+    """One rank's part in the correction.
+
+    Memory: once it has begun 8 bytes a parameter, and 8 more in a round.
+
+    Args:
+        named: the tensors that the rounds move.
+        site: this rank's.
+    """
+
+    def __init__(self, named: Named, site: Site) -> None:
+        self._params, self._site = [p for _, p in named], site
+        self._known = self._coming = Known()
+        self._sum: Tensor | None = None
+        self._steps = 0
+
+    def is_of(self, named: Named) -> bool:
+        """Returns whether it was made for these tensors."""
+        return [id(p) for _, p in named] == list(map(id, self._params))
+
+    @torch.no_grad()
+    def correct(self) -> None:
+        """Shifts the gradients before a step, and adds them to the round's sum."""
+        grads = [
+            None if p.grad is None or p.grad.is_sparse else local(p.grad) for p in self._params
+        ]
+        if self._sum is None:
+            size = sum(t.numel() for t in self._pieces()) if self._known.shifts else SAMPLE
+            self._sum = host.zeros(size, self._device)
+        self._steps += 1
+        if not self._known.shifts:
+            chosen = grads[:: -(-len(grads) // TENSORS) | 1]  # Odd, or it might take only biases.
+            for total, grad in zip(self._sum.tensor_split(len(chosen)), chosen, strict=True):
+                if grad is not None and grad.numel():
+                    total[: grad.numel()] += _sample(grad, len(total)).to(total.device)
+            return
+        sums = flat.pieces(self._sum, self._pieces())
+        for p, grad, shift, total in zip(
+            self._params, grads, self._known.shifts, sums, strict=True
+        ):
+            if grad is not None:
+                total.add_(self._site.piece(p, grad.sub_(shift.to(grad.device))).to(total.device))
+
+    def frame(self, ctx: RoundContext) -> bytes:
+        """Returns what this rank sends with a round, and begins the next round's sum."""
+        total, steps, self._sum, self._steps = self._sum, self._steps, None, 0
+        kind, body = Kind.HELLO, list[Bytes]()
+        if total is not None:
+            mean = total.div_(steps).nan_to_num_(0.0, 0.0, 0.0)
+            if self._known.shifts:
+                made = Codec(ctx, 1).encode(Pending(mean.to(ctx.device)))
+                kind, body = (kind, body) if isinstance(made, int) else (Kind.UPDATE, made[0])
+            elif ctx.turn % EVERY < LOOKS:
+                body = [host.bytes_of(host.to_cpu(mean).to(torch.bfloat16).view(torch.uint8))]
+        count = self._known.count.to_bytes(4, "little", signed=True)
+        return seal(kind, ctx.address(ctx.rank, DRIFT_PART), count, *body)
+
+    def take(self, frames: Sequence[Bytes], ctx: RoundContext, at: Address) -> CommCoroutine[bool]:
+        """Computes the next shifts from the frames of all workers; returns whether they begin."""
+        bodies = [_body(frame, rank, ctx) for rank, frame in enumerate(frames)]
+        counts = {int.from_bytes(body[:4], "little", signed=True) for body in bodies}
+        infos = yield from all_in_site({"counts": sorted(counts)}, self._site, at)
+        counts, known = {count for info in infos for count in info["counts"]}, self._known
+        sent = {rank: body[4:] for rank, body in enumerate(bodies) if len(body) > 4}
+        if counts == {0}:
+            self._coming = _compared(known.signs, sent, ctx.rank)
+            return False
+        if len(counts) > 1 or ASKS in counts:
+            # Also if some rank has lost its shift in a resume: the others no longer sum to zero.
+            zeros = [torch.zeros_like(local(p), dtype=torch.float32) for p in self._params]
+            self._coming = Known(1, zeros)
+            return ASKS in counts
+        change, shifts = ctx.zeros(), [KEPT * shift for shift in known.shifts]
+        for rank, body in sent.items():
+            reader = ctx.reader(body, rank)
+            add(change, reader, rank, ctx, RATE * ((rank == ctx.rank) - 1 / ctx.N))
+            reader.end()
+        own = list(map(self._site.piece, self._params, shifts))
+        for rows, more in zip(own, flat.pieces(change, own), strict=True):
+            rows.add_(more.to(rows.device))
+        yield from self._site.broadcast_in_site(self._params, at, shifts)
+        self._coming = Known(known.count + 1, shifts)
+        return False
+
+    def apply(self) -> None:
+        """Lets local steps use what `take` has computed, which may have run beside them."""
+        if self._coming.shifts and not self._known.shifts:
+            self._sum, self._steps = None, 0
+        self._known = self._coming
+
+    def state_dict(self, kept: Callable[[Tensor], Tensor], place: Sequence[int]) -> dict[str, Any]:
+        """Returns the entry of a worker's state, if there is anything to keep."""
+        both = list(dict.fromkeys((self._known, self._coming)))
+        if self._sum is None and not any(known.count or known.signs for known in both):
+            return {}
+        total = [] if self._sum is None else [kept(self._sum)]
+        known = [dict(vars(each)) for each in both]  # Their tensors are never overwritten.
+        return {DRIFT: {"place": list(place), "known": known, "sum": total, "steps": self._steps}}
+
+    def load_state_dict(self, saved: Mapping[str, Any], place: Sequence[int]) -> None:
+        """Takes what this very rank has saved; else the workers compare their gradients anew."""
+        own = saved.get(DRIFT, {})
+        if own.get("place") != list(place):
+            own = {"known": [{}], "sum": [], "steps": 0}
+        both = [self._at_home(Known(**each)) for each in own["known"]]
+        self._known, self._coming, self._steps = both[0], both[-1], own["steps"]
+        self._sum = own["sum"][0].to(self._device, copy=True) if own["sum"] else None
+
+    def _at_home(self, known: Known) -> Known:
+        pairs = zip(known.shifts, self._params, strict=False)
+        shifts = [shift.to(p.device) for shift, p in pairs]
+        return replace(known, shifts=shifts, signs=list(map(host.to_cpu, known.signs)))
+
+    @property
+    def _device(self) -> torch.device:
+        return self._params[0].device
+
+    def _pieces(self) -> list[Tensor]:
+        return [self._site.piece(p) for p in self._params]
+
+
+def drift_beside(
+    exchange: CommCoroutine[R], own: bytes, ctx: RoundContext
+) -> CommCoroutine[tuple[R, list[Bytes]]]:
+    """Runs an exchange; returns its result, and each worker's `Drift.frame` in rank order."""
+    others = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
+    most = max_update_bytes(ctx) + 2 * SAMPLE + 4
+    sends, recvs = tuple(Send(r, own, most) for r in others), tuple(Recv(r, most) for r in others)
+    result, came = yield from frames_beside(exchange, sends, recvs)
+    frames: dict[int, Bytes] = {ctx.rank: own, **dict(zip(others, came, strict=True))}
+    for rank in others:
+        _body(frames[rank], rank, ctx)  # A broken one must show before the round is applied.
+    return result, [frames[rank] for rank in range(ctx.N)]
+
+
+def _body(frame: Bytes, rank: int, ctx: RoundContext) -> memoryview:
+    try:
+        return unseal(frame, ctx.address(rank, DRIFT_PART), Kind.HELLO, Kind.UPDATE)[1]
+    except FrameError as error:
+        raise FrameError(f"{error}. Use the same optimizer and thinwire on all ranks") from error
+
+
+def _sample(grad: Tensor, entries: int) -> Tensor:
+    return spread(grad, entries) if grad.numel() > entries else grad.flatten()
+
+
+def _compared(signs: list[Tensor], sent: Mapping[int, memoryview], rank: int) -> Known:
+    """Returns what is known after a round in which workers have sent these samples."""
+    if rank not in sent:
+        return Known()
+    samples = {r: as_tensor(body).clone().view(torch.bfloat16).float() for r, body in sent.items()}
+    signs = [*signs[-2:], (samples[rank] - torch.stack([*samples.values()]).mean(0)).sign()]
+    pairs = [signs[1] * other for other in signs[::2]] if len(signs) == 3 else []
+    # Among few entries, many signs agree by chance.
+    lasts = [
+        both.sum() > max(LASTING * (n := float(both.abs().sum())), 3 * n**0.5) for both in pairs
+    ]
+    return Known(ASKS) if lasts and all(lasts) else Known(signs=signs)
