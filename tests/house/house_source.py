@@ -27,6 +27,7 @@ ROOMS = (
     ("simulate",),
     ("hub", "runs", "snapshots", "elastic", "bucket", "trainers"),
     ("ddp",),
+    ("machines",),
     ("names", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
     ("door",),
     ("cli",),

@@ -7,17 +7,22 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
+import torch
+
 from thinwire.base.command import key_of_run
 from thinwire.base.store import EncryptedStore, open_store
 from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.lists import USUAL_WAIT
 from thinwire.bucket.protocol import USUAL_PATIENCE, ListedRounds
+from thinwire.bucket.site import BucketSite
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto
+from thinwire.replica.connect import SiteGroup, ranks_within
+from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
-from thinwire.runtime.group import Options
+from thinwire.runtime.group import Group, Options, listed
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
@@ -95,6 +100,17 @@ class Bucket(ListedRounds):
         # The residual keeps an update that comes too late for its round.
         exchange = Auto() if options["exchange"] is None else options["exchange"]
         return Settings.of({**options, "exchange": exchange})
+
+    def enter(
+        self, given: Given, inner: torch.optim.Optimizer, options: Options, site: SiteGroup
+    ) -> tuple[Group, Worker]:
+        """Makes a worker and joins the run with it; of several ranks, the first speaks for all."""
+        given, problem = listed(given)
+        if problem is not None:
+            raise problem
+        if len(ranks_within(given, site)) > 1:
+            return BucketSite(self).enter(given, inner, options, site)
+        return super().enter(given, inner, options, site)
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
         """Makes the calls to the store that a coroutine asks for, and returns its result."""

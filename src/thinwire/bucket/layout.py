@@ -13,7 +13,9 @@
     frozen/tensors        frozen parameters and large buffers, as they were at the start
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
 
-A run begins in format 3 if its model has running statistics, such as BatchNorm's, and else in
+A run of `thinwire run --join` has format 4: objects end with a note (notes.py), and `machines/`
+says which machines run, and with how many ranks.
+Any other begins in format 3 if its model has running statistics, such as BatchNorm's, and else in
 format 2, whose objects hold one frame each. Workers also add statistics to a run of an earlier
 format.
 
@@ -34,7 +36,8 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 3
+FORMAT = 4
+WITHOUT_NOTES = 3
 WITHOUT_STATISTICS = 2
 SETTINGS = "run.json"
 FROZEN = "frozen/tensors"
@@ -106,6 +109,8 @@ class RoundList:
         after: the `digest` of the list before, if the writer knew it.
         took: seconds that the writer's local steps take from one round to the next.
         anchor: a digest of the model before the round, where `Watch` compares replicas.
+        front: the furthest script, if the run has notes; see `Front`.
+        stages: the schedule that H="auto" has chosen so far.
     """
 
     ranks: list[int]
@@ -115,6 +120,8 @@ class RoundList:
     after: int | None = None
     took: float = 0.0
     anchor: str | None = None
+    front: list[Any] | None = None
+    stages: list[list[int]] | None = None
 
     @staticmethod
     def read(text: bytes | None, run: int, round: int, place: str) -> RoundList | None:

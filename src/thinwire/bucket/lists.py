@@ -12,6 +12,7 @@ begin the round after it together: they find a common beat, and no clocks are co
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -29,13 +30,13 @@ from thinwire.bucket.calls import (
     get,
 )
 from thinwire.bucket.layout import RoundList, frame_name, frame_sum, numbers
+from thinwire.bucket.notes import Ended, concluded, frames_in, has_ended, notes_in, read_note
 from thinwire.bucket.presence import Life, Roll, roll_of
 from thinwire.bucket.states import States, Stored
 from thinwire.errors import ConfigError, FrameError, TransportError
 from thinwire.exchange.consensus import digest
 from thinwire.replica.worker import Worker
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
-from thinwire.wire.statistics import split_statistics
 
 LOG = logging.getLogger("thinwire")
 GRACE = 5.0
@@ -61,6 +62,7 @@ class Terms:
         exclusive: whether the store refuses to create an object twice. If not, rank 0 alone makes
             lists.
         run: the run's fingerprint.
+        word: what the log calls a worker.
     """
 
     place: str
@@ -71,6 +73,7 @@ class Terms:
     every: int
     exclusive: bool = True
     run: int = 0
+    word: str = "rank"
 
     @property
     def closes(self) -> bool:
@@ -93,12 +96,14 @@ class Lists:
     Attributes:
         last: the list of the last round that the worker has applied, if it is known.
         lag: seconds for which it waits for an object that should be there.
+        awaited: for each rank, the milliseconds for which it has waited for that one.
     """
 
     def __init__(self, terms: Terms, life: Life, states: States) -> None:
         self._terms, self._life, self._states = terms, life, states
         self.last: RoundList | None = None
         self.lag = LAG
+        self.awaited: Counter[int] = Counter()
         self._warned: set[tuple[int, int]] = set()
 
     def read(self, round: int) -> StoreCoroutine[RoundList | None]:
@@ -137,6 +142,7 @@ class Lists:
 
         Raises:
             TransportError: only rank 0 may make the list, and has not for `patience` seconds.
+            Ended: the run of machines has finished without this one.
         """
         terms, round, began = self._terms, worker.round, (yield Pause(0))
         known = yield from self._known(round)
@@ -159,6 +165,12 @@ class Lists:
             complete = None if silent else waited if complete is None else complete
             turn = GRACE * sum(rank < terms.rank for rank in have)
             due = waited >= limit or (complete is not None and waited - complete >= turn)
+            if (
+                due
+                and roll.left
+                and has_ended(notes_in(have, terms.run, round), self.last, roll.left)
+            ):
+                raise Ended
             closes = due and terms.closes and bool(have)
             if closes or waited >= remind:
                 yield from self._life.check(terms.patience)
@@ -177,7 +189,8 @@ class Lists:
             if waited >= remind:
                 remind = waited + REMINDER
                 self._remind(round, silent, waited - limit)
-            yield Pause(max(SHORTEST, min(longest, PART * waited)))
+            now = yield Pause(max(SHORTEST, min(longest, PART * waited)))
+            self.awaited.update(dict.fromkeys(silent, int(1e3 * (now - began - waited))))
 
     def _known(self, round: int) -> StoreCoroutine[set[int]]:
         """Returns the ranks that a round waits for: those on the last list, or too late for it."""
@@ -190,7 +203,10 @@ class Lists:
         terms = self._terms
         if terms.closes or terms.wait is None or overdue < 0:
             if silent:
-                LOG.warning("rank %d, round %d: waits for ranks %s", terms.rank, round, silent)
+                word = terms.word
+                LOG.warning(
+                    "%s %d, round %d: waits for %ss %s", word, terms.rank, round, word, silent
+                )
             return
         why = f"{terms.place} has no conditional writes, so rank 0 alone ends rounds"
         if overdue > terms.patience:
@@ -213,6 +229,8 @@ class Lists:
             ranks, sorted(roll.left - have.keys()), [frame_sum(have[rank]) for rank in ranks],
             [self._terms.run, round], self.last.digest if self.last else None, float(f"{took:.3g}"),
         )  # fmt: skip
+        notes = notes_in(have, self._terms.run, round)
+        listed = concluded(listed, notes, self.last, worker.settings.stages)
         if compare and round % compare == 0:
             listed = replace(listed, anchor=digest(worker.anchor))
         if (yield Create(f"lists/{round}", listed.to_bytes())):
@@ -272,11 +290,13 @@ class Lists:
             if frame is None:
                 continue
             try:
-                update, statistics = split_statistics(frame)
+                update, statistics, note = frames_in(frame)
                 unseal(update, Address(self._terms.run, round, rank), Kind.UPDATE)
                 if statistics:
                     at = Address(self._terms.run, round, rank, BUFFER_PART)
                     unseal(statistics, at, Kind.VECTOR)
+                if note:
+                    read_note(note, self._terms.run, round, rank)
             except FrameError as error:
                 if (round, rank) not in self._warned:
                     LOG.warning("%s is treated as missing: %s", frame_name(round, rank), error)

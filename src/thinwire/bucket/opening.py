@@ -23,12 +23,14 @@ from thinwire.bucket.layout import (
     FORMAT,
     SETTINGS,
     UNBOUND,
+    WITHOUT_NOTES,
     WITHOUT_STATISTICS,
     fingerprint,
     numbers,
 )
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import difference, note_releases, release_of
+from thinwire.replica.parameters import unwrapped
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.handshake import handshake
@@ -94,8 +96,8 @@ def run_or_nothing(place: str) -> StoreCoroutine[Run | None]:
     return run
 
 
-def proposal(worker: Worker, N: int) -> Run:
-    """Returns the run that this worker would create.
+def proposal(worker: Worker, N: int, notes: bool = False) -> Run:
+    """Returns the run that this worker would create; with `notes`, one of machines.
 
     Raises:
         ConfigError: its settings are wrong.
@@ -103,10 +105,11 @@ def proposal(worker: Worker, N: int) -> Run:
     own = handshake(worker)
     if "problem" in own:
         raise ConfigError(own["problem"])
+    format = WITHOUT_NOTES if statistics_in(worker.shared) else WITHOUT_STATISTICS
     own = {
         **own,
         "thinwire": own["thinwire"] + MARK,
-        "format": FORMAT if statistics_in(worker.shared) else WITHOUT_STATISTICS,
+        "format": FORMAT if notes else format,
         "settings": {**own["settings"], "N": N},
         # Frozen tensors with their checksums: nobody sends them, so they must be equal.
         "tensors": [*own["tensors"], *own.get("still", [])],
@@ -125,7 +128,16 @@ def write_settings(run: Run, name: str = SETTINGS) -> Create:
 
 def compare(run: Run, own: Run, place: str) -> None:
     """Raises a ConfigError that names both sides if a worker's settings are not the run's."""
-    theirs, ours = ({**r, "thinwire": r["thinwire"].removesuffix(MARK)} for r in (run, own))
+    if (run.get("format", 1) > WITHOUT_NOTES) != (own["format"] > WITHOUT_NOTES):
+        raise ConfigError(
+            f"{place}: machines of `thinwire run --join` and workers with group=tw.Bucket(...) "
+            "cannot share a run. Give another folder"
+        )
+    # One machine may wrap its model in DDP, and another not.
+    theirs, ours = (
+        {**r, "thinwire": r["thinwire"].removesuffix(MARK), "tensors": unwrapped(r["tensors"])}
+        for r in (run, own)
+    )
     if (found := difference(theirs, ours, 1)) is not None:
         found = found.removeprefix("rank 1 differs from rank 0 ")
         raise ConfigError(

@@ -40,6 +40,16 @@ from thinwire.bucket.calls import (
 from thinwire.bucket.ending import Ending
 from thinwire.bucket.layout import RoundList, fingerprint, frame_name, numbers
 from thinwire.bucket.lists import GRACE, USUAL_WAIT, Decided, Lists, Terms
+from thinwire.bucket.notes import (
+    Ended,
+    Note,
+    Notes,
+    frames_in,
+    has_ended,
+    name_changes,
+    notes_in,
+    weights_of,
+)
 from thinwire.bucket.opening import (
     Run,
     await_run,
@@ -53,8 +63,9 @@ from thinwire.bucket.states import States, Stored, clean_up
 from thinwire.bucket.statistics import PostedStatistics
 from thinwire.errors import ConfigError, DivergedError, TransportError
 from thinwire.exchange import Auto, Feedback, Gather
+from thinwire.exchange.beside import largest_of
 from thinwire.exchange.consensus import digest
-from thinwire.exchange.partial_gather import GatherListed, over_a_bucket
+from thinwire.exchange.partial_gather import ALL_OTHERS, GatherListed, over_a_bucket
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership, Place
 from thinwire.replica.parameters import Given, check_finite
@@ -65,7 +76,7 @@ from thinwire.runtime.group import GROUP, Group, Share, warn_of_twins
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport import Alone, CommCoroutine
-from thinwire.transport.base import CommStep
+from thinwire.transport.base import CommStep, Recv, Send
 from thinwire.wire.statistics import split_statistics
 
 LOG = logging.getLogger("thinwire")
@@ -85,7 +96,14 @@ class ListedRounds(Group):
         every: rounds from one state to the next.
         patience: seconds for which a run that is gone is waited for.
         place: the store, as logs and errors name it.
+
+    Attributes:
+        word: what the log calls a worker.
+        notes: set for the machines of `thinwire run --join`.
     """
+
+    word = "rank"
+    notes: Notes | None = None
 
     def __init__(
         self,
@@ -103,7 +121,8 @@ class ListedRounds(Group):
         if wait is not None:
             in_range(self, "wait", wait, 0.1, 1e6)
         self.rank, self.N, self.wait, self.every = rank, N, wait, every
-        self.name, self._terms = f"rank {rank}", Terms(place, rank, N, wait, patience, every)
+        self.name = f"{self.word} {rank}"
+        self._terms = Terms(place, rank, N, wait, patience, every, word=self.word)
         self._life: Life
         self._states: States
         self._statistics: PostedStatistics
@@ -135,6 +154,11 @@ class ListedRounds(Group):
 
     def share(self) -> Share | None:
         return Share(self.name, self.rank, self.N) if self.N > 1 else None
+
+    def waited_for(self, worker: Worker) -> str:
+        longest = self._lists.awaited.most_common(1)
+        self._lists.awaited.clear()
+        return f"{self.word} {longest[0][0]}" if longest else self._terms.place
 
     def join(self, worker: Worker) -> None:
         """Adds this worker to the run; it then holds the run's newest model."""
@@ -169,11 +193,11 @@ class ListedRounds(Group):
                 the run's model cannot be read.
         """
         worker.run_coroutine(join_site(worker))
-        if isinstance(worker.settings.exchange, Auto) and self.rank == 0:
+        if isinstance(worker.settings.exchange, Auto) and self.rank == 0 and self.notes is None:
             LOG.info("the exchange is Gather: in a bucket each worker reads the updates of all")
         if (run := (yield from run_or_nothing(self._terms.place))) is not None:
             worker.resume_as(run["settings"])
-        own = proposal(worker, self.N)
+        own = proposal(worker, self.N, self.notes is not None)
         run = yield from self._open(own, run)
         terms, created = self._terms, run["name"] == own["name"]
         self._statistics = PostedStatistics(worker, self.rank, terms.run)
@@ -186,15 +210,21 @@ class ListedRounds(Group):
         yield from self._catch_up(Round.of(worker, worker.round, 0, 0, False), careful=True)
         # Only now: a process that cannot join must not end the one that has this rank.
         yield from self._life.begin()
+        if self.notes is not None:
+            roll = yield from roll_of(worker.round, self._lists.last)
+            if has_ended({self.rank: self.notes.own}, self._lists.last, roll.left):
+                self.notes.news["ended"] = True
+                return
         rested = yield from arrive(self.rank, worker.round, self._lists.last)
         self._lists.lag, self._steps_began = max(LAG, wait), (yield Pause(0))
         if created:
-            LOG.info("rank %d creates a new run in %s, at round 0", self.rank, terms.place)
+            LOG.info("%s creates a new run in %s, at round 0", self.name, terms.place)
             return
-        other = own["start"] != run["start"]
+        # A script that resumes has loaded other weights, and must not be advised to start anew.
+        other = own["start"] != run["start"] and not (self.notes and self.notes.own.step > 1)
         LOG.log(
             logging.WARNING if rested and other else logging.INFO,
-            "rank %d continues the run in %s at round %d%s", self.rank, terms.place, worker.round,
+            "%s continues the run in %s at round %d%s", self.name, terms.place, worker.round,
             ". That run began with other weights, and its model replaces this program's; for a "
             "new run, give another folder" * (other and worker.round > 0),
         )  # fmt: skip
@@ -217,14 +247,28 @@ class ListedRounds(Group):
             lost = yield from self._life.check(self._terms.patience)
             if missed := (yield from self._catch_up(round, careful=lost)):
                 LOG.warning(
-                    "rank %d: %d round%s ran without this worker; its update counts in the "
-                    "next one", self.rank, missed, "s" * (missed > 1),
+                    "%s: %d round%s ran without this worker; its update counts in the "
+                    "next one", self.name, missed, "s" * (missed > 1),
                 )  # fmt: skip
             if lost and not numbers((yield Names("state"))):
                 yield from self._states.store(worker)
-            counted = yield from self._run(round, None, late=worker.round > began)
+            try:
+                if self.notes is not None and self.notes.news.get("ended"):
+                    raise Ended
+                counted = yield from self._run(round, None, late=worker.round > began)
+            except Ended:
+                self._end_with_the_run(round)
+                return
         self._note_company(worker.round - 1)
         self._steps_began = yield Pause(0)
+
+    def _end_with_the_run(self, round: Round) -> None:
+        """Gives up a round's local steps, for the model with which the run has finished."""
+        assert self.notes is not None
+        worker, self.notes.news = round.worker, {**self.notes.news, "ended": True}
+        round.restore(lambda: worker.state, worker.shared.common)
+        worker.run_coroutine(round.broadcast_in_site())
+        round.report = RoundReport(round.number, 0, 0, 0, 0, False)
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         """Tells the others not to wait for this worker any more."""
@@ -289,7 +333,16 @@ class ListedRounds(Group):
         if stored is None:
             return
         worker.run_coroutine(catch_up(worker, round, stored.state, stored.round))
-        self._lists.last = (yield from self._lists.read(stored.round - 1)) if stored.round else None
+        last = (yield from self._lists.read(stored.round - 1)) if stored.round else None
+        self._follow(worker, last)
+
+    def _follow(self, worker: Worker, listed: RoundList | None) -> None:
+        """Takes a list as the last one, with what it has decided for the rounds to come."""
+        self._lists.last = listed
+        if listed is not None and self.notes is not None:
+            self.notes.news = {**self.notes.news, "front": listed.front, "stages": listed.stages}
+            if listed.stages and (stages := worker.settings.auto_stages):
+                worker.follow(stages.then(listed.stages))
 
     # Rounds.
 
@@ -315,16 +368,16 @@ class ListedRounds(Group):
         began, worker = (yield Pause(0)), run.worker
         agreed = over_a_bucket(worker.settings.exchange)
         assert isinstance(agreed, Gather)
-        exchange = GatherListed(agreed.feedback, agreed.bound, self.N, posts=decided is None)
+        notes: dict[int, Note] = {}
+        exchange = GatherListed(
+            agreed.feedback, agreed.bound, self.N, decided is None, lambda: weights_of(notes)
+        )
         round, counted = worker.round, False
 
         def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
             assert decided is not None
-            if decided.later is None:
-                self._compare(worker.state, decided.listed)
             yield from ()
-            entry = tried.entry if counted else tried.entry and unsent(tried.entry)
-            return self._statistics.with_mean(replace(tried, entry=entry), round)
+            return self._confirmed(tried, worker, decided, notes if counted else None)
 
         place = Place(self.rank, 1, self.fingerprint)
         coroutine = run.attempt(place, exchange, confirm)
@@ -337,7 +390,8 @@ class ListedRounds(Group):
                 if ask.shares or ask.sends:
                     worker.stats.asked(ask, self.rank)
                     if ask.sends:
-                        own = b"".join((ask.sends[0].frame, self._statistics.behind_update(worker)))
+                        behind = self._statistics.behind_update(worker), self._note(run)
+                        own = b"".join((ask.sends[0].frame, *behind))
                         posted = yield from self._post(round, own)
                     answer = []
                     continue
@@ -353,7 +407,7 @@ class ListedRounds(Group):
                     if not (posted if listed is None else listed.holds(self.rank, own)):
                         break
                     frames = {self.rank: own}
-                answer = self._answer(ask, frames, worker)
+                answer, notes = self._answer(ask, frames, worker), self._read_notes(frames, worker)
                 # After a restart the listed frame may be one that this worker sent before it.
                 counted = bool(own) and answer[self.rank] == split_statistics(own)[0]
         except StopIteration as stop:
@@ -364,9 +418,39 @@ class ListedRounds(Group):
         if decided.later is None and decided.listed is not None:
             took = (yield Pause(0)) - began
             run.report = replace(done, took=took, waited=took)
-            yield from self._applied(worker, decided.listed, posted=bool(own))
+            yield from self._applied(worker, decided.listed, notes, posted=bool(own))
         yield from self._take(worker, run, decided.later)
         return counted
+
+    def _confirmed(
+        self, tried: PendingRound, worker: Worker, decided: Decided, notes: dict[int, Note] | None
+    ) -> PendingRound:
+        """Returns what a round commits; `notes` is None if this worker's update does not count."""
+        if decided.later is None:
+            self._compare(worker.state, decided.listed)
+        if notes is None:
+            tried = replace(tried, entry=tried.entry and unsent(tried.entry))
+        elif notes and tried.noted:
+            tried = replace(tried, noted=largest_of([note.times for note in notes.values()]))
+        return self._statistics.with_mean(tried, worker.round)
+
+    def _note(self, run: Round) -> bytes:
+        """Counts and returns the note behind this worker's update; no bytes if it has none."""
+        if self.notes is None:
+            return b""
+        note = replace(self.notes.own, times=run.note or [])
+        frame = note.seal(self.fingerprint, run.worker.round, self.rank)
+        run.worker.stats.asked(CommStep((Send(ALL_OTHERS, frame, len(frame)),)), self.rank)
+        return frame
+
+    def _read_notes(self, objects: dict[int, bytes], worker: Worker) -> dict[int, Note]:
+        """Counts and returns the notes in a round's objects."""
+        if self.notes is None:
+            return {}
+        frames = {rank: frames_in(data)[2] for rank, data in objects.items()}
+        recvs = tuple(Recv(rank, len(frame)) for rank, frame in frames.items())
+        worker.stats.answered(CommStep(recvs=recvs), [*frames.values()], self.rank)
+        return notes_in(objects, self.fingerprint, worker.round)
 
     def _answer(self, ask: CommStep, objects: dict[int, bytes], worker: Worker) -> list[Bytes]:
         """Counts and returns the updates that a round asks for; no bytes for one that is absent."""
@@ -391,9 +475,14 @@ class ListedRounds(Group):
         if listed and listed.anchor is not None and listed.anchor != digest(before.anchor):
             raise DivergedError([self.rank], "the anchor", before.round)
 
-    def _applied(self, worker: Worker, listed: RoundList, posted: bool) -> StoreCoroutine[None]:
+    def _applied(
+        self, worker: Worker, listed: RoundList, notes: dict[int, Note], posted: bool
+    ) -> StoreCoroutine[None]:
         """Does what follows a round; the first worker on its list keeps the store in order."""
-        self._lists.last = listed
+        if posted and self.notes is not None:
+            self.notes.compare(notes, worker.round - 1)
+            name_changes(self._lists.last, listed, self.rank, worker.round - 1)
+        self._follow(worker, listed)
         self.note_workers(worker, len(listed.ranks))
         if posted and self._first is not None:
             names = tuple(f"{frame_name(worker.round - 1, rank)}.first" for rank in listed.ranks)
@@ -413,9 +502,9 @@ class ListedRounds(Group):
         self._alone = self._alone + 1 if away and last and last.ranks == [self.rank] else 0
         if str(self._alone).rstrip("0") == "1":
             LOG.warning(
-                "rank %d, round %d: this worker has trained alone for %d round%s; ranks %s have "
+                "%s, round %d: this worker has trained alone for %d round%s; %ss %s have "
                 "written nothing to %s in time. Check that they run, and were given the same place",
-                self.rank, round, self._alone, "s" * (self._alone > 1), away[:16],
+                self.name, round, self._alone, "s" * (self._alone > 1), self.word, away[:16],
                 self._terms.place,
             )  # fmt: skip
 
@@ -463,12 +552,7 @@ def check(worker: Worker) -> None:
             "a round; use exchange=Auto(), whose error feedback sends it in the next one"
         )
     why = None
-    if worker.site.size > 1:
-        why = (
-            f"this worker has {worker.site.size} ranks that hold one replica together, and a "
-            "bucket takes workers of one rank. Use a process group or a Quorum between such sites"
-        )
-    elif settings.buffers in ("average", "broadcast"):
+    if settings.buffers in ("average", "broadcast"):
         why = (
             f"buffers={settings.buffers!r}: of all buffers a bucket shares only running "
             "statistics, such as BatchNorm's; leave it out, or use buffers='local'"

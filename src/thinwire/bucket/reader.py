@@ -16,11 +16,13 @@ from thinwire.algorithm.one_round import Exchanged, RoundState
 from thinwire.base import host
 from thinwire.base.flat import Difference, Spans, as_dtype, unwrapped_name
 from thinwire.base.rng import Key
+from thinwire.base.schedules import Stages
 from thinwire.base.store import Store
 from thinwire.base.value import Value
 from thinwire.bucket.calls import Get, Names, StoreCoroutine, get
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import FROZEN, RoundList, fingerprint, frame_name, lives_in, numbers
+from thinwire.bucket.notes import notes_in, weights_of
 from thinwire.bucket.opening import Run, find_run
 from thinwire.bucket.presence import roll_of
 from thinwire.bucket.states import read_state
@@ -147,7 +149,10 @@ def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
             for name, shape, piece in zip(spans.names, spans.shapes, pieces, strict=True)
         }
         tied = rest["tied"] or {name: name for name in trained}
-        model = {unwrapped_name(name): trained[first].clone() for name, first in tied.items()}
+        trained = {unwrapped_name(name): tensor for name, tensor in trained.items()}
+        model = {
+            unwrapped_name(n): trained[unwrapped_name(first)].clone() for n, first in tied.items()
+        }
         model |= {unwrapped_name(name): tensor.clone() for name, tensor in rest["rest"].items()}
         return done, Exported(model, rest["files"])
     raise ConfigError(f"{place}: the run removes its objects faster than they can be read")
@@ -225,9 +230,11 @@ def _replayed(
         ]:
             return round, state.anchor, f"{', '.join(lost)} is missing or damaged"
         try:
-            now = replace(ctx, round=round, key=Key(own["seed"], round, 0))
+            H = Stages().then(listed.stages) if listed.stages else 1
+            now = replace(ctx, H=H, round=round, key=Key(own["seed"], round, 0))
             updates = {rank: split_statistics(frame)[0] for rank, frame in frames.items()}
-            outcome = outcome_of_listed(updates, now, bound)
+            weights = weights_of(notes_in(frames, number, round))
+            outcome = outcome_of_listed(updates, now, bound, weights)
         except FrameError as error:
             return round, state.anchor, f"rounds/{round} cannot be read: {error}"
         # The reader has no parameters of its own, and so no pseudo-gradient.

@@ -12,13 +12,14 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from thinwire.bucket.notes import frames_in
 from thinwire.errors import FrameError
 from thinwire.exchange.partial_gather import ALL_OTHERS
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport.base import CommStep, Recv, Send
-from thinwire.wire.statistics import Layers, seal_layers, split_statistics, unseal_layers
+from thinwire.wire.statistics import Layers, seal_layers, unseal_layers
 
 LOG = logging.getLogger("thinwire")
 
@@ -52,7 +53,7 @@ class PostedStatistics:
 
     def updates_in(self, objects: Mapping[int, bytes], worker: Worker) -> dict[int, bytes]:
         """Returns the updates in a round's objects; counts and keeps the statistics behind them."""
-        parts = {rank: split_statistics(objects[rank]) for rank in sorted(objects)}
+        parts = {rank: frames_in(objects[rank])[:2] for rank in sorted(objects)}
         self._came = {rank: behind for rank, (_, behind) in parts.items() if behind}
         recvs = tuple(Recv(rank, len(frame)) for rank, frame in self._came.items())
         worker.stats.answered(CommStep(recvs=recvs), [*self._came.values()], self._rank)

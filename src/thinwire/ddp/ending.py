@@ -35,7 +35,7 @@ def all_can_finish(
         in_step: the wrapper's.
     """
     failed = has_failed()
-    if not running or not running[0].worker.members.fixed:
+    if not running or not (running[0].worker.members.fixed or running[0].worker.site.size > 1):
         return bool(running) and not failed
     if not is_known(group):
         return False

@@ -6,8 +6,9 @@ import functools
 import sys
 from types import TracebackType
 
+from thinwire.base.command import command_options
 from thinwire.base.ending import is_lost_rank
-from thinwire.errors import AFTER_LOSS, TransportError
+from thinwire.errors import AFTER_LOSS, ConfigError, TransportError
 from thinwire.transport.lanes import reason_of
 
 
@@ -19,7 +20,10 @@ def shorten_losses() -> None:
         return
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if not is_lost_rank(error):
+        if isinstance(error, ConfigError) and command_options().get("join"):
+            # The script has never called thinwire, so its lines explain nothing.
+            sys.stderr.write(f"thinwire: {error}\n")
+        elif not is_lost_rank(error):
             usual(kind, error, trace)
         elif isinstance(error, TransportError):
             sys.stderr.write(f"thinwire: {kind.__name__}: {error}\n")

@@ -17,6 +17,11 @@ from thinwire.ddp import loads, takeover
 
 def in_torch(torch: Any) -> None:
     """Makes DDP run rounds, and notices a script that trains without it."""
+    loads.watch(torch.optim.Optimizer)
+    ON_ROUNDS.append(_rounds_begin)
+    if command_options().get("join"):
+        import_module("thinwire.machines.prefix").install()
+        return
     if not torch.distributed.is_available():
         return
     # From now on: a script may prepare its data for long before the DDP line.
@@ -31,8 +36,6 @@ def in_torch(torch: Any) -> None:
 
     kind.__init__ = wrap
     takeover.watch(torch)
-    loads.watch(torch.optim.Optimizer)
-    ON_ROUNDS.append(_rounds_begin)
 
 
 def _rounds_begin(optimizer: Any) -> None:
@@ -58,6 +61,7 @@ def _after_init(kind: Any, plug_in: str) -> None:
     @functools.wraps(init)
     def plugged(self: Any, *args: Any, **kwargs: Any) -> None:
         init(self, *args, **kwargs)
-        import_module(plug_in).plug_into(self)
+        joins = command_options().get("join")
+        import_module("thinwire.machines.trainers" if joins else plug_in).plug_into(self)
 
     kind.__init__ = plugged

@@ -206,7 +206,7 @@ class Script:
         self._behind: list[Wrapped] = []
         meet = never_compiled(self._meet)
         register_optimizer_step_pre_hook(lambda optimizer, *_: meet(optimizer))
-        _before_scaler_step(meet)
+        before_scaler_step(meet)
         loads.watch(torch.optim.Optimizer)
         watch_collectives(self._collective_begins)
         before_destroy(functools.partial(self.end, AT_DESTROY))
@@ -435,7 +435,7 @@ def _optimizers_of(wrapped: Wrapped) -> list[torch.optim.Optimizer]:
     return [each for each in found if wrapped.params() & _held_by(each).keys()]
 
 
-def _before_scaler_step(meet: Any) -> None:
+def before_scaler_step(meet: Any) -> None:
     """Makes a `GradScaler` show its optimizer: it leaves out a first step that overflows."""
     step = torch.amp.GradScaler.step  # type: ignore[attr-defined, unused-ignore]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from thinwire.base.host import Bytes
 from thinwire.compress.pending import Pending
@@ -38,10 +38,12 @@ class GatherListed(Gather):
     Args:
         N: workers that may be on the list.
         posts: whether this worker sends an update; False if the list was already made without it.
+        weights: once the list is known, returns a factor for each update on it, or none.
     """
 
     N: int = 1
     posts: bool = True
+    weights: Callable[[], Sequence[float]] = tuple
 
     def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
         most, inbox, frame, own = max_update_bytes(ctx), Inbox(Codec(ctx, self.N)), None, None
@@ -64,11 +66,16 @@ class GatherListed(Gather):
         outcome = _read(inbox, there).outcome(u, own, self.bound)
         if shares := dict(zip(there, outcome.results[0].weights, strict=False)):
             yield from noted([shares.get(rank, 1.0) for rank in range(self.N)])
+        elif weights := self.weights():
+            return Outcome(u, [replace(inbox.mean(weights), sent=own)], ctx)
         return outcome
 
 
 def outcome_of_listed(
-    frames: Mapping[int, Bytes], ctx: RoundContext, bound: Bound | None
+    frames: Mapping[int, Bytes],
+    ctx: RoundContext,
+    bound: Bound | None,
+    weights: Sequence[float] = (),
 ) -> Outcome:
     """Returns the outcome of a round for a reader that took no part in it.
 
@@ -76,13 +83,14 @@ def outcome_of_listed(
         frames: the listed ones, by rank.
         ctx: the round's context.
         bound: as in `Gather`.
+        weights: a factor for each update, or none; a bound overrules them.
 
     Raises:
         FrameError: a frame is broken.
         NonFiniteError: finite updates sum to an infinity.
     """
     inbox = _read(Inbox(Codec(ctx, len(frames))), frames)
-    return Outcome.of(inbox.mean(inbox.shares(bound)), ctx)
+    return Outcome.of(inbox.mean(inbox.shares(bound) or weights), ctx)
 
 
 def _read(inbox: Inbox, frames: Mapping[int, Bytes]) -> Inbox:

@@ -10,7 +10,6 @@ each tensor is gathered and broadcast once a round.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -92,7 +91,7 @@ class HubSite(Group):
         if isinstance(worker.given, nn.Module):
             self.hub.files = files_beside(worker.given)
         self.hub.layout = layout_of(layers_of(worker.given))
-        worker.run_coroutine(_on_first(worker, partial(self._enter, worker)))
+        worker.run_coroutine(worker.on_first(partial(self._enter, worker)))
         own: dict[str, Any] = {}
         if (speaker := self.speaker) is not None:
             s, exchange = speaker.settings, cast(Hub, speaker.settings.exchange)
@@ -125,7 +124,7 @@ class HubSite(Group):
             reports.append(whole.report)
 
         self._gather(worker)
-        yield from _on_first(worker, exchange)
+        yield from worker.on_first(exchange)
         round.report = yield from self._broadcast_model(worker, next(iter(reports), None))
         round.report = replace(round.report, round=round.number, local_steps=round.local_steps)
 
@@ -192,14 +191,3 @@ class HubSite(Group):
         worker.restore(replace(state, anchor=anchor, round=infos[0]["round"]), buffers)
         worker.copies.keep(worker.moved)
         return report.of_all(infos)
-
-
-def _on_first(worker: Worker, act: Callable[[], None]) -> CommCoroutine[None]:
-    """Calls `act` on the first rank of a site; if it fails, all ranks raise its error."""
-
-    def alone() -> CommCoroutine[None]:
-        if worker.site.rank == 0:
-            act()
-        yield from ()
-
-    return worker.fail_together(alone())

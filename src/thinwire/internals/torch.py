@@ -517,6 +517,35 @@ def without_collectives() -> Iterator[None]:
         yield
 
 
+def filter_loaders(
+    sampler: Callable[[Any, Any], Any], stream: Callable[[Any], Callable[[int], bool] | None]
+) -> None:
+    """Comes between each `DataLoader` and its data, also in subclasses with their own iterators.
+
+    Args:
+        sampler: given a loader and its sampler of batches, returns the one to use.
+        stream: given a loader that is about to be read, returns which batches to keep, or None.
+    """
+    loaders: Any = torch.utils.data.dataloader
+    indices = TORCH.need(loaders.DataLoader, "_index_sampler", "divide the data").fget
+    iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "divide the data")
+    init, take = iterator.__init__, iterator.__next__
+
+    def begin(self: Any, loader: Any) -> None:
+        init(self, loader)
+        self._thinwire_keeps = stream(loader)
+
+    def next_kept(self: Any) -> Any:
+        keeps = self._thinwire_keeps
+        while True:
+            batch = take(self)
+            if keeps is None or keeps(self._num_yielded - 1):
+                return batch
+
+    loaders.DataLoader._index_sampler = property(lambda self: sampler(self, indices(self)))
+    iterator.__init__, iterator.__next__ = begin, next_kept
+
+
 def before_destroy(call: Callable[[], None]) -> None:
     """Makes `destroy_process_group` of the default group call a function, while it still exists.
 

@@ -121,6 +121,13 @@ class Monitor:
             return brake.factors
         return np.array([aside.get(name, {}).get("factors", [1.0])[0] for name in self._names()])
 
+    def follow(self, factors: list[float], diverged: int | None) -> None:
+        """Takes the findings of the rank that watches the whole model for this one."""
+        self.forget()
+        pairs = zip(self._names(), factors, strict=True)
+        self._aside = {name: {"factors": np.array([factor])} for name, factor in pairs}
+        self.diverged = diverged
+
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""
         if self._trend is None and self._start is None:

@@ -181,7 +181,7 @@ class Group(ABC):
             members.check()
             worker = Worker(given, inner, settings, members)
             self.check(worker)
-            _check_stages(settings, members)
+            _check_stages(settings, members, self.auto_by_default)
         self._join_or_refuse(members, None if members.problem else worker)
         if isinstance(given, nn.Module) and not members.is_simulated:
             # Programs save a wrapper, or the module in it. The method of a scripted module refuses.
@@ -238,6 +238,10 @@ class Group(ABC):
         """Returns a checksum of the first update that this worker sends; None for later ones."""
         if self._sent_first or not (round.local_steps and round.has_gradient):
             return None
+        if round.update is not None and not round.is_late:
+            # It speaks for a site, whose ranks hold the local steps.
+            self._sent_first = bool(round.update.any())
+            return checksum_of([round.update], round.worker.device) if self._sent_first else None
         anchors = flat.pieces(round.worker.anchor[round.part.entries], round.read)
         if all(map(piecewise.equal, anchors, round.read)):
             return None
@@ -257,9 +261,9 @@ class Group(ABC):
             )  # fmt: skip
 
 
-def _check_stages(settings: Settings, members: Membership) -> None:
+def _check_stages(settings: Settings, members: Membership, can: bool) -> None:
     """Raises a ConfigError unless the ranks of this group can measure and choose H together."""
-    if settings.stages is not None and not members.fixed:
+    if settings.stages is not None and not (members.fixed or can):
         raise ConfigError(
             f"H={settings.H!r} needs a process group, whose workers all take part in every round. "
             "Give a number for H, or H=tw.Timed(seconds=...), and late='auto' to overlap rounds"

@@ -3,7 +3,8 @@
 Each rank sends its times with a round's first frames. When that round is applied, all ranks have
 the same numbers, and `choose` gives them the same stage. It begins with a round that no rank has
 begun to count, so a run with the finished schedule takes the same steps. Workers that come and go
-share no schedule: each chooses its own lateness.
+may have missed numbers. With late="auto" each chooses alone. With H="auto" a choice is only a wish,
+until the group has decided for all; see bucket/notes.py.
 """
 
 from __future__ import annotations
@@ -88,6 +89,8 @@ class Pacer:
         # For late="auto", where H is the program's. A resumed run measures its line anew.
         self._lateness = Stages((Stage(0, H_at(worker.settings.H, 0), 1),))
         self._saw_first_round = False
+        self._wish: list[int] = []
+        self._adopted = Stages()
 
     @property
     def _stages(self) -> Stages | None:
@@ -109,6 +112,11 @@ class Pacer:
         if self._began is not None:
             self._steps.append(self._now() - self._began)
 
+    @property
+    def step_seconds(self) -> float:
+        """What a local step takes; 0 before one is measured."""
+        return median_low(self._steps) if self._steps else 0.0
+
     def round_ended(self, round: int, coding: float, waited: float) -> None:
         """Notes the seconds for which a round has computed, and has waited for other workers."""
         self._last = round, coding, waited
@@ -122,7 +130,7 @@ class Pacer:
         if last is None or not self._steps:
             return list(Times())
         # The median, so that an evaluation between two steps does not count.
-        step, coding, waited = (max(1, int(1e6 * s)) for s in (median_low(self._steps), *last[1:]))
+        step, coding, waited = (max(1, int(1e6 * s)) for s in (self.step_seconds, *last[1:]))
         sizes = map(self._bytes_of, (last[0], round + 1, 1 << 30))
         flags = not self.overlaps, getattr(self._worker.members.transport, "far", False)
         return list(Times(step, coding, waited, -waited, *sizes, *map(int, flags)))
@@ -151,10 +159,27 @@ class Pacer:
             stage = choose(now, first, cost, [now.H], overlaps=not times.blocks)
             # Rounds of several fragments are on their way at once, and one on time would pass them.
             stage = stage._replace(late=max(stage.late, int(settings.fragments > 1)))
-        if stage[1:] != now[1:]:
+        if settings.auto_stages and not self._worker.members.fixed:
+            self._wish = list(stage[1:]) if stage[1:] != now[1:] else []
+        elif stage[1:] != now[1:]:
             self._follow(stages.then([stage._replace(first=first)]), cost)
         if self._worker.members.is_first and settings.auto_stages:
             self._warn(stage, cost, position)
+
+    def take_wish(self) -> list[int]:
+        """Returns once the H, lateness and hurry that this worker would change to; else []."""
+        wish, self._wish = self._wish, []
+        return wish
+
+    def adopt(self, chosen: list[list[int]]) -> None:
+        """Takes the schedule that the group has decided."""
+        if (stages := Stages().then(chosen)) == self._adopted:
+            return
+        self._adopted, self._wish = stages, []
+        if len(self._agreed) < 2:
+            self._worker.follow(stages)
+        else:
+            self._follow(stages, self._cost(self._agreed[-1].next_size, stages.chosen[-1].first))
 
     def _cost(self, size: int, round: int) -> Cost:
         """Returns how long a round with updates of this size will take, judging by the last."""

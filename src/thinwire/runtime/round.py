@@ -333,7 +333,7 @@ class Round:
         yield from self._watch(report.round)
         if pending.drifts:
             yield from self._take_drifts(pending.drifts)
-        report = yield from self._of_site(report)
+        report = yield from self.report_of_site(report)
         if pending.noted is not None:
             site, at = self.worker.site, replace(self.worker.at_site, round=report.round)
             infos = yield from all_in_site({"noted": pending.noted}, site, at)
@@ -666,7 +666,7 @@ class Round:
             if id(tensor) not in others:
                 self.worker.copies.keep([tensor], [value])
 
-    def _of_site(self, report: RoundReport) -> CommCoroutine[RoundReport]:
+    def report_of_site(self, report: RoundReport) -> CommCoroutine[RoundReport]:
         """Returns one report for all ranks of this site together, the same on each of them.
 
         It also adds up the bytes of the ranks that share a link.

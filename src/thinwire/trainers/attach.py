@@ -205,6 +205,9 @@ class Attached(LocalSGD):
         """Returns whether the model holds this rank's local steps, and not what is saved."""
         return self._agreed.holds_own_weights()
 
+    def trains_on(self, inputs: Any) -> None:
+        """Is given the arguments of a forward pass of training."""
+
     def note_own_score(self) -> None:
         """Notes that the model runs without gradients on this rank's own weights."""
         self._agreed.scored_own = True

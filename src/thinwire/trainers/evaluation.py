@@ -133,7 +133,7 @@ class Evaluation:
             with untraced():
                 self._rollouts.trains_on(inputs)
                 for trained in owners:
-                    trained.train()
+                    trained.train(inputs)
             return
         with untraced():
             if inputs is not None:
@@ -197,8 +197,9 @@ class _Trained:
                 watcher.stop()
         self.put_back()
 
-    def train(self) -> None:
+    def train(self, inputs: Any) -> None:
         """Notes a forward pass of training."""
+        self._rounds.trains_on(inputs)
         self.rest()
         self.in_graph = True
         self.frozen = not any(p.requires_grad for _, p in self._rounds.worker.named)

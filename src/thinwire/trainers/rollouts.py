@@ -119,7 +119,8 @@ def _callers(frame: FrameType | None) -> Iterator[tuple[str, int]]:
         frame = frame.f_back
 
 
-def _tensors(inputs: Any) -> Iterator[Tensor]:
+def tensors_in(inputs: Any) -> Iterator[Tensor]:
+    """Yields the plain tensors among a module's arguments."""
     if isinstance(inputs, Tensor):
         plain = type(inputs) is Tensor and inputs.layout == torch.strided and not inputs.is_nested
         if (
@@ -130,7 +131,7 @@ def _tensors(inputs: Any) -> Iterator[Tensor]:
             yield inputs
     elif isinstance(inputs, Mapping | list | tuple):
         for each in inputs.values() if isinstance(inputs, Mapping) else inputs:
-            yield from _tensors(each)
+            yield from tensors_in(each)
 
 
 def _hashes(inputs: Any) -> Tensor | None:
@@ -138,7 +139,7 @@ def _hashes(inputs: Any) -> Tensor | None:
 
     Of tokens the row has the hash of each prefix, since a prompt is trained on with its answer.
     """
-    if (x := max(_tensors(inputs), key=lambda t: t.dim() > 1, default=None)) is None:
+    if (x := max(tensors_in(inputs), key=lambda t: t.dim() > 1, default=None)) is None:
         return None
     x = torch.atleast_2d(x.detach())  # type: ignore[no-untyped-call]
     tokens = x.dim() == 2 and not x.is_floating_point()

@@ -1,0 +1,189 @@
+"""What machines tell each other beside their updates, in a run of `thinwire run --join`.
+
+A note is the last frame in an update's object, so a list's checksums cover it. From the notes, the
+writer of the list draws what all must agree on, and puts that into the list: the schedule of
+H="auto", and which script is furthest. A machine that returns reads both there.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Container, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, NamedTuple
+
+from thinwire.base.log import LOG
+from thinwire.base.schedules import Stages
+from thinwire.bucket.layout import RoundList
+from thinwire.errors import ConfigError, FrameError
+from thinwire.wire.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
+from thinwire.wire.statistics import split_statistics
+
+SLOWER, IN_A_ROW = 1.5, 5
+"""A machine is named if its steps take so many times as long, in so many rounds in a row."""
+
+
+@dataclass(frozen=True)
+class Note:
+    """What one machine says in a round.
+
+    Args:
+        samples: how many are behind its update; 0 if it cannot tell.
+        step: how many steps its script has taken.
+        rates: the script's learning rate for each group of parameters.
+        seconds: what a local step takes.
+        batches: a checksum of its first batches, once.
+        times: the `Times` of its pacer.
+        wish: the H, lateness and hurry that its pacer has chosen, if these are new.
+    """
+
+    samples: int = 0
+    step: int = 0
+    rates: list[float | None] = field(default_factory=list)
+    seconds: float = 0.0
+    batches: int = 0
+    times: list[int] = field(default_factory=list)
+    wish: list[int] = field(default_factory=list)
+
+    def seal(self, run: int, round: int, rank: int) -> bytes:
+        """Returns its frame."""
+        text = json.dumps({n: v for n, v in asdict(self).items() if v}, separators=(",", ":"))
+        return seal(Kind.HELLO, Address(run, round, rank, WATCH_PART), text.encode())
+
+
+class Front(NamedTuple):
+    """The machine whose script is furthest, with that script's step and learning rates."""
+
+    rank: int
+    step: int
+    rates: list[float | None]
+
+
+class Ended(Exception):
+    """The furthest script has finished, and only machines that are behind it are left."""
+
+
+def frames_in(data: bytes) -> tuple[bytes, bytes, bytes]:
+    """Returns the update, the statistics and the note in a worker's object; b"" for none."""
+    update, rest = split_statistics(data)
+    statistics, note = (b"", rest) if part_of(rest) == WATCH_PART else split_statistics(rest)
+    return update, statistics, note
+
+
+def read_note(frame: bytes, run: int, round: int, rank: int) -> Note:
+    """Returns the note in a frame.
+
+    Raises:
+        FrameError: it is damaged.
+    """
+    _, body = unseal(frame, Address(run, round, rank, WATCH_PART), Kind.HELLO)
+    try:
+        return Note(**json.loads(bytes(body)))
+    except (ValueError, TypeError) as error:
+        raise FrameError(f"the note of machine {rank}, round {round}: {error}") from None
+
+
+def notes_in(objects: Mapping[int, bytes], run: int, round: int) -> dict[int, Note]:
+    """Returns the notes in a round's objects, in rank order."""
+    frames = {rank: frames_in(objects[rank])[2] for rank in sorted(objects)}
+    return {rank: read_note(frame, run, round, rank) for rank, frame in frames.items() if frame}
+
+
+def weights_of(notes: Mapping[int, Note]) -> tuple[float, ...]:
+    """Returns a factor for each update, by its samples; none if these are equal or not known.
+
+    Example:
+        >>> weights_of({0: Note(samples=8), 1: Note(samples=24)})
+        (0.5, 1.5)
+    """
+    samples = [note.samples for note in notes.values()]
+    if len(set(samples)) < 2 or min(samples) < 1:
+        return ()
+    return tuple(n * len(samples) / sum(samples) for n in samples)
+
+
+def front_of(listed: RoundList | None) -> Front | None:
+    """Returns the furthest script that a list knows of."""
+    return Front(*listed.front) if listed and listed.front else None
+
+
+def has_ended(notes: Mapping[int, Note], last: RoundList | None, left: Container[int]) -> bool:
+    """Returns whether the furthest script has finished, and none of these goes further."""
+    front = front_of(last)
+    if front is None or front.rank not in left or front.rank in notes:
+        return False
+    return all(note.step <= front.step for note in notes.values())
+
+
+def concluded(
+    listed: RoundList, notes: Mapping[int, Note], last: RoundList | None, stages: Stages | None
+) -> RoundList:
+    """Returns a new list with what follows from its notes."""
+    if not notes or listed.of is None:
+        return listed
+    fronts = [Front(rank, note.step, note.rates) for rank, note in notes.items()]
+    # Its script may be in a long last evaluation, so it counts until it speaks again.
+    if (before := front_of(last)) is not None and before.rank not in notes:
+        fronts.append(before)
+    listed, round = replace(listed, front=[*max(fronts, key=lambda f: f.step)]), listed.of[1]
+    if stages is None:
+        return listed
+    if stages.auto and (wish := next((n.wish for n in notes.values() if n.wish), None)):
+        # Beside a late round, the steps of the next one have begun.
+        stages = stages.then([[round + 1 + bool(stages.at(round).late), *wish]])
+    return replace(listed, stages=stages.since(0))
+
+
+class Notes:
+    """One machine's notes, and what it has learned from those of all.
+
+    Args:
+        rank: the machine's number.
+
+    Attributes:
+        own: what it says in its next round.
+        news: as plain data, the last list's "front" and "stages", and whether the run has "ended".
+    """
+
+    def __init__(self, rank: int) -> None:
+        self._rank, self.own = rank, Note()
+        self.news: dict[str, Any] = {}
+        self._slow: Counter[int] = Counter()
+        self._named: set[int] = set()
+
+    def compare(self, notes: Mapping[int, Note], round: int) -> None:
+        """Names a slow machine, after a round in which this one has taken part.
+
+        Raises:
+            ConfigError: another machine trains on the same batches.
+        """
+        twins = [r for r, note in notes.items() if note.batches == self.own.batches != 0]
+        if len(twins) > 1:
+            raise ConfigError(
+                f"machines {twins} train on the same batches, so all but one add nothing. The "
+                "script reads its data without a DataLoader or a global generator: let it choose "
+                "its part by the variables THINWIRE_MACHINE and THINWIRE_MACHINES, and start a new "
+                "run. If the model's inputs are meant to be equal, give --own-data"
+            )
+        least = min((note.seconds for note in notes.values()), default=0.0)
+        slow = [rank for rank, note in notes.items() if note.seconds > SLOWER * least > 0]
+        self._slow = Counter({rank: self._slow[rank] + 1 for rank in slow})
+        for rank in [r for r in slow if self._slow[r] >= IN_A_ROW and r not in self._named]:
+            self._named.add(rank)
+            LOG.warning(
+                "round %d: machine %d is slow: its steps take %.1f times as long, and the others "
+                "wait for it", round, rank, notes[rank].seconds / least,
+            )  # fmt: skip
+
+
+def name_changes(last: RoundList | None, listed: RoundList, own: int, round: int) -> None:
+    """Logs which other machines have dropped out of a round, or have come into it."""
+    before = set(last.ranks if last else listed.ranks)
+    for rank in sorted(before - {*listed.ranks, *listed.left, own}):
+        LOG.warning(
+            "round %d: machine %d has sent nothing in time, and the others train on. If it has "
+            "stopped, the same command brings it back", round, rank,
+        )  # fmt: skip
+    for rank in sorted({*listed.ranks} - before - {own}):
+        LOG.info("round %d: machine %d takes part again", round, rank)

@@ -1,0 +1,194 @@
+"""A site as one worker of a bucket: its ranks hold one replica, and the first one speaks for all.
+
+    each rank's update of its part --> the speaker: a worker with the whole model <--> the store
+    its part of anchor and residual <--'
+
+So a site makes one decision in each round, and sites of any size train together.
+
+Cost: the first rank compresses the whole model on the host, where it holds 16 bytes a parameter.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.in_place import uninterrupted
+from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.stats import RoundReport
+from thinwire.base import flat
+from thinwire.bucket.protocol import ListedRounds
+from thinwire.errors import ConfigError
+from thinwire.replica.changes import Change
+from thinwire.replica.connect import SiteGroup
+from thinwire.replica.membership import Membership
+from thinwire.replica.parameters import Given, named_parameters
+from thinwire.replica.settings import Settings
+from thinwire.replica.site import all_in_site
+from thinwire.replica.statistics import statistics_in
+from thinwire.replica.whole import Parts, whole_model
+from thinwire.replica.worker import Worker
+from thinwire.runtime.group import Group, Options, Share
+from thinwire.runtime.handshake import join_site
+from thinwire.runtime.round import Round
+from thinwire.transport import CommCoroutine
+
+
+class BucketSite(Group):
+    """The ranks of a site: each of their rounds is one round of the worker that they form.
+
+    Args:
+        bucket: only the first rank calls its store.
+    """
+
+    def __init__(self, bucket: ListedRounds) -> None:
+        self._bucket, self.name, self.auto_by_default = bucket, bucket.name, bucket.auto_by_default
+        self._speaker: Worker | None = None
+        self._parts: Parts
+        self._place: dict[str, Any] = {}
+
+    def __repr__(self) -> str:
+        return repr(self._bucket)
+
+    def settings_for(self, options: Options) -> Settings:
+        return self._bucket.settings_for(options)
+
+    def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
+        return self._bucket.connect(given, site, settings)
+
+    def check(self, worker: Worker) -> None:
+        self._bucket.check(worker)
+        if worker.settings.ledger is not None:
+            raise ConfigError("in a bucket only workers of one rank keep a ledger; leave it out")
+
+    def share(self) -> Share | None:
+        return self._bucket.share()
+
+    def waited_for(self, worker: Worker) -> str:
+        return self._bucket.waited_for(worker)
+
+    def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
+        self._bucket.model_changed(worker, change, fresh)
+
+    def save(self) -> dict[str, Any]:
+        return self._place
+
+    def leave(self, worker: Worker) -> None:
+        if self._speaker is not None:
+            self._bucket.leave(self._speaker)
+
+    def join(self, worker: Worker) -> None:
+        """Adds this site to the run; all its ranks then hold the run's newest model."""
+        worker.run_coroutine(join_site(worker))
+        self._parts = worker.run_coroutine(Parts.of(worker.named, worker.site, worker.at_site))
+        whole, bucket, settings = (
+            whole_model(worker.given, worker.site),
+            self._bucket,
+            worker.settings,
+        )
+
+        def enter() -> None:
+            # A worker has an optimizer. This one never steps, and stands for the ranks' own.
+            idle = torch.optim.SGD([p for _, p in named_parameters(whole)], lr=0.0)
+            self._speaker = Worker(whole, idle, settings, bucket.connect(whole, None, settings))
+            self._speaker.inner_watch.stand_for(worker.inner_watch.behaviour)
+            self._speaker.count_in(worker.stats)
+            bucket.join(self._speaker)
+
+        worker.run_coroutine(worker.on_first(enter))
+        own = {"settings": self._speaker.agreed_settings} if self._speaker else {}
+        first, *_ = worker.run_coroutine(all_in_site(own, worker.site, worker.at_site))
+        worker.resume_as(first["settings"])
+        worker.run_coroutine(self._take_result(worker, None))
+
+    def run(self, round: Round) -> CommCoroutine[None]:
+        worker, speaker = round.worker, self._speaker
+        with round.coding.running():
+            # The speaker's round has the weight of `Timed` itself.
+            own = replace(round.learned(), weight=1.0)[:]
+            whole = speaker and Round(speaker, round.number, round.local_steps, round.called)
+            update = yield from self._parts.gather(own, worker.at_site)
+        if whole is not None:
+            whole.lr, whole.shared, whole.note = round.lr, round.shared, round.note
+            whole.update, whole.has_gradient = update, round.has_gradient
+        del own, update
+        yield from worker.on_first(lambda: whole and self._bucket.drive(self._bucket.rounds(whole)))
+        report = RoundReport(round.number, round.local_steps, 0, 0, 0, False)
+        if whole is not None:
+            round.coding.seconds += whole.coding.seconds
+            report = whole.report or report
+        with round.coding.running():
+            told = {"noted": whole and whole.noted, "report": asdict(report)}
+            told = yield from self._take_result(worker, round, **told)
+            same = {name: told["report"][name] for name in ("round", "local_steps")}
+            round.noted = told["noted"]
+            round.report = yield from round.report_of_site(replace(report, **same))
+
+    def keep_written(self, worker: Worker, written: bool) -> bool:
+        """Takes the exact mean with the workers that end after the same round in the same way."""
+        run, at, speaker = worker.run_coroutine, worker.at_site, self._speaker
+        written = any(info["is"] for info in run(all_in_site({"is": written}, worker.site, at)))
+        whole = run(self._parts.gather(flat.read(worker.params), at)) if written else None
+        if speaker is not None and whole is not None:
+            speaker.write(whole)
+            flat.write(worker.shared.read(), speaker.shared.tensors)
+        run(worker.on_first(lambda: speaker and self._bucket.keep_written(speaker, written)))
+        if written:
+            worker.write(run(self._parts.scatter(speaker and flat.read(speaker.params), at)))
+            worker.shared.write(run(self._statistics(worker)))
+            run(worker.broadcast_in_site())
+        return super().keep_written(worker, written)
+
+    def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
+        """Returns the run's state, with the saved residual if nothing of it was sent since."""
+        own = state.exchange_state["residual"]
+        whole = worker.run_coroutine(self._parts.gather(own.float(), worker.at_site))
+
+        def take() -> None:
+            assert self._speaker is not None
+            assert whole is not None
+            then = replace(state, exchange_state={"residual": whole.to(own.dtype)})
+            self._speaker.store(self._bucket.resume(self._speaker, then, saved))
+
+        worker.run_coroutine(worker.on_first(take))
+        worker.run_coroutine(self._take_result(worker, None))
+        return worker.state
+
+    def _take_result(
+        self, worker: Worker, round: Round | None, **told: Any
+    ) -> CommCoroutine[dict[str, Any]]:
+        """Gives each rank its part of the speaker's state; returns what the first has `told`."""
+        speaker, notes, at = self._speaker, self._bucket.notes, worker.at_site
+        if speaker is not None:
+            told |= {"round": speaker.round, "present": speaker.present}
+            told |= {"place": self._bucket.save(), "news": notes and notes.news}
+            told |= {"brake": [speaker.monitor.factors.tolist(), speaker.monitor.diverged]}
+        told, *_ = yield from all_in_site(told, worker.site, at)
+        anchor = yield from self._parts.scatter(speaker and speaker.anchor, at)
+        residual = yield from self._parts.scatter(speaker and speaker.residual, at)
+        buffers = yield from self._statistics(worker)
+
+        def read() -> RoundState:
+            worker.state.anchor.copy_(anchor)
+            worker.state.exchange_state["residual"].copy_(residual)
+            return replace(worker.state, round=told["round"])
+
+        with uninterrupted(), worker.lock:
+            worker.restore(read(), buffers) if round is None else round.restore(read, buffers)
+        worker.count_workers(told["present"])
+        worker.monitor.follow(*told["brake"])
+        self._place = told["place"]
+        if notes is not None:
+            notes.news = told["news"]
+        yield from (round or worker).broadcast_in_site()
+        return told
+
+    def _statistics(self, worker: Worker) -> CommCoroutine[Tensor]:
+        """Returns the speaker's running statistics, on all ranks."""
+        values = (self._speaker or worker).shared.common
+        if (statistics := statistics_in(worker.shared)) is None:
+            return values
+        return (yield from statistics.in_site(values, worker.at_site))

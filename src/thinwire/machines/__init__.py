@@ -1,0 +1,1 @@
+"""`thinwire run --join`: each machine runs its own command, and rounds join the machines."""

@@ -1,0 +1,56 @@
+"""Finds the model that an optimizer trains, in a script that has shown it to nobody."""
+
+from __future__ import annotations
+
+import sys
+
+import torch
+from torch import nn
+
+from thinwire.base.heap import Wrapper, objects_of
+from thinwire.errors import ConfigError
+from thinwire.internals.torch import own_modules, own_parameters
+from thinwire.replica.held import params_of
+from thinwire.replica.parameters import Part
+from thinwire.replica.whole import Mirror
+
+FSDP1 = (
+    "FullyShardedDataParallel (FSDP1) flattens its weights, so machines cannot exchange them. Use "
+    "FSDP2: `fully_shard`, or `fsdp_version: 2` in Accelerate and the Trainer"
+)
+
+
+def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
+    """Returns the outermost modules with an optimizer's parameters, in the order of these.
+
+    Where DDP wraps some of them, only those count, as for DDP itself.
+
+    Raises:
+        ConfigError: the model is sharded in a way that rounds cannot follow.
+    """
+    params = params_of(optimizer)
+    # A forward pass would not do: compiled code hides its calls, and Lightning calls no root.
+    modules = [m for m in objects_of(nn.Module, params[0]) if "training" in vars(m)]
+    modules = [m for m in modules if not isinstance(m, Part | Mirror)]
+    inside = {id(child) for m in modules for child in own_modules(m).values()}
+    places = {id(p): place for place, p in enumerate(params)}
+
+    def held(module: nn.Module) -> set[int]:
+        own = (p for m in module.modules() for p in own_parameters(m).values())
+        return {
+            places[id(p)] for p in own if id(p) in places and p.requires_grad | (p.grad is not None)
+        }
+
+    fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    if any(isinstance(m, fsdp1) and held(m) for m in modules):
+        raise ConfigError(FSDP1)
+    wrappers = [m for m in modules if isinstance(m, Wrapper) and held(m)]
+    found, covered = {}, set[int]()
+    roots = [(held(m), m) for m in wrappers or modules if wrappers or id(m) not in inside]
+    for own, root in sorted(roots, key=lambda pair: (-len(pair[0]), type(pair[1]).__name__)):
+        if own - covered:
+            found[min(own - covered)], covered = root, covered | own
+    models: list[nn.Module] = [found[place] for place in sorted(found)]
+    loose = [p for n, p in enumerate(params) if n not in covered and isinstance(p, nn.Parameter)]
+    loose = [p for p in loose if p.requires_grad and models and not wrappers]
+    return [*models, nn.ParameterList(loose)] if loose else models

@@ -1,0 +1,92 @@
+"""What `thinwire run --join` does inside each process of its command, once that has imported torch.
+
+The script's world is its machine, so DDP and sharding stay as they are. The rest of thinwire is
+imported only when the script begins to train.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import random
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+import torch
+
+from thinwire.base.command import command_options
+from thinwire.base.log import show_log
+from thinwire.machines.data import Division
+from thinwire.machines.share import Share
+
+
+class Passes:
+    """Counts backward passes; after the first, this machine draws random numbers of its own."""
+
+    def __init__(self) -> None:
+        self.count, self.seed = 0, 0
+
+    def install(self) -> None:
+        """Begins to count."""
+        backward = torch.autograd.backward
+
+        @functools.wraps(backward)
+        def counted(*args: Any, **kwargs: Any) -> Any:
+            if not torch.compiler.is_compiling():
+                self._begins()
+            return backward(*args, **kwargs)
+
+        torch.autograd.backward = counted
+
+    def scripts_seed(self) -> int:
+        """Returns the seed of torch's generator, as the script has set it on every machine."""
+        return self.seed if self.count else torch.initial_seed()
+
+    def _begins(self) -> None:
+        self.count += 1
+        if self.count == 1:
+            # Not sooner: first weights and splits of the data must be the same on all machines.
+            self.seed = torch.initial_seed()
+            if machine := command_options()["join"]["machine"]:
+                drawn = int(torch.randint(1 << 62, (), device="cpu"))
+                _seed_all(machine, drawn, np.random.random(), random.random())
+        import_module("thinwire.machines.script").script().backward_begins(self.count)
+
+
+def install() -> None:
+    """Makes this process a part of its machine."""
+    given, passes = command_options()["join"], Passes()
+    show_log()
+    # A script that sets no seed must still split its data alike on all machines.
+    rank = os.environ.get("RANK") or import_module("multiprocessing").current_process().name
+    torch.default_generator.manual_seed(
+        _mixed(given["seed"], "0" if rank == "MainProcess" else rank)
+    )
+    passes.install()
+    if given["machines"] > 1 and not given["own_data"]:
+        Division(_share, passes.scripts_seed, lambda: passes.count).install()
+    init = torch.optim.Optimizer.__init__
+
+    @functools.wraps(init)
+    def made(*args: Any, **kwargs: Any) -> None:
+        init(*args, **kwargs)
+        import_module("thinwire.machines.script").script()
+
+    torch.optim.Optimizer.__init__ = made  # type: ignore[method-assign]
+
+
+def _share() -> Share:
+    sizes = import_module("thinwire.machines.place").sizes_of_machines()
+    return Share.of(command_options()["join"]["machine"], sizes)
+
+
+def _seed_all(machine: int, of_torch: int, of_numpy: float, of_python: float) -> None:
+    """Seeds each generator from its own draw, so ranks that drew alike still do."""
+    torch.manual_seed(_mixed(machine, of_torch))
+    np.random.seed(_mixed(machine, of_numpy))
+    random.seed(_mixed(machine, of_python))
+
+
+def _mixed(*parts: object) -> int:
+    return random.Random(repr(parts)).getrandbits(32)

@@ -1,0 +1,119 @@
+"""What trainers can do better than a plain loop: end with a round, and stop when the run has."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import wraps
+from importlib import import_module
+from typing import Any
+
+from thinwire.base.command import command_options
+from thinwire.machines.script import script
+from thinwire.trainers.follow import Follower
+from thinwire.trainers.huggingface.pace import Pace
+from thinwire.trainers.patch import replaced
+from thinwire.trainers.rank_state import own_folder
+
+
+class InTrainer:
+    """A callback of Hugging Face's `Trainer`, which also skips the steps that a machine has missed.
+
+    Args:
+        trainer: the trainer.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._undo = trainer, ExitStack()
+        self._pace: Pace | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("on_"):
+            return lambda *_, **__: None
+        raise AttributeError(name)
+
+    def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
+        """Claims the folder of checkpoints, and lets all of a step see the weights that train."""
+        self._undo.close()
+        self._pace, step = None, self._trainer.training_step
+        if args.should_save and args.save_strategy != "no":
+            self._undo.enter_context(own_folder(args.output_dir, _name(), "output_dir"))
+
+        @wraps(step)
+        def trains(model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+            script().evaluation.rest()
+            for rounds in script().rounds:
+                rounds.trains_on(inputs)
+            return step(model, inputs, *args, **kwargs)
+
+        self._undo.enter_context(replaced(self._trainer, "training_step", trains))
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Moves the trainer's count of steps to the run's."""
+        for rounds in script().rounds[-1:]:
+            self._pace = self._pace or Pace(self._trainer, Follower(rounds, 0, False, False))
+            self._pace.skip(control, taken=1)
+            rounds.taken = state.global_step + 1
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Runs the last round before the last evaluation and checkpoint."""
+        if self._pace is not None:
+            self._pace.set_rate()
+        if state.global_step >= state.max_steps:
+            _sync()
+        control.should_training_stop |= _has_ended()
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        """Ends training with one model on all machines."""
+        _finish()
+        self._undo.close()
+
+
+class InLightning:
+    """The methods of a callback of Lightning."""
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        """Runs the last round before the last validation and checkpoint."""
+        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        if trainer.global_step == trainer.max_steps or (last_epoch and trainer.is_last_batch):
+            _sync()
+        trainer.should_stop |= _has_ended()
+
+    def on_train_end(self, *_: Any) -> None:
+        """Ends training with one model on all machines."""
+        _finish()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Its class is made for one of Lightning's two packages, and "ddp_spawn" pickles it.
+        return _in_lightning, (type(self).__bases__[-1],)
+
+
+def plug_into(trainer: Any) -> None:
+    """Gives a trainer of Hugging Face or of Lightning its callback."""
+    if hasattr(trainer, "callback_handler"):
+        trainer.add_callback(InTrainer(trainer))
+        return
+    package = type(trainer.fit_loop).__module__.partition(".loops.")[0]
+    trainer.callbacks.insert(0, _in_lightning(import_module(package).Callback))
+
+
+def _in_lightning(base: type) -> Any:
+    return type("ThinwireCallback", (InLightning, base), {})()
+
+
+def _name() -> str:
+    return f"machine {command_options()['join']['machine']}"
+
+
+def _has_ended() -> bool:
+    return any(rounds.ended for rounds in script().rounds)
+
+
+def _sync() -> None:
+    for rounds in script().rounds:
+        if rounds.worker.ahead:
+            rounds.sync()
+
+
+def _finish() -> None:
+    for rounds in list(script().rounds):
+        script().release(rounds, finish=True)

@@ -1,0 +1,206 @@
+"""Scripts that know of one machine only, as `thinwire run --join` runs them."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from contextlib import suppress
+from datetime import timedelta
+from itertools import islice
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from tests.optimizers import noise
+from thinwire.base.command import VARIABLE
+from thinwire.ddp import prefix
+from thinwire.machines.script import script
+
+ROWS, BATCH = 1536, 8
+X = noise(5, ROWS, 32)
+Y = (X @ noise(6, 32, 5)).argmax(1)
+
+
+def enter(me, sizes, H=4, **more):
+    """Makes this process a rank of one of the machines of these sizes; returns both numbers."""
+    machine, rank = [(m, r) for m, size in enumerate(sizes) for r in range(size)][me.rank]
+    join = {"where": str(me.folder / "run"), "machine": machine, "machines": len(sizes)}
+    join |= {"seed": 7, "own_data": False, **more}
+    options = {"preset": None, "arguments": {"H": H} if H else {}, "settings": {}, "join": join}
+    os.environ[VARIABLE] = json.dumps(options)
+    if (size := sizes[machine]) > 1:
+        place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size}
+        os.environ |= {name: str(value) for name, value in place.items()}
+        os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
+        store = f"file://{me.folder}/store-{me.life}-{machine}"
+        dist.init_process_group("gloo", store, timedelta(seconds=120), size, rank)
+    prefix.in_torch(torch)
+    return machine, rank
+
+
+def net(width=33):
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.Linear(32, width), nn.BatchNorm1d(width), nn.ReLU(), nn.Linear(width, 5)
+    )
+
+
+def wrapped(inside):
+    if not dist.is_initialized():
+        return net()
+    if inside == "ddp":
+        return nn.parallel.DistributedDataParallel(net())
+    from torch.distributed import fsdp
+
+    if inside == "fsdp1":
+        return fsdp.FullyShardedDataParallel(net(), device_id=torch.device("cpu"))
+    with torch.device("meta"):
+        model = net()
+    mesh = dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
+    half = fsdp.MixedPrecisionPolicy(torch.bfloat16, torch.float32, torch.float32)
+    fsdp.fully_shard(model[0], mesh=mesh, mp_policy=half)
+    fsdp.fully_shard(model, mesh=mesh).to_empty(device="cpu")
+    for layer in (model[0], model[1], model[3]):
+        layer.reset_parameters()
+    return model
+
+
+def saved(model):
+    whole = (getattr(t, "full_tensor", t.detach)() for t in model.state_dict().values())
+    return torch.cat([t.flatten() for t in whole]).tolist()
+
+
+def step(model, optimizer, rows):
+    optimizer.zero_grad()
+    nn.functional.cross_entropy(model.train()(X[rows]), Y[rows]).backward()
+    optimizer.step()
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(range(ROWS))
+
+
+def batches(data):
+    if data == "drawn":
+        return (torch.randint(ROWS, (BATCH,)) for _ in range(24))
+    if data == "listed":
+        return torch.arange(ROWS).split(BATCH)[:24]
+    if data == "sampler":
+        place = () if dist.is_initialized() else (1, 0)
+        return DataLoader(range(ROWS), BATCH, sampler=DistributedSampler(range(ROWS), *place))
+    return DataLoader(Stream() if data == "stream" else range(ROWS), BATCH, data == "shuffled")
+
+
+def loop(me, sizes, inside="ddp", data="sampler", **options):
+    enter(me, sizes, **options)
+    model, loader, seen, scores = wrapped(inside), batches(data), [], []
+    held_out = DataLoader(range(256), 64, shuffle=data == "shuffled")
+    optimizer, length = torch.optim.AdamW(model.parameters(), 0.01), None
+    with suppress(TypeError):
+        length = len(loader)
+    for number, rows in enumerate(loader):
+        step(model, optimizer, rows)
+        seen += rows.tolist()
+        if number in (5, 18):  # Between two rounds.
+            held = torch.cat(list(held_out)).sort().values
+            with torch.no_grad():
+                loss = nn.functional.cross_entropy(model.eval()(X[held]), Y[held])
+            scores.append((len(held), float(loss), saved(model)))
+    stages = script().rounds[0].worker.settings.stages
+    script().end(60.0)
+    found = {"seen": seen, "length": length, "scores": scores, "stages": stages and stages.chosen}
+    return {"end": saved(model), **found}
+
+
+def slow_line(me, sizes):
+    """Steps of 10 ms, or 30 on the last machine; and a line that takes 200 ms for any update."""
+    from thinwire.runtime.pacer import Pacer
+
+    ended = Pacer.round_ended
+    Pacer.step_seconds = 0.03 if me.rank >= sum(sizes[:-1]) else 0.01
+    Pacer.round_ended = lambda self, round, *_: ended(self, round, 0.001, 0.2)
+    return loop(me, sizes, H=None)
+
+
+def returns(me, sizes):
+    """The last machine starts at step 0 when the other is at step 16. The rate is set by hand."""
+    machine, _ = enter(me, sizes)
+    model, rates = wrapped("ddp"), []
+    optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), batches("sampler")
+    len(loader)
+    real = torch.optim.SGD._init_group
+
+    def noting(self, group, *args):
+        rates.extend([group["lr"]] * (self is optimizer))
+        return real(self, group, *args)
+
+    torch.optim.SGD._init_group = noting
+    if machine:
+        until((me.folder / "run/lists/3").exists)
+    else:
+        (me.folder / "goodbye").write_text("left")
+    for number, rows in enumerate(islice(loader, 40)):
+        optimizer.param_groups[0]["lr"] = 0.1 * (1 - number / 40)
+        step(model, optimizer, rows)
+        if not machine and number == 0:  # So that it need not wait for a minute.
+            (me.folder / "run/rounds/0").mkdir(parents=True)
+            (me.folder / "goodbye").rename(me.folder / "run/rounds/0/1.1.left")
+        if not machine and number == 16:
+            until(lambda: any(me.folder.glob("run/rounds/4/1.*.here")))
+    script().end(60.0)
+    return {"end": saved(model), "rates": rates}
+
+
+def until(holds):
+    end = time.monotonic() + 120
+    while not holds():
+        assert time.monotonic() < end
+        time.sleep(0.02)
+
+
+def checkpoints(me, sizes, resumes):
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+    machine, _ = enter(me, sizes)
+    model, folder = wrapped("fsdp2"), me.folder / f"checkpoint-{machine}"
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+
+    def state():
+        names = "model_state_dict", "optim_state_dict"
+        return dict(zip(names, get_state_dict(model, optimizer), strict=True))
+
+    if resumes:
+        dcp.load(loaded := state(), checkpoint_id=folder)
+        set_state_dict(model, optimizer, **loaded)
+    first = saved(model)
+    for rows in islice(batches("sampler"), 10 * resumes, 10 + 10 * resumes):
+        step(model, optimizer, rows)
+    dcp.save(state(), checkpoint_id=folder)
+    return {"first": first, "end": saved(model), "taken": script().rounds[0].taken}
+
+
+def other_model(me):
+    machine, _ = enter(me, (1, 1))
+    model, loader = net(33 + machine), batches("sampler")
+    len(loader)
+    until(lambda: not machine or (me.folder / "run/run.json").exists())
+    step(model, torch.optim.AdamW(model.parameters()), next(iter(loader)))
+
+
+def two_optimizers(me):
+    enter(me, (1, 1))
+    model = net()
+    both = [torch.optim.AdamW(model[:2].parameters()), torch.optim.SGD(model[3].parameters(), 0.1)]
+    for rows in islice(batches("shuffled"), 10):
+        both[1].zero_grad()
+        step(model, both[0], rows)
+        both[1].step()
+        with torch.no_grad():
+            model[3].weight.clamp_(-0.1, 0.1)
+    script().end(60.0)
+    return saved(model)

@@ -1,0 +1,71 @@
+"""The trainers on one machine each, as `thinwire run --join` runs them."""
+
+from __future__ import annotations
+
+import lightning.pytorch as pl
+import torch
+import transformers.trainer
+from accelerate import Accelerator
+from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+from torch import nn
+from torch.utils.data import DataLoader
+
+from tests.groups.join_jobs import BATCH, X, Y, enter, net, saved
+from thinwire.ddp import prefix
+from thinwire.machines.script import script
+
+DATA = [{"rows": row} for row in range(288)]
+SEEN, SCORED = [], []
+
+
+class Model(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = net()
+
+    def forward(self, rows, return_loss=True):
+        (SEEN if self.training else SCORED).extend(rows.tolist())
+        return {"loss": nn.functional.cross_entropy(self.net(X[rows]), Y[rows])}
+
+    def training_step(self, batch, _):
+        return self(**batch)
+
+    validation_step = training_step
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.01)
+
+
+def trained(me, sizes, trainer):
+    machine, _ = enter(me, sizes)
+    model, folder = Model(), me.folder / f"out-{machine}"
+    loaders = DataLoader(DATA, BATCH, shuffle=True), DataLoader(DATA[:64], BATCH)
+    if trainer == "Trainer":
+        prefix.in_transformers(transformers.trainer)
+        args = transformers.TrainingArguments(
+            str(folder), per_device_train_batch_size=BATCH, num_train_epochs=1, use_cpu=True,
+            eval_strategy="epoch", save_steps=5, report_to=[], disable_tqdm=True,
+        )  # fmt: skip
+        transformers.Trainer(model, args, train_dataset=DATA, eval_dataset=DATA[:64]).train()
+    elif trainer == "Lightning":
+        prefix.in_lightning(pl)
+        several = {"strategy": "ddp", "plugins": [TorchElasticEnvironment()]}
+        pl.Trainer(
+            max_epochs=1, devices=sizes[machine], default_root_dir=folder, logger=False,
+            enable_progress_bar=False, num_sanity_val_steps=0,
+            **(several if sizes[machine] > 1 else {}),
+        ).fit(model, *loaders)  # fmt: skip
+    else:
+        accelerator = Accelerator(cpu=True)
+        wrapped, optimizer, *loaders = accelerator.prepare(
+            model, model.configure_optimizers(), *loaders
+        )
+        for batch in loaders[0]:
+            optimizer.zero_grad()
+            accelerator.backward(wrapped(**batch)["loss"])
+            optimizer.step()
+        for batch in loaders[1]:
+            with torch.no_grad():
+                wrapped.eval()(**batch)
+        script().end(60.0)
+    return {"end": saved(model), "seen": SEEN, "scored": SCORED, "running": len(script().rounds)}

@@ -1,0 +1,119 @@
+"""Machines that each run their own command train one model."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from tests.groups import join_jobs as jobs
+from tests.groups.ways import Job, Run
+from thinwire.base.store import open_store
+from thinwire.bucket.layout import fingerprint
+from thinwire.bucket.notes import notes_in, weights_of
+from thinwire.bucket.reader import newest_model, settings_in
+
+pytestmark = pytest.mark.network
+rare = pytest.mark.exhaustive
+
+
+@pytest.fixture
+def machines(tmp_path):
+    return lambda sizes: Run("bucket", sum(sizes), tmp_path)
+
+
+def one_model(run, ends) -> None:
+    assert all(end["end"] == ends[0]["end"] for end in ends)
+    exported = newest_model(open_store(run.folder / "run"))[1]
+    (model := jobs.net()).load_state_dict({n.removeprefix("net."): t for n, t in exported.items()})
+    assert jobs.saved(model) == ends[0]["end"]
+
+
+@pytest.mark.parametrize(("sizes", "inside"), [((1, 2, 3), "ddp"), ((2, 1), "fsdp2")])
+def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside) -> None:
+    ends = (run := machines(sizes)).values(jobs.loop, sizes=sizes, inside=inside)
+    one_model(run, ends)
+    assert sorted(row for end in ends for row in end["seen"]) == list(range(jobs.ROWS))
+    assert {end["length"] for end in ends} == {jobs.ROWS // jobs.BATCH // sum(sizes)}
+    for end in ends:
+        for (rows, loss, state), first in zip(end["scores"], ends[0]["scores"], strict=True):
+            # Only the sharded machine computes in bfloat16.
+            assert loss == pytest.approx(first[1], abs=0.003 * (inside == "fsdp2"))
+            assert (rows, state) == (256, first[2])
+    assert ends[0]["scores"][1][1] < 0.75 * ends[0]["scores"][0][1]
+    store = open_store(run.folder / "run")
+    objects = {rank: store.get(f"rounds/3/{rank}") for rank in range(len(sizes))}
+    weights = weights_of(notes_in(objects, fingerprint(settings_in(store)), 3))
+    assert weights == pytest.approx([len(sizes) * size / sum(sizes) for size in sizes])
+
+
+@pytest.mark.parametrize("data", ["shuffled", "in order", "stream", "drawn"])
+def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) -> None:
+    ends = (run := machines((1, 1))).values(jobs.loop, sizes=(1, 1), data=data)
+    one_model(run, ends)
+    first, second = (set(map(tuple, torch.tensor(e["seen"]).view(-1, 8).tolist())) for e in ends)
+    assert len(first & second) == (data != "shuffled")
+    assert len(first) == len(second) == (24 if data == "drawn" else 96)
+    assert ends[0]["length"] == (None if data in ("stream", "drawn") else 96)
+    assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
+
+
+def test_equal_batches_stop_the_first_round(machines) -> None:
+    for ended in (run := machines((1, 1))).start(jobs.loop, sizes=(1, 1), data="listed", H=None):
+        assert "machines [0, 1] train on the same batches" in ended.error
+        assert "THINWIRE_MACHINE" in ended.error
+    assert [file.name for file in run.folder.glob("run/lists/*")] == ["0"]
+
+
+def test_own_data_is_read_whole(machines) -> None:
+    ends = machines((1, 1)).values(jobs.loop, sizes=(1, 1), own_data=True, H=64)
+    assert [len(end["seen"]) for end in ends] == [jobs.ROWS] * 2
+
+
+def test_on_a_slow_line_all_machines_overlap_alike_and_name_the_slow_one(machines) -> None:
+    ends = (run := machines((2, 1))).values(jobs.slow_line, sizes=(2, 1))
+    one_model(run, ends)
+    assert ends[0]["stages"] == ends[1]["stages"] == ends[2]["stages"]
+    assert ends[0]["stages"][-1].late
+    assert run.logs[0].count("machine 1 is slow") == 1
+
+
+@pytest.mark.parametrize("sizes", [(1, 2), pytest.param((1, 1), marks=rare)])
+def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines, sizes) -> None:
+    ends = (run := machines(sizes)).values(jobs.returns, sizes=sizes)
+    one_model(run, ends)
+    assert ends[1]["rates"][:24:4] == ends[0]["rates"][15:39:4]
+    assert "machine 0 has finished the run at step 40" in run.logs[1]
+
+
+def test_distributed_checkpoints_hold_the_agreed_model_and_resume(machines) -> None:
+    run = machines((2, 1))
+    before, after = (run.values(jobs.checkpoints, sizes=(2, 1), resumes=r) for r in (False, True))
+    for end in after:
+        assert (end["first"], end["end"], end["taken"]) == (before[0]["end"], after[0]["end"], 20)
+
+
+def test_each_optimizer_has_rounds_and_a_write_is_allowed(machines) -> None:
+    first, second = machines((1, 1)).values(jobs.two_optimizers)
+    assert first == second
+
+
+def test_another_model_is_refused_on_its_machine_alone(machines) -> None:
+    first, second = machines((1, 1)).start(jobs.other_model)
+    assert not first.error
+    assert "(34, 32)" in second.error
+
+
+def test_fsdp1_is_refused_at_the_first_step(machines) -> None:
+    for ended in machines((2,)).start(jobs.loop, sizes=(2,), inside="fsdp1"):
+        assert "Use FSDP2" in ended.error
+
+
+@pytest.mark.parametrize("sizes", [(2, 2), pytest.param((1, 1), marks=rare)])
+@pytest.mark.parametrize("trainer", ["Trainer", "Lightning", "Accelerate"])
+def test_trainers_divide_an_epoch_and_end_with_one_model(machines, trainer, sizes) -> None:
+    job = Job("tests.groups.join_trainer_jobs", "trained")
+    ends = (run := machines(sizes)).values(job, sizes=sizes, trainer=trainer)
+    one_model(run, ends)
+    assert sorted(row for end in ends for row in end["seen"]) == list(range(288))
+    assert sorted(row for end in ends for row in end["scored"]) == sorted([*range(64)] * 2)
+    assert not any(end["running"] for end in ends)
