@@ -19,7 +19,7 @@ from thinwire.base.command import VARIABLE
 from thinwire.ddp import prefix
 from thinwire.machines.script import script
 
-ROWS, BATCH = 1536, 8
+ROWS, BATCH = 1440, 8
 X = noise(5, ROWS, 32)
 Y = (X @ noise(6, 32, 5)).argmax(1)
 

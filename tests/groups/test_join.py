@@ -21,17 +21,18 @@ def machines(tmp_path):
     return lambda sizes: Run("bucket", sum(sizes), tmp_path)
 
 
-def one_model(run, ends) -> None:
+def one_model(run, ends):
     assert all(end["end"] == ends[0]["end"] for end in ends)
     exported = newest_model(open_store(run.folder / "run"))[1]
     (model := jobs.net()).load_state_dict({n.removeprefix("net."): t for n, t in exported.items()})
     assert jobs.saved(model) == ends[0]["end"]
+    return model
 
 
 @pytest.mark.parametrize(("sizes", "inside"), [((1, 2, 3), "ddp"), ((2, 1), "fsdp2")])
 def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside) -> None:
     ends = (run := machines(sizes)).values(jobs.loop, sizes=sizes, inside=inside)
-    one_model(run, ends)
+    model = one_model(run, ends)
     assert sorted(row for end in ends for row in end["seen"]) == list(range(jobs.ROWS))
     assert {end["length"] for end in ends} == {jobs.ROWS // jobs.BATCH // sum(sizes)}
     for end in ends:
@@ -39,7 +40,11 @@ def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside)
             # Only the sharded machine computes in bfloat16.
             assert loss == pytest.approx(first[1], abs=0.003 * (inside == "fsdp2"))
             assert (rows, state) == (256, first[2])
-    assert ends[0]["scores"][1][1] < 0.75 * ends[0]["scores"][0][1]
+    optimizer = torch.optim.AdamW((plain := jobs.net()).parameters(), 0.01)
+    for rows in torch.arange(jobs.ROWS).split(jobs.BATCH * sum(sizes)):
+        jobs.step(plain, optimizer, rows)
+    right = [(m.eval()(jobs.X).argmax(1) == jobs.Y).float().mean() for m in (model, plain)]
+    assert right[0] > right[1] - 0.1
     store = open_store(run.folder / "run")
     objects = {rank: store.get(f"rounds/3/{rank}") for rank in range(len(sizes))}
     weights = weights_of(notes_in(objects, fingerprint(settings_in(store)), 3))
@@ -52,8 +57,8 @@ def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) ->
     one_model(run, ends)
     first, second = (set(map(tuple, torch.tensor(e["seen"]).view(-1, 8).tolist())) for e in ends)
     assert len(first & second) == (data != "shuffled")
-    assert len(first) == len(second) == (24 if data == "drawn" else 96)
-    assert ends[0]["length"] == (None if data in ("stream", "drawn") else 96)
+    assert len(first) == len(second) == (24 if data == "drawn" else 90)
+    assert ends[0]["length"] == (None if data in ("stream", "drawn") else 90)
     assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
 
 
