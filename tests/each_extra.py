@@ -22,6 +22,7 @@ USES = {
     "hub": "import thinwire.hub.server, thinwire.hub.metrics",
     "lightning": "from thinwire.lightning import ThinwireStrategy",
     "private": "import cryptography.hazmat.primitives.ciphers.aead",
+    "port": "import thinwire.port.listener, cryptography",
     "recipes": "import torchvision.models, matplotlib.pyplot",
     "report": "import matplotlib.pyplot, thinwire_cli.report.figures",
     "s3": "import fsspec; fsspec.get_filesystem_class('s3')",

@@ -15,7 +15,7 @@ ROOMS = (
     ("moved", "errors", "version"),
     ("internals",),
     ("base",),
-    ("kernels", "topology", "transport", "outer"),
+    ("kernels", "topology", "transport", "outer", "port"),
     ("compress",),
     ("wire",),
     ("exchange",),

@@ -26,7 +26,7 @@ from tests.house.house_source import (
 IDS = [str(path.relative_to(SRC)) for path in files()]
 LIVE = (
     "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.group",
-    "hub",
+    "hub", "port", "port.connection", "port.listener",
     "base.network", "elastic.address",
     "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "bucket.driver",
     "transport.work", "transport.groups", "transport.places", "transport.waits",

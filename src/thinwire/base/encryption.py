@@ -25,11 +25,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.base.files import encoding_of, private
-from thinwire.base.host import LINE, Bytes, large
+from thinwire.base.units import LINE
 from thinwire.errors import ConfigError, FrameError
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    from thinwire.base.host import Bytes
 
 LOG = logging.getLogger("thinwire")
 SECRET = 32
@@ -177,7 +179,12 @@ def _derived(secret: bytes, salt: bytes, info: bytes) -> bytes:
 
 
 def _room(n: int) -> memoryview:
-    return large(n).data if n >= PIECE else memoryview(bytearray(n))
+    if n < PIECE:
+        return memoryview(bytearray(n))
+    # Not at the top: it imports torch, which a listener does not need.
+    from thinwire.base.host import large
+
+    return large(n).data
 
 
 def _decrypted_size(n: int) -> int:

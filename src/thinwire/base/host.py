@@ -20,6 +20,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from thinwire.base.units import LINE
+
 T = TypeVar("T")
 CPU = torch.device("cpu")
 LARGEST = torch.finfo(torch.float32).max
@@ -201,8 +203,6 @@ def made_of(tensor: Tensor, what: object, make: Callable[[], T]) -> T:
 
 Memory = np.ndarray[Any, np.dtype[np.uint8]]
 
-LINE = 64
-"""Bytes of a cache line; large memory starts at a multiple of it."""
 KEPT = 1 << 27
 """Bytes of free pieces that are kept in all, or `SHELF` times the largest of them."""
 SHELF = 4

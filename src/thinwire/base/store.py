@@ -11,7 +11,7 @@ import os
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from glob import has_magic
 from pathlib import Path
@@ -51,15 +51,19 @@ class Store(ABC):
 
     Attributes:
         exclusive: whether of several that create one object at once, exactly one succeeds.
+        restarts: whether it is a process that may start after its clients, end, and start again.
+        changes: is set when an object appears; None if the store cannot tell.
     """
 
     exclusive = True
+    restarts = False
+    changes: threading.Event | None = None
 
     @abstractmethod
     def create(self, name: str, data: bytes) -> bool:
         """Makes an object; returns False, and changes nothing, if there is one of that name."""
 
-    def create_of(self, name: str, pieces: Sequence[bytes | memoryview]) -> bool:
+    def create_of(self, name: str, pieces: Iterable[bytes | memoryview]) -> bool:
         """Does the same as `create` with an object in pieces; most clients need them as one."""
         return self.create(name, b"".join(pieces))
 
@@ -200,6 +204,7 @@ class EncryptedStore(Store):
 
     def __init__(self, store: Store, key: SharedKey) -> None:
         self._store, self.key, self.exclusive = store, key, store.exclusive
+        self.restarts, self.changes = store.restarts, store.changes
         self._run = ""
         self._unbound: tuple[str, ...] = ()
 
@@ -278,7 +283,7 @@ class FolderStore(Backend):
     def create(self, name: str, data: bytes) -> bool:
         return self.create_of(name, (data,))
 
-    def create_of(self, name: str, pieces: Sequence[bytes | memoryview]) -> bool:
+    def create_of(self, name: str, pieces: Iterable[bytes | memoryview]) -> bool:
         self.make()
         for folder in list(Path(name).parents)[-2::-1]:
             (self.path / folder).mkdir(exist_ok=True)

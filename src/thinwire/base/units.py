@@ -8,6 +8,8 @@ import re
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 
+LINE = 64
+"""Bytes of a cache line; large memory starts at a multiple of it."""
 PREFIX = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 BINARY = {"k": 2.0**10, "m": 2.0**20, "g": 2.0**30, "t": 2.0**40}
 _NUMBER = r"\s*([0-9.]+(?:[eE][+-]?[0-9]+)?)\s*"

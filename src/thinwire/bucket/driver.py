@@ -22,6 +22,7 @@ from thinwire.bucket.calls import (
     StoreOp,
 )
 from thinwire.errors import ConfigError, TransportError
+from thinwire.port.messages import Follow
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
@@ -29,10 +30,19 @@ AT_ONCE = 8
 """Objects that are read or removed at the same time."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0
 """Seconds before a call that failed is tried again."""
+LONGEST_FOR_A_PORT = 2.0
+"""A listener that returns must soon have its clients back: rounds go on without absent ones."""
 RENEWAL = 5.0
 """Seconds for which a call that the store refuses is tried again, with renewed credentials."""
 MISTAKES = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
 """Errors that mean a mistake, not a store that is away."""
+
+
+def followed(N: int) -> Follow:
+    """Returns what a listener sends to each of N workers, so that a round waits only to write."""
+    names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends")
+    # `Bucket` refuses a wrong N only after it has opened its store.
+    return Follow(names, ("rounds", "lists"), ahead=3 * (N + 1) if isinstance(N, int) else 0)
 
 
 class Driver:
@@ -72,7 +82,10 @@ class Driver:
     def _answer(self, ask: StoreOp) -> Any:
         store = self.store
         if isinstance(ask, Pause):
-            time.sleep(ask.seconds)
+            if store.changes is None:
+                time.sleep(ask.seconds)
+            elif ask.seconds and store.changes.wait(ask.seconds):
+                store.changes.clear()
             return time.monotonic()
         if isinstance(ask, Bind):
             return store.bind(ask.run, ask.but)
@@ -113,6 +126,8 @@ class Driver:
             list(self._threads.map(self.store.remove, objects))
             self.store.remove([name for name in names if name.endswith("/")])
         except Exception as error:
+            if self.store.restarts and isinstance(error, ConnectionError):
+                return False  # The next call reports it, and the next clean-up removes them.
             if not self._keeps_all:
                 LOG.warning(
                     "%s: old objects such as %s cannot be removed (%s). Training continues, and "
@@ -126,7 +141,8 @@ class Driver:
     def _patiently(self, what: str, call: Callable[[], R]) -> R:
         """Calls the store until it answers, refuses, or the patience has ended."""
         began, warned, refused = time.monotonic(), None, None
-        pauses, self.failed = doubling(FIRST_PAUSE, LONGEST_PAUSE), True
+        longest = LONGEST_FOR_A_PORT if self.store.restarts else LONGEST_PAUSE
+        pauses, self.failed = doubling(FIRST_PAUSE, longest), True
         while True:
             try:
                 result = call()
@@ -137,7 +153,7 @@ class Driver:
                 # The error itself is not passed on: its text may hold a password.
                 why, now, lasting = self.store.explain(error), time.monotonic(), lasts(error)
             refused = (now if refused is None else refused) if lasting else None
-            if not self._reached or (
+            if not (self._reached or self.store.restarts) or (
                 refused is not None and now - refused >= RENEWAL * self.settled
             ):
                 raise ConfigError(

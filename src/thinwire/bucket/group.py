@@ -10,14 +10,15 @@ from typing import Any, TypeVar
 import torch
 
 from thinwire.base.command import key_of_run
-from thinwire.base.store import EncryptedStore, open_store
+from thinwire.base.store import EncryptedStore
 from thinwire.bucket.calls import StoreCoroutine
-from thinwire.bucket.driver import Driver
+from thinwire.bucket.driver import Driver, followed
 from thinwire.bucket.lists import USUAL_WAIT
 from thinwire.bucket.protocol import USUAL_PATIENCE, ListedRounds
 from thinwire.bucket.site import BucketSite
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto
+from thinwire.port import open_place
 from thinwire.replica.connect import SiteGroup, ranks_within
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
@@ -82,7 +83,7 @@ class Bucket(ListedRounds):
     ) -> None:
         if not str(where):
             raise ConfigError("Bucket was given an empty name; give a folder or a URL")
-        store = open_store(where, options, key_of_run(key))
+        store = open_place(where, options, key_of_run(key), followed(N))
         super().__init__(rank, N, wait, every, patience, str(store))
         self._driver = Driver(store, patience)
         if isinstance(store, EncryptedStore) and rank == 0:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from thinwire.errors import ConfigError
 
 # Set before gRPC is loaded, which reads it once: in Python its own fork handlers do nothing but
-# print a line each time. `forks.py` does what a fork needs.
+# print a line each time. `base/forks.py` does what a fork needs.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 

@@ -23,6 +23,7 @@ import grpc
 from thinwire import version
 from thinwire.base.arguments import in_range
 from thinwire.base.backoff import doubling
+from thinwire.base.forks import check_not_forked, left_to_parent
 from thinwire.errors import ConfigError, TransportError
 from thinwire.hub import protocol
 from thinwire.hub.access import (
@@ -34,7 +35,6 @@ from thinwire.hub.access import (
     is_loopback,
     read,
 )
-from thinwire.hub.forks import check_not_forked, left_to_parent
 from thinwire.hub.hub_pb2 import (
     Down,
     SettingsRequest,

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 _PARENTS: WeakSet[Any] = WeakSet()
 _used_by: set[int] = set()
-"""Processes that called a hub, this one and those it was forked from."""
+"""Processes that used gRPC, this one and those it was forked from."""
 
 
 def left_to_parent(thing: T) -> T:
@@ -29,16 +29,16 @@ def left_to_parent(thing: T) -> T:
 
 
 def check_not_forked() -> None:
-    """Raises a ConfigError in a child of a process that has called a hub: a call would never end.
+    """Raises a ConfigError in a child of a process that has used gRPC: a call would never end.
 
     The threads that gRPC works with are the parent's, and are not started again.
     """
     parents = _used_by - {os.getpid()}
     if parents:
         raise ConfigError(
-            f"process {os.getpid()} was forked from {max(parents)}, which had connected to a hub, "
-            "and gRPC does not work in such a child process; start it with multiprocessing's "
-            'method "spawn", or fork it before the first connection'
+            f"process {os.getpid()} was forked from {max(parents)}, which had connected to a hub "
+            "or a port, and gRPC does not work in such a child process; start it with "
+            'multiprocessing\'s method "spawn", or fork it before the first connection'
         )
 
 

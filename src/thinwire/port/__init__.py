@@ -1,0 +1,63 @@
+"""One port: a listener serves a folder on gRPC, and other machines use it as their store.
+
+messages.py defines what travels, and access.py who may connect. listener.py is one end. The other
+is store.py, with its connection.py and the view.py from which it answers most calls.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from thinwire.base.encryption import read_key_file
+from thinwire.base.location import locate
+from thinwire.base.store import EncryptedStore, Store, open_store
+from thinwire.errors import ConfigError
+from thinwire.port.address import SCHEME, Address
+from thinwire.port.messages import Follow
+
+
+@contextmanager
+def loading_grpc() -> Iterator[None]:
+    """Prepares the import of gRPC in a `with` block; raises a ConfigError if it is missing."""
+    # gRPC reads these once. base/forks.py does what a fork needs, and we report failures ourselves.
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    try:
+        yield
+    except ImportError as error:
+        raise ConfigError(f"a port needs gRPC ({error}): pip install 'thinwire[port]'") from error
+
+
+def open_place(
+    where: str | Path,
+    options: Mapping[str, Any] | None = None,
+    key: str | Path | None = None,
+    follow: Follow | None = None,
+) -> Store:
+    """Returns the store at "thinwire://host:port", or else what `open_store` returns.
+
+    Args:
+        where: a folder or a URL.
+        options: for fsspec.
+        key: a key file; a port needs one.
+        follow: what a listener sends without being asked.
+
+    Raises:
+        ConfigError: it cannot be opened, or the key is missing.
+    """
+    place = locate(where)
+    if not (isinstance(place, str) and place.startswith(SCHEME)):
+        return open_store(where, options, key)
+    address = Address.of(place)
+    if options:
+        raise ConfigError(f"{address} is a port, and takes no options; leave them out")
+    if key is None:
+        raise ConfigError(f"{address} needs the listener's key file: give key=, or --key")
+    with loading_grpc():
+        from thinwire.port.store import PortStore
+    shared = read_key_file(key)
+    return EncryptedStore(PortStore(address, shared, follow), shared)

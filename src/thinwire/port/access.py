@@ -1,0 +1,59 @@
+"""Who may open a session: a client proves that it has the key, before any message is read.
+
+The listener refuses a first call, and gives it a challenge. The second call carries that challenge,
+encrypted. Both travel in gRPC's headers, whose size is limited: a message is held in memory whole
+before gRPC checks its size. The proof has random bytes of both sides, and names the session.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import struct
+import threading
+
+from thinwire.base.encryption import SharedKey
+from thinwire.errors import FrameError
+
+CHALLENGE, PROOF, FINGERPRINT = "challenge-bin", "proof-bin", "fingerprint"
+"""The names of the headers."""
+VALID = 60.0
+"""Seconds in which a challenge must be answered."""
+_PLACE = b"port proof"
+_ISSUED = struct.Struct("<d16s")
+
+
+def prove(challenge: bytes, key: SharedKey) -> bytes:
+    """Returns the answer to a challenge."""
+    return bytes(key.encrypt(challenge, _PLACE))
+
+
+class Gate:
+    """Makes challenges and checks proofs; it stores nothing for a caller without the key."""
+
+    def __init__(self, key: SharedKey) -> None:
+        self._key, self._secret = key, os.urandom(32)
+        self._used: dict[bytes, float] = {}
+        self._lock = threading.Lock()
+
+    def challenge(self, now: float) -> bytes:
+        """Returns a new challenge."""
+        return self._signed(_ISSUED.pack(now, os.urandom(16)))
+
+    def admits(self, proof: bytes, now: float) -> bool:
+        """Returns whether this is the first answer to a recent challenge of this gate."""
+        try:
+            challenge = bytes(self._key.decrypt(proof, _PLACE))
+        except FrameError:
+            return False
+        if not hmac.compare_digest(challenge, self._signed(challenge[: _ISSUED.size])):
+            return False
+        with self._lock:
+            if challenge in self._used or now - _ISSUED.unpack_from(challenge)[0] > VALID:
+                return False
+            self._used = {c: at for c, at in self._used.items() if now - at <= 2 * VALID}
+            self._used[challenge] = now
+        return True
+
+    def _signed(self, issued: bytes) -> bytes:
+        return issued + hmac.digest(self._secret, issued, "sha256")

@@ -1,0 +1,62 @@
+"""Where a listener is, and which names its folder can hold."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from thinwire.base.location import shown
+from thinwire.base.text import brief
+from thinwire.errors import ConfigError
+
+SCHEME = "thinwire://"
+HOST_AND_PORT = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\]):(\d{1,9})", re.ASCII)
+_NAME = re.compile(r"(\w[\w.-]{0,199}(/|\Z)){0,8}", re.ASCII)
+
+
+def checked_name(name: str) -> str:
+    """Returns the name of an object or a folder; raises a ConfigError if it could lead elsewhere.
+
+    Example:
+        >>> checked_name("rounds/12/0.first")
+        'rounds/12/0.first'
+    """
+    if not _NAME.fullmatch(name):
+        raise ConfigError(
+            f"{brief(name)} is no name in a listener's folder: use letters and digits, and after "
+            "the first of each part also '.' and '-'"
+        )
+    return name
+
+
+@dataclass(frozen=True)
+class Address:
+    """A listener's host and port, and a subfolder there: empty, or with a slash at its end."""
+
+    host: str
+    port: int
+    folder: str = ""
+
+    @staticmethod
+    def of(text: str) -> Address:
+        """Reads HOST:PORT or a URL; raises a ConfigError if it is neither.
+
+        Example:
+            >>> Address.of("thinwire://[::1]:7077/second")
+            Address(host='[::1]', port=7077, folder='second/')
+        """
+        target, _, folder = text.removeprefix(SCHEME).rstrip("/").partition("/")
+        found = HOST_AND_PORT.fullmatch(target)
+        if found is None or not 0 < int(found[2]) < 1 << 16:
+            raise ConfigError(
+                f"{brief(shown(text))} is no address: write HOST:PORT, with a port from 1 to 65535"
+            )
+        return Address(found[1], int(found[2]), checked_name(folder and f"{folder}/"))
+
+    @property
+    def target(self) -> str:
+        """HOST:PORT."""
+        return f"{self.host}:{self.port}"
+
+    def __str__(self) -> str:
+        return f"{SCHEME}{self.target}/{self.folder}".rstrip("/")

@@ -1,0 +1,206 @@
+"""One session with a listener: sends requests, and receives answers and changes in a thread."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import threading
+import time
+from collections.abc import Iterator
+from itertools import count
+
+import grpc
+
+from thinwire.base.encryption import SharedKey
+from thinwire.base.forks import left_to_parent
+from thinwire.base.network import is_loopback
+from thinwire.base.text import brief
+from thinwire.errors import ConfigError, FrameError
+from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, prove
+from thinwire.port.address import Address
+from thinwire.port.messages import (
+    METHOD,
+    OPTIONS,
+    SERVICE,
+    Follow,
+    Kind,
+    Message,
+    Outbox,
+    decrypted,
+    encrypted,
+    pieces,
+)
+from thinwire.port.view import View
+
+SILENCE = 30.0
+"""Seconds without any message, after which a listener counts as gone."""
+DIALLING = (
+    # Otherwise the channels of one process would share a failed connection, and its wait.
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_retries", 0),
+)
+
+
+class _Answer:
+    """An answer that is on its way; `kind` stays None if the session ends before it."""
+
+    def __init__(self) -> None:
+        self.kind: Kind | None = None
+        self.data, self.done = io.BytesIO(), threading.Event()
+
+
+class Connection:
+    """A session that several threads may use. Once it has ended, calls raise a ConnectionError.
+
+    Args:
+        address: of the listener.
+        key: the listener's.
+        follow: what it is to send without being asked.
+        changes: is set whenever a name is added to the view.
+
+    Raises:
+        ConnectionError: the listener cannot be reached.
+        ConfigError: it has another key, or another protocol.
+    """
+
+    def __init__(
+        self, address: Address, key: SharedKey, follow: Follow, changes: threading.Event
+    ) -> None:
+        self._address, self._ahead, self._changes = address, follow.ahead, changes
+        self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
+        self._awaited: dict[int, _Answer] = {}
+        self._unread: dict[str, _Answer] = {}
+        self._ended: str | None = None
+        self._lock, self._process = threading.RLock(), os.getpid()
+        # On a proxy's machine, loopback is the proxy itself.
+        near = address.host == "localhost" or is_loopback(address.host.strip("[]"))
+        options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not near)))
+        self._channel = left_to_parent(grpc.insecure_channel(f"dns:///{address.target}", options))
+        call = self._channel.stream_stream(f"/{SERVICE}/{METHOD}")
+        try:
+            proof = prove(self._challenge(call(iter(()), timeout=SILENCE / 2), key), key)
+        except BaseException:
+            self._channel.close()
+            raise
+        sent = encrypted(self._outbox, key, b"up " + proof)
+        self._call = left_to_parent(call(sent, metadata=((PROOF, proof),)))
+        self._heard, received = time.monotonic(), decrypted(self._call, key, b"down " + proof)
+        threading.Thread(target=self._receive, args=(received,), daemon=True).start()
+        try:
+            self.ask(Kind.FOLLOW, address.folder, json.dumps(follow).encode())
+        except BaseException:
+            self.close()
+            raise
+
+    def _challenge(self, refused: grpc.Call, key: SharedKey) -> bytes:
+        headers = dict(left_to_parent(refused).trailing_metadata() or ())
+        if refused.code() == grpc.StatusCode.UNIMPLEMENTED:
+            raise ConfigError(
+                f"{self._address.target} is no listener of this release of thinwire: check the "
+                "port, and install the same release on all machines"
+            )
+        if CHALLENGE not in headers:
+            raise ConnectionError(_reason(refused))
+        if (theirs := headers.get(FINGERPRINT)) != key.fingerprint:
+            raise ConfigError(
+                f"the listener at {self._address.target} has another key, fingerprint "
+                f"{brief(theirs)}; {key.name} has {key.fingerprint!r}. Copy the listener's key "
+                "file to this machine"
+            )
+        return bytes(headers[CHALLENGE])
+
+    def is_open(self) -> bool:
+        """Returns whether the session lasts; it ends one whose listener has fallen silent."""
+        if time.monotonic() - self._heard > SILENCE:
+            self.close(f"the listener has been silent for {SILENCE:g} s")
+        return self._ended is None
+
+    def close(self, why: str = "the connection was closed") -> None:
+        """Ends the session; does nothing in a forked child, which shares its socket."""
+        if os.getpid() != self._process:
+            return
+        with self._lock:
+            self._ended = self._ended or why
+            for answer in self._awaited.values():
+                answer.done.set()
+        self._outbox.close()
+        self._call.cancel()
+
+    def ask(self, kind: Kind, name: str, data: bytes = b"") -> tuple[bool, bytes]:
+        """Sends a request, and returns whether the answer is yes, and its data."""
+        with self._lock:
+            number = next(self._numbers)
+            answer = self._awaited[number] = _Answer()
+        self._outbox.transfer(pieces(Message(kind, number, name, data)))
+        return self._wait(answer)
+
+    def followed_names(self, folder: str) -> list[str]:
+        """Returns the names in a followed folder, without a request."""
+        with self._lock:
+            return self._view.names(folder)
+
+    def followed_object(self, name: str) -> tuple[bool, bytes]:
+        """Returns the answer to GET in a followed folder; asks only for what was not sent."""
+        with self._lock:
+            if name not in self._view:
+                return False, b""
+            answer = self._unread.pop(name, None)
+        return self.ask(Kind.GET, name) if answer is None else self._wait(answer)
+
+    def _wait(self, answer: _Answer) -> tuple[bool, bytes]:
+        while self.is_open() and not answer.done.wait(SILENCE / 30):
+            pass
+        if answer.kind is None:
+            raise ConnectionError(self._ended)
+        data = answer.data.getvalue()
+        if answer.kind == Kind.FAILED:
+            number, why = json.loads(data)
+            text = f"{why}, on the listener's machine"
+            raise ConfigError(text) if number is None else OSError(number, text)
+        return answer.kind == Kind.YES, data
+
+    def _receive(self, received: Iterator[Message]) -> None:
+        why = "the listener has ended the session"
+        try:
+            for message in received:
+                self._heard = time.monotonic()
+                with self._lock:
+                    self._take(message)
+        except grpc.RpcError as error:
+            why = _reason(error)
+        except FrameError as error:
+            why = f"an answer is refused: {error}"
+        finally:
+            self.close(why)
+            self._channel.close()
+
+    def _take(self, message: Message) -> None:
+        kind, number, name, data = message
+        if kind in (Kind.MORE, Kind.YES, Kind.NO, Kind.FAILED):
+            answer = self._awaited[number]
+            if kind == Kind.FAILED:
+                answer.data = io.BytesIO()
+            answer.data.write(data)
+            if kind != Kind.MORE:
+                answer.kind = kind
+                self._awaited.pop(number).done.set()
+        elif kind == Kind.GONE:
+            self._view.discard(name)
+            self._unread.pop(name, None)
+        elif kind != Kind.PING:
+            for rest in str(data, "ascii").split("\n"):
+                self._view.add(name + rest)
+            if kind == Kind.COMING:
+                self._unread[name] = self._awaited[number] = _Answer()
+                if len(self._unread) > self._ahead:
+                    del self._unread[next(iter(self._unread))]
+            self._changes.set()
+
+
+def _reason(failed: grpc.Call) -> str:
+    """Returns the end of gRPC's long account of a failure, such as "Connection refused"."""
+    if failed.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+        return "no answer"
+    details = failed.details() or failed.code().name
+    return "its name has no address" if "resol" in details else details.rpartition(": ")[2][:100]

@@ -1,0 +1,134 @@
+"""`Listener`: serves a folder on a port, to those who have the key."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import grpc
+
+from thinwire.base.encryption import SharedKey
+from thinwire.base.files import NoLocks, lock, open_lock_of_machine
+from thinwire.base.forks import check_not_forked, left_to_parent
+from thinwire.base.network import family_of
+from thinwire.base.store import FolderStore
+from thinwire.errors import ConfigError, FrameError
+from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, Gate
+from thinwire.port.address import Address
+from thinwire.port.messages import METHOD, OPTIONS, SERVICE, Message, Outbox, decrypted, encrypted
+from thinwire.port.served import ServedFolder
+
+CONNECTIONS = 512
+"""The most at one time; half of the files that a process may usually open."""
+SERVING = (
+    ("grpc.max_allowed_incoming_connections", CONNECTIONS),
+    ("grpc.max_concurrent_streams", 2),
+    # A connection without a session does not keep its place.
+    ("grpc.server_handshake_timeout_ms", 20_000),
+    ("grpc.max_connection_idle_ms", 20_000),
+    # A client that is gone without notice is detected within a minute.
+    ("grpc.keepalive_time_ms", 30_000),
+    ("grpc.keepalive_timeout_ms", 30_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.http2.max_ping_strikes", 0),
+    # Two listeners never share a port.
+    ("grpc.so_reuseport", 0),
+)
+
+
+class Listener:
+    """Serves a folder from threads of this process, until `close`.
+
+    Args:
+        folder: holds the objects; it is made if it is missing.
+        address: where to listen; port 0 takes a free one.
+        key: what a client must have.
+
+    Attributes:
+        port: on which it listens.
+
+    Raises:
+        ConfigError: the port or the folder cannot be used, or another listener has it.
+    """
+
+    def __init__(self, folder: Path, address: Address, key: SharedKey) -> None:
+        check_not_forked()
+        store = FolderStore(folder)
+        self._key, self._gate, self._folder = key, Gate(key), ServedFolder(store)
+        methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._session)}
+        with ExitStack() as held:
+            _take(store, held)
+            server = grpc.server(
+                held.enter_context(ThreadPoolExecutor(CONNECTIONS, "thinwire-listener")),
+                [grpc.method_handlers_generic_handler(SERVICE, methods)],
+                options=(*OPTIONS, *SERVING),
+                maximum_concurrent_rpcs=CONNECTIONS,
+            )
+            try:
+                self.port: int = left_to_parent(server).add_insecure_port(address.target)
+            except RuntimeError:
+                raise ConfigError(
+                    f"cannot listen on {address.target}: {_why_not(address)}. Give a free port, "
+                    "and an address of this machine or 0.0.0.0"
+                ) from None
+            server.start()
+            held.callback(lambda: server.stop(None).wait())
+            self._held = held.pop_all()
+
+    def close(self) -> None:
+        """Ends all sessions, and frees port and folder."""
+        self._held.close()
+
+    def _session(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+        proof, now = dict(context.invocation_metadata()).get(PROOF, b""), time.monotonic()
+        if not self._gate.admits(proof, now):
+            context.set_trailing_metadata(
+                ((CHALLENGE, self._gate.challenge(now)), (FINGERPRINT, self._key.fingerprint))
+            )
+            context.set_code(grpc.StatusCode.UNAUTHENTICATED)
+            return iter(())
+        requests, outbox = decrypted(received, self._key, b"up " + proof), Outbox()
+        threading.Thread(target=self._serve, args=(requests, outbox), daemon=True).start()
+        return encrypted(outbox, self._key, b"down " + proof)
+
+    def _serve(self, requests: Iterator[Message], outbox: Outbox) -> None:
+        try:
+            # The client reports a broken session, and opens another.
+            with suppress(grpc.RpcError, EOFError, FrameError):
+                self._folder.serve(requests, outbox)
+        finally:
+            outbox.close()
+
+
+def _take(store: FolderStore, held: ExitStack) -> None:
+    """Locks the folder, since the clients of two listeners would not see each other's changes."""
+    try:
+        store.make()
+        held.callback(
+            os.close, handle := os.open(store.path / ".lock", os.O_RDWR | os.O_CREAT, 0o666)
+        )
+        try:
+            alone = lock(handle)
+        except NoLocks:
+            held.callback(os.close, handle := open_lock_of_machine(store.path))
+            alone = lock(handle)
+    except OSError as error:
+        raise ConfigError(f"{store} cannot hold a run: {error.strerror}; name another") from None
+    if not alone:
+        raise ConfigError(f"another listener serves {store}: join it, or name another folder")
+
+
+def _why_not(address: Address) -> str:
+    """Returns the system's reason against an address, which gRPC does not pass on."""
+    try:
+        with socket.socket(family_of(address.host)) as trial:
+            trial.bind((address.host.strip("[]"), address.port))
+    except OSError as error:
+        return str(error.strerror)
+    return "gRPC refuses it"

@@ -1,0 +1,99 @@
+"""`PortStore`: a listener's folder, as a store on another machine."""
+
+from __future__ import annotations
+
+import json
+import threading
+import weakref
+from collections.abc import Iterable
+
+from thinwire.base.encryption import START, SharedKey
+from thinwire.base.forks import check_not_forked
+from thinwire.base.store import Store
+from thinwire.errors import ConfigError
+from thinwire.port.address import Address, checked_name
+from thinwire.port.connection import Connection
+from thinwire.port.messages import Follow, Kind
+
+
+class PortStore(Store):
+    """Connects at its first call, and again after a failure. `EncryptedStore` goes around it.
+
+    While the listener is away, calls raise a ConnectionError and may be repeated. In followed
+    folders `names` and `get` cost no round trip, and lag by the delay of the line.
+
+    Args:
+        address: of the listener.
+        key: the listener's.
+        follow: what it is to send without being asked.
+    """
+
+    restarts = True
+
+    def __init__(self, address: Address, key: SharedKey, follow: Follow | None = None) -> None:
+        self._address, self._key, self._follow = address, key, follow or Follow()
+        self.changes: threading.Event = threading.Event()
+        self._connection: Connection | None = None
+        self._closer: weakref.finalize[..., PortStore] | None = None
+        self._lock = threading.Lock()
+        self._unanswered: dict[str, set[bytes]] = {}
+
+    def __str__(self) -> str:
+        return str(self._address)
+
+    def create(self, name: str, data: bytes) -> bool:
+        connection = self._connected()
+        try:
+            created, there = connection.ask(Kind.CREATE, self._at(name), data)
+        except OSError:
+            # Each try is encrypted anew, and so begins with random bytes that no other object has.
+            self._unanswered.setdefault(name, set()).add(data[:START])
+            raise
+        return there in self._unanswered.pop(name, ()) or created
+
+    def get(self, name: str) -> bytes | None:
+        if self._follows(name):
+            found, data = self._connected().followed_object(self._at(name))
+        else:
+            found, data = self._connected().ask(Kind.GET, self._at(name))
+        return data if found else None
+
+    def names(self, folder: str) -> list[str]:
+        if self._follows(folder):
+            return self._connected().followed_names(self._at(folder))
+        return list(json.loads(self._connected().ask(Kind.NAMES, self._at(folder))[1]))
+
+    def remove(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._connected().ask(Kind.REMOVE, self._at(name))
+
+    def probe(self, name: str) -> bool:
+        return True  # A folder never creates an object twice.
+
+    def explain(self, error: BaseException) -> str:
+        return str(error) if isinstance(error, OSError) else super().explain(error)
+
+    def _at(self, name: str) -> str:
+        return checked_name(self._address.folder + name)
+
+    def _follows(self, name: str) -> bool:
+        return name.partition("/")[0] in self._follow.names
+
+    def _connected(self) -> Connection:
+        check_not_forked()
+        with self._lock:
+            if self._connection is not None and self._connection.is_open():
+                return self._connection
+            try:
+                self._connection = Connection(self._address, self._key, self._follow, self.changes)
+            except ConfigError as error:
+                if self._connection is None:
+                    raise
+                # A listener that returns with the wrong key must not end the other machines.
+                raise ConnectionError(str(error)) from None
+            if self._closer is not None:
+                self._closer.detach()
+            self._closer = weakref.finalize(self, self._connection.close)
+            # A program's last round may run while it exits.
+            self._closer.atexit = False
+            return self._connection
