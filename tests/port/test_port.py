@@ -248,7 +248,8 @@ def test_only_a_fresh_proof_of_the_key_opens_a_session_and_messages_have_a_limit
                 return str(error.code().name)
             return "OK"
 
-        assert create("admitted", used := proof_of(served.key)) == "OK"
+        used = proof_of(served.key)
+        assert create("admitted", used) == "OK"
         for proof in (b"", used, proof_of(SharedKey(bytes(32)))):
             assert create("refused", proof) == "UNAUTHENTICATED"
         assert create("long", proof_of(served.key), messages.LIMIT) == "RESOURCE_EXHAUSTED"

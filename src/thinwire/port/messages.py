@@ -10,10 +10,10 @@ Longer data travels in messages of kind MORE, and the last piece has the real ki
 from __future__ import annotations
 
 import struct
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
+from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from thinwire.base.encryption import SharedKey
@@ -120,7 +120,9 @@ class Outbox:
     def __init__(self) -> None:
         self._short: deque[Message] = deque()
         self._long: deque[Iterator[Message]] = deque()
-        self._filled, self._closed = threading.Event(), False
+        # No Event: a finalizer may call `close` in a thread that holds its lock.
+        self._wake: SimpleQueue[None] = SimpleQueue()
+        self._closed = False
 
     def __len__(self) -> int:
         return len(self._short) + len(self._long)
@@ -128,17 +130,17 @@ class Outbox:
     def send(self, message: Message) -> None:
         """Adds a message, which passes all transfers."""
         self._short.append(message)
-        self._filled.set()
+        self._wake.put(None)
 
     def transfer(self, messages: Iterator[Message]) -> None:
         """Adds messages, which are made when the transfers before them have been sent."""
         self._long.append(messages)
-        self._filled.set()
+        self._wake.put(None)
 
     def close(self) -> None:
         """Ends the iteration; what still waits is not sent."""
         self._closed = True
-        self._filled.set()
+        self._wake.put(None)
 
     def __iter__(self) -> Iterator[Message]:
         while not self._closed:
@@ -149,8 +151,9 @@ class Outbox:
                     self._long.popleft()
                 else:
                     yield message
-            elif self._filled.wait(PING):
-                self._filled.clear()
             else:
-                yield Message(Kind.PING)
+                try:
+                    self._wake.get(timeout=PING)
+                except Empty:
+                    yield Message(Kind.PING)
         self._long.clear()

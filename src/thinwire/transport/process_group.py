@@ -30,7 +30,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.base import host
-from thinwire.base.host import LINE, Bytes
+from thinwire.base.host import Bytes
+from thinwire.base.units import LINE
 from thinwire.errors import ALL, ConfigError, FrameError, PeerLost, RoundTimeout, TransportError
 from thinwire.internals.torch import is_known
 from thinwire.transport.base import CommStep, Recv, Send

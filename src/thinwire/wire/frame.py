@@ -11,7 +11,8 @@ from enum import IntEnum
 
 from isal.isal_zlib import crc32
 
-from thinwire.base.host import LINE, Bytes, large
+from thinwire.base.host import Bytes, large
+from thinwire.base.units import LINE
 from thinwire.errors import ConfigError, FrameError
 from thinwire.transport.private import MAGIC as ENCRYPTED_MAGIC
 
