@@ -14,10 +14,12 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from thinwire.base.command import SETTINGS, VARIABLE
+from thinwire.base.encryption import read_key_file
 from thinwire.base.files import check_writable, encoding_of
 from thinwire.base.text import brief
 from thinwire.ddp import prefix
 from thinwire.errors import ConfigError
+from thinwire_cli.join.child import cannot_run, exit_like
 
 PARSING = {"allow_interspersed_args": False}
 """Everything after the command's name belongs to the command."""
@@ -75,11 +77,41 @@ def run(
         Path | None,
         typer.Option(help="A file that gets a line for each round, for `thinwire report`."),
     ] = None,
+    join: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PLACE",
+            help="Join machines that each run their own command. They meet in a folder, at a URL "
+            "such as s3://team/run, or at a listener's HOST:PORT.",
+        ),
+    ] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Let the other machines join at this port; it needs --key. The run is kept in "
+            "the folder thinwire-run-PORT, or in the one that --join names.",
+        ),
+    ] = None,
+    machine: Annotated[
+        str | None,
+        typer.Option(
+            metavar="I/N",
+            help="This is machine I, counted from 0, of N that join. By default Slurm's numbers.",
+        ),
+    ] = None,
+    own_data: Annotated[
+        bool,
+        typer.Option("--own-data", help="Each machine that joins has its own data: divide none."),
+    ] = False,
 ) -> None:
     """Run a script that was written for DDP, with compressed rounds.
 
     Put it before the command on each machine, as in
     thinwire run torchrun --nnodes 2 ... train.py
+
+    With --join or --listen, each machine runs the command that works on it alone:
+    thinwire run --join s3://team/run --machine 0/2 python train.py
 
     DDP wrappers in the command's processes train with rounds, and the
     trainers of Hugging Face and Lightning get their plug-in. Exit code,
@@ -93,15 +125,35 @@ def run(
     if log is not None:
         _check_log(log)
         chosen["log"] = str(log.absolute())
+    joining = None
+    if own_data or (join, listen, machine) != (None, None, None):
+        from thinwire_cli.join.options import check, joining_of
+
+        check(joining := joining_of(join, listen, machine, own_data, command), command, chosen)
+    elif file:
+        read_key_file(file)
     # The check imports torch, which takes seconds.
-    if preset or values or key or isinstance(given.get("H"), tuple):
+    if preset or values or isinstance(given.get("H"), tuple):
         _check(chosen)
     if way_out := _loses_environment(command):
         _warn(
             f"{Path(command[0]).name} may start ranks without this environment. Those would run "
             f"plain DDP{', unencrypted' * bool(key)}. {way_out}"
         )
-    _start(command, chosen)
+    if joining is None:
+        _start(command, chosen)
+    from thinwire_cli.join.machine import run_machine
+
+    typed = [
+        ("--key", key),
+        ("--preset", preset),
+        ("--H", H),
+        *(("--set", v) for v in values or ()),
+    ]
+    shared = [str(word) for option in typed if option[1] is not None for word in option]
+    exit_like(
+        run_machine(joining, command, key, shared, lambda j: _variables(chosen | {"join": j}))
+    )
 
 
 def _warn(text: str) -> None:
@@ -186,13 +238,10 @@ def _check_log(file: Path) -> None:
 
 def _check(chosen: dict[str, Any]) -> None:
     """Raises a ConfigError now for what each rank would refuse once the script has loaded."""
-    from thinwire.base.encryption import read_key_file
     from thinwire.replica.settings import Settings
     from thinwire.resolve import preset_of, resolve
 
     Settings.of(options := resolve({}, "wrapper", chosen)).check()
-    if chosen["key"]:
-        read_key_file(chosen["key"])
     if (preset := preset_of(chosen)) != chosen["preset"]:
         name = min(chosen["arguments"].keys() - {"H"})
         sparse = ", one bit an entry, no denser first rounds" * ("density" in chosen["arguments"])
@@ -203,19 +252,22 @@ def _check(chosen: dict[str, Any]) -> None:
         )
 
 
-def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
-    """Replaces this process by the command."""
+def _variables(chosen: dict[str, Any]) -> dict[str, str]:
+    """Returns the environment variables that bring thinwire and its options into a command."""
     startup, options = Path(prefix.__file__).with_name("startup"), json.dumps(chosen)
     # Some launchers pass on PYTHONPATH alone, so it carries the options, too; see sitecustomize.py.
     own = str(startup), str(startup / options.encode().hex())
     path = os.pathsep.join(filter(None, [*own, os.environ.get("PYTHONPATH")]))
+    return {VARIABLE: options, "PYTHONPATH": path}
+
+
+def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
+    """Replaces this process by the command."""
     # Python ignores these, and the command would inherit that.
     for name in ("SIGPIPE", "SIGXFSZ"):
         if hasattr(signal, name):
             signal.signal(getattr(signal, name), signal.SIG_DFL)
-    environment = {**os.environ, VARIABLE: options, "PYTHONPATH": path}
     try:
-        os.execvpe(command[0], command, environment)
+        os.execvpe(command[0], command, {**os.environ, **_variables(chosen)})
     except OSError as error:
-        hint = f"; write `python {command[0]}`" if command[0].endswith(".py") else ""
-        raise ConfigError(f"cannot run {brief(command[0])}: {error.strerror}{hint}") from None
+        raise cannot_run(command, error.strerror) from None

@@ -1,0 +1,118 @@
+"""Reads `--join`, `--listen` and `--machine`, and refuses what cannot work with them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+from thinwire.base.location import locate, shown
+from thinwire.base.text import brief
+from thinwire.errors import ConfigError
+from thinwire.port.address import HOST_AND_PORT, SCHEME, Address
+from thinwire_cli.join import slurm
+
+ANY_HOST = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
+"""The hosts that mean all addresses of this machine, each with one of those."""
+_MACHINES = re.compile(
+    r"(?:\b(?:accelerate|trl)\b.* (?=--num.machines)|\b(?:deepspeed|fabric)\b.* (?=--num.nodes)"
+    r"| (?=--nnodes))(\S+?[= ](?:\d+:)?(\d{1,9}))"
+)
+"""The options in which launchers take a number of machines."""
+
+
+@dataclass(frozen=True)
+class Joining:
+    """How this machine takes part in a run.
+
+    Args:
+        where: the run's absolute folder, or its URL.
+        listen: where this machine serves that folder, if it does.
+        machine: its number.
+        machines: how many the run has.
+        own_data: whether each machine has data of its own.
+    """
+
+    where: str
+    listen: Address | None
+    machine: int
+    machines: int
+    own_data: bool
+
+    @property
+    def by_port(self) -> bool:
+        """Whether its command reaches the run through a listener."""
+        return self.listen is not None or self.where.startswith(SCHEME)
+
+
+def joining_of(
+    join: str | None, listen: str | None, machine: str | None, own_data: bool, command: list[str]
+) -> Joining:
+    """Returns what the options of these names mean; raises a ConfigError if they are wrong."""
+    if join == "" or (join is None and listen is None):
+        raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen HOST:PORT")
+    if machine is None and Path(command[0]).name == "srun":
+        raise ConfigError(f"each machine needs its own `thinwire run`: {slurm.WAY}")
+    number, N = _numbers(slurm.machine_of(os.environ) if machine is None else machine)
+    if listen is None:
+        return Joining(_place(str(join)), None, number, N, own_data)
+    address = Address.of(listen)
+    where = _place(join or f"thinwire-run-{address.port}")
+    if address.folder or "://" in where:
+        raise ConfigError(
+            f"--listen {brief(listen)} with the run in {shown(where)}: give --listen HOST:PORT, "
+            "and --join beside it only to name a folder of this machine"
+        )
+    if machine is not None or number == 0:
+        return Joining(where, address, number, N, own_data)
+    # Slurm gives all machines one command, so the first one listens.
+    if address.host in ANY_HOST:
+        raise ConfigError(f"--listen {listen}: under Slurm, give the name of the job's first node")
+    return Joining(str(address), None, number, N, own_data)
+
+
+def _numbers(machine: str | None) -> tuple[int, int]:
+    found = re.fullmatch(r"(\d{1,5})/(\d{1,5})", machine or "")
+    if found is None or not int(found[1]) < int(found[2]) < 1 << 16:
+        raise ConfigError(
+            f"--machine {'is missing' if machine is None else brief(machine)}: give this machine's "
+            "number, counted from 0, and the number of machines, as in --machine 0/2"
+        )
+    return int(found[1]), int(found[2])
+
+
+def _place(join: str) -> str:
+    if HOST_AND_PORT.fullmatch(join) or join.startswith(SCHEME):
+        return str(Address.of(join))
+    if join.startswith("memory://"):
+        raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
+    return str(locate(join))
+
+
+def check(joining: Joining, command: list[str], chosen: Mapping[str, Any]) -> None:
+    """Raises a ConfigError if the command or another option does not go with joined machines."""
+    if not hasattr(os, "fork"):
+        raise ConfigError("--join and --listen need Linux or macOS; on Windows, use WSL")
+    if joining.by_port and not chosen["key"]:
+        raise ConfigError(
+            "a port needs --key FILE. `thinwire key run.key` makes one; copy it to each machine"
+        )
+    settings = chosen["settings"]
+    for option, given in (
+        ("--ranks-per-worker", "ranks_per_worker" in settings),
+        ("--set fragments", settings.get("fragments", 1) != 1),
+        ("--set buffers", settings.get("buffers") in ("average", "broadcast")),
+    ):
+        if given:
+            raise ConfigError(f"{option} does not go with --join or --listen; leave it out")
+    # What follows the script's name is the script's own, and may mean anything.
+    launcher = " ".join(takewhile(lambda word: not word.endswith(".py"), command))
+    if (found := _MACHINES.search(launcher)) and int(found[2]) > 1:
+        raise ConfigError(
+            f"{found[1]}: with --join or --listen each machine runs the command that works on it "
+            "alone, such as `torchrun --standalone --nproc-per-node 8 train.py`"
+        )
