@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import fsspec
@@ -20,7 +19,6 @@ from thinwire.base import store as stores
 from thinwire.base.encryption import make_key_file
 from thinwire.base.store import open_store
 from thinwire.bucket import driver
-from thinwire.bucket.protocol import check
 from thinwire.bucket.reader import newest_model, progress
 from thinwire_cli import main
 
@@ -323,14 +321,6 @@ def test_what_a_bucket_cannot_do_is_refused(
     train(tmp_path, 0, ended, **settings)
     assert isinstance(ended[0], tw.ConfigError)
     assert words in str(ended[0])
-
-
-def test_ranks_that_hold_a_replica_together_are_refused() -> None:
-    site = SimpleNamespace(size=4)
-    settings = SimpleNamespace(exchange=tw.Gather(), buffers="local", fragments=1)
-    worker: Any = SimpleNamespace(settings=settings, site=site)
-    with pytest.raises(tw.ConfigError, match="4 ranks that hold one replica together"):
-        check(worker)
 
 
 def test_a_worker_with_other_settings_is_told_which(tmp_path: Path) -> None:

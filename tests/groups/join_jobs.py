@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+import thinwire as tw
 from tests.optimizers import noise
 from thinwire.base.command import VARIABLE
 from thinwire.ddp import prefix
@@ -92,6 +93,10 @@ def batches(data):
     if data == "sampler":
         place = () if dist.is_initialized() else (1, 0)
         return DataLoader(range(ROWS), BATCH, sampler=DistributedSampler(range(ROWS), *place))
+    if data == "in order, by workers":
+        return DataLoader(
+            range(ROWS), BATCH, num_workers=2, prefetch_factor=4, multiprocessing_context="fork"
+        )
     return DataLoader(Stream() if data == "stream" else range(ROWS), BATCH, data == "shuffled")
 
 
@@ -182,6 +187,30 @@ def checkpoints(me, sizes, resumes):
         step(model, optimizer, rows)
     dcp.save(state(), checkpoint_id=folder)
     return {"first": first, "end": saved(model), "taken": script().rounds[0].taken}
+
+
+def site_of_a_bucket(me, steps):
+    """New code with `tw.Bucket`: two ranks with DDP are one worker, and one rank is the other."""
+    worker, site = me.rank // 2, None
+    if not worker:
+        dist.init_process_group("gloo", f"file://{me.folder}/{me.life}", world_size=2, rank=me.rank)
+        site = dist.group.WORLD
+    model, group = wrapped("ddp"), tw.Bucket(me.folder / "run", worker, 2)
+    inner = torch.optim.AdamW(model.parameters(), 0.01)
+    optimizer = tw.LocalSGD(model, inner, group=group, site=site, **tw.isoloco(H=4))
+    with tw.Snapshots(me.folder / f"snapshots-{worker}", every=4) as snapshots:
+        snapshots.resume(model, optimizer)
+        first = optimizer.residual.tolist()
+        me.meet("resumed")
+        while optimizer.position < steps:
+            step(model, optimizer, torch.arange(BATCH) + BATCH * (3 * optimizer.position + me.rank))
+            snapshots.after_step()
+    with torch.no_grad():
+        for p in model.parameters():
+            p.fill_(worker)
+    optimizer.finish()
+    means = {value for p in model.parameters() for value in p.flatten().tolist()}
+    return {"first": first, "last": optimizer.residual.tolist(), "means": means}
 
 
 def other_model(me):

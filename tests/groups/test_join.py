@@ -51,12 +51,14 @@ def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside)
     assert weights == pytest.approx([len(sizes) * size / sum(sizes) for size in sizes])
 
 
-@pytest.mark.parametrize("data", ["shuffled", "in order", "stream", "drawn"])
+@pytest.mark.parametrize(
+    "data", ["shuffled", "in order", "in order, by workers", "stream", "drawn"]
+)
 def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) -> None:
     ends = (run := machines((1, 1))).values(jobs.loop, sizes=(1, 1), data=data)
     one_model(run, ends)
     first, second = (set(map(tuple, torch.tensor(e["seen"]).view(-1, 8).tolist())) for e in ends)
-    assert len(first & second) == (data != "shuffled")
+    assert len(first & second) == {"shuffled": 0, "in order, by workers": 9}.get(data, 1)
     assert len(first) == len(second) == (24 if data == "drawn" else 90)
     assert ends[0]["length"] == (None if data in ("stream", "drawn") else 90)
     assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
@@ -95,6 +97,14 @@ def test_distributed_checkpoints_hold_the_agreed_model_and_resume(machines) -> N
     before, after = (run.values(jobs.checkpoints, sizes=(2, 1), resumes=r) for r in (False, True))
     for end in after:
         assert (end["first"], end["end"], end["taken"]) == (before[0]["end"], after[0]["end"], 20)
+
+
+def test_a_site_of_a_bucket_resumes_with_its_residual_and_ends_with_the_mean(machines) -> None:
+    run = machines((2, 1))
+    before, after = (run.values(jobs.site_of_a_bucket, steps=steps) for steps in (8, 12))
+    for old, new in zip(before, after, strict=True):
+        assert new["first"] == old["last"] != old["first"]
+        assert new["means"] == {0.5}
 
 
 def test_each_optimizer_has_rounds_and_a_write_is_allowed(machines) -> None:

@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from threading import main_thread
 from typing import Any, TypeVar
 
 from thinwire.base.backoff import doubling
@@ -108,8 +109,10 @@ class Driver:
         Only the caller tries again, so that no thread keeps a program from ending.
         """
         missing = [name for name in names if name not in objects]
-        if len(missing) == 1:
-            objects[missing[0]] = self.store.get(missing[0])
+        # A last round may run while the program exits, when thread pools take no more work.
+        if len(missing) == 1 or not main_thread().is_alive():
+            for name in missing:
+                objects[name] = self.store.get(name)
             return
         reads = {name: self._threads.submit(self.store.get, name) for name in missing}
         wait(reads.values())
@@ -123,7 +126,8 @@ class Driver:
         """Tries once to remove objects and then folders; training does not depend on it."""
         try:
             objects = [[name] for name in names if not name.endswith("/")]
-            list(self._threads.map(self.store.remove, objects))
+            each = self._threads.map if main_thread().is_alive() else map
+            list(each(self.store.remove, objects))
             self.store.remove([name for name in names if name.endswith("/")])
         except Exception as error:
             if self.store.restarts and isinstance(error, ConnectionError):

@@ -518,13 +518,16 @@ def without_collectives() -> Iterator[None]:
 
 
 def filter_loaders(
-    sampler: Callable[[Any, Any], Any], stream: Callable[[Any], Callable[[int], bool] | None]
+    sampler: Callable[[Any, Any], Any],
+    stream: Callable[[Any], Callable[[int], bool] | None],
+    seeds: int,
 ) -> None:
     """Comes between each `DataLoader` and its data, also in subclasses with their own iterators.
 
     Args:
         sampler: given a loader and its sampler of batches, returns the one to use.
         stream: given a loader that is about to be read, returns which batches to keep, or None.
+        seeds: is added to the seeds of worker processes, unless they read a stream.
     """
     loaders: Any = torch.utils.data.dataloader
     indices = TORCH.need(loaders.DataLoader, "_index_sampler", "divide the data").fget
@@ -534,6 +537,8 @@ def filter_loaders(
     def begin(self: Any, loader: Any) -> None:
         init(self, loader)
         self._thinwire_keeps = stream(loader)
+        if self._thinwire_keeps is None:
+            self._base_seed = (self._base_seed + seeds) % (1 << 63)
 
     def next_kept(self: Any) -> Any:
         keeps = self._thinwire_keeps

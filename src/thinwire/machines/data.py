@@ -7,7 +7,7 @@ every machine evaluates on all data:
     one in order, or a stream   as it is until a backward pass runs; then this machine's share
 
 Scripts ask for the length before that is known. Until then, a loader counts as training if it
-shuffles, or if it is the first and no other trains.
+shuffles, or if it has the most data and no other trains.
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import Any
+from operator import length_hint
+from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 
@@ -35,12 +37,14 @@ class Seen:
     Args:
         shuffles: whether its sampler does.
         trains: None until it was read.
-        epochs: how often it has begun.
+        size: of its dataset; 0 if that has none.
+        told_whole: whether the script was given its whole length before it was read.
     """
 
     shuffles: bool
     trains: bool | None = None
-    epochs: int = 0
+    size: int = 0
+    told_whole: bool = False
 
 
 class Division:
@@ -50,16 +54,22 @@ class Division:
         share: returns that share; its first call waits for the other machines.
         seed: returns the script's seed.
         passes: returns the number of backward passes so far.
+
+    Attributes:
+        has_divided: whether a loader of this process has trained.
+        epochs: how often one has.
     """
+
+    has_divided: ClassVar[bool] = False
 
     def __init__(
         self, share: Callable[[], Share], seed: Callable[[], int], passes: Callable[[], int]
     ) -> None:
         self.share, self.seed, self.passes = functools.cache(share), seed, passes
         self._seen: WeakKeyDictionary[Any, Seen] = WeakKeyDictionary()
-        self._named = False
+        self.epochs = 0
 
-    def install(self) -> None:
+    def install(self, machine: int) -> None:
         """Begins to divide, in `DataLoader` and its subclasses."""
         init, length = DataLoader.__init__, DataLoader.__len__
 
@@ -73,7 +83,7 @@ class Division:
             return self.length(self.seen(loader), n, True) if _is_stream(loader) else n
 
         DataLoader.__init__, DataLoader.__len__ = made, batches  # type: ignore[method-assign, assignment]
-        filter_loaders(self._sampler, self._stream)
+        filter_loaders(self._sampler, self._stream, machine << 16)
 
     def seen(self, loader: Any) -> Seen:
         """Returns what is known of a loader."""
@@ -82,7 +92,7 @@ class Division:
             # Accelerate makes a new loader of the same data.
             same = (s for other, s in self._seen.items() if other.dataset is loader.dataset)
             known = next((seen for seen in same if seen.shuffles == shuffles), None)
-            self._seen[loader] = known or Seen(shuffles)
+            self._seen[loader] = known or Seen(shuffles, size=length_hint(loader.dataset))
         return self._seen[loader]
 
     def length(self, seen: Seen, batches: int, drop_last: bool) -> int:
@@ -90,8 +100,10 @@ class Division:
         if not torch.is_grad_enabled() or seen.trains is False:
             return batches
         may = [other for other in self._seen.values() if other.trains is not False]
-        first = may[:1] and may[0] is seen and not any(o.shuffles or o.trains for o in may)
-        divided = seen.trains or seen.shuffles or (first and not self.passes())
+        largest = max(may, key=lambda other: other.size, default=None) is seen
+        alone = not (self.passes() or any(other.shuffles for other in may))
+        divided = seen.trains or seen.shuffles or (largest and alone)
+        seen.told_whole |= not (divided or self.passes())
         return self.share().length(batches, drop_last) if divided else batches
 
     def has_trained(self, seen: Seen, since: int) -> bool:
@@ -99,10 +111,14 @@ class Division:
         if self.passes() == since:
             return False
         seen.trains, share = True, self.share()
-        if not self._named and not (
-            torch.distributed.is_initialized() and torch.distributed.get_rank()
-        ):
-            self._named = True
+        first, Division.has_divided = not self.has_divided, True
+        if first and not (torch.distributed.is_initialized() and torch.distributed.get_rank()):
+            if seen.told_whole:
+                LOG.warning(
+                    "the script has read the length of its training loader before that was known "
+                    "to train, so a schedule made from it is too long. Give that loader "
+                    "shuffle=True, or a DistributedSampler"
+                )
             LOG.info(
                 "this machine trains on %d of every %d batches. If each machine has data of its "
                 "own, give --own-data", share.taken, share.period,
@@ -151,39 +167,37 @@ class Divided:
 
     def _batches(self) -> Iterator[Any]:
         seen, division = self._seen, self._division
-        if not torch.is_grad_enabled():
-            seen.trains = seen.trains or (
-                None if seen.shuffles and not division.passes() else False
-            )
+        since = division.passes()
+        if torch.is_grad_enabled():
+            yield from self._share_first(since)
+        else:
             yield from self._source
-            return
-        since, seen.epochs, taken = division.passes(), seen.epochs + 1, 0
-        batches, others = enumerate(self._in_common_order()), []
-        if not (seen.shuffles or self._skips):
-            for number, batch in batches:
-                if division.has_trained(seen, since):
-                    batches = chain([(number, batch)], batches)  # type: ignore[assignment]
-                    break
+        # A script may also read its training data once before it trains.
+        seen.trains = seen.trains or (False if since else None)
+
+    def _share_first(self, since: int) -> Iterator[Any]:
+        seen, division, share = self._seen, self._division, self._division.share()
+        head, rest = self._in_common_order()
+        # Predictions must keep their order, also those of a sampler that is not known.
+        divides = seen.trains or self._skips or (seen.shuffles and not (since or _ascends(head)))
+        steps, taken, owned, trains = self._steps(share), 0, 0, False
+        others: list[Any] = []
+        for number, batch in enumerate(chain(head, rest)):
+            if not trains and division.has_trained(seen, since):
+                trains = divides = True
+                division.epochs += 1
+            # Batches that it has taken before it divided count as its own.
+            owned += share.has(number)
+            if not divides or (owned > taken and (steps is None or taken < steps)):
                 taken += 1
                 yield batch
-            else:
-                seen.trains = bool(seen.trains)
-                return
-        share, batch = division.share(), None
-        steps = self._steps(share)
-        for number, batch in batches:
-            if share.has(number) and (steps is None or taken < steps):
-                taken += 1
-                yield batch
-            elif not division.has_trained(seen, since) or len(others) < share.taken:
+            elif not trains or len(others) < share.taken:
                 others.append(batch)
         # As `DistributedSampler` does, it fills up with data of others.
         lacking = max(0, (steps or 0) - taken)
         yield from others[:lacking]
         if not (division.has_trained(seen, since) or self._skips):
             yield from others[lacking:]
-            # A script may also read its training data once before it trains.
-            seen.trains = seen.trains or (False if since else None)
 
     def _steps(self, share: Share) -> int | None:
         try:
@@ -191,13 +205,24 @@ class Divided:
         except TypeError:  # A sampler without an end.
             return None
 
-    def _in_common_order(self) -> Iterator[Any]:
-        """Starts the sampler with a generator that is the same on all machines."""
+    def _in_common_order(self) -> tuple[list[Any], Iterator[Any]]:
+        """Starts the sampler with the same generators on all machines: first batches, and rest."""
+        seed = random.Random(f"{self._division.seed()} {self._division.epochs}").getrandbits(32)
+        of_numpy, of_python = np.random.get_state(), random.getstate()
         with torch.random.fork_rng(devices=[]):
-            seed = random.Random(f"{self._division.seed()} {self._seen.epochs}")
-            torch.default_generator.manual_seed(seed.getrandbits(63))
-            batches = iter(self._source)
-            return chain(list(islice(batches, 1)), batches)
+            for seeds in (torch.default_generator.manual_seed, np.random.seed, random.seed):
+                seeds(seed)
+            try:
+                batches = iter(self._source)
+                return list(islice(batches, 4)), batches
+            finally:
+                np.random.set_state(of_numpy)
+                random.setstate(of_python)
+
+
+def _ascends(batches: list[Any]) -> bool:
+    indices = [i for batch in batches for i in (batch if isinstance(batch, list) else [batch])]
+    return all(isinstance(i, int) for i in indices) and indices == sorted(indices)
 
 
 def _is_stream(loader: Any) -> bool:

@@ -19,6 +19,8 @@ from thinwire.replica.worker import Worker
 
 AT_START = 600.0
 """Seconds for which a new run waits for all its machines."""
+EVERY = 100
+"""Rounds between two stored models: the default's updates then weigh about as much as these."""
 ACROSS = (
     "this command spans several machines, but with --join or --listen each machine runs its own. "
     "Give each the command that works on it alone, such as `torchrun --standalone "
@@ -43,7 +45,7 @@ class Machine(Bucket):
             given["where"].partition("?") if "://" in given["where"] else (given["where"], "", "")
         )
         where += f"/optimizer-{optimizer}" * bool(optimizer) + mark + query
-        super().__init__(where, given["machine"], given["machines"])
+        super().__init__(where, given["machine"], given["machines"], every=EVERY)
         self.notes = Notes(self.rank)
         self.skip_first_checksum()  # Notes compare the batches, which dropout cannot hide.
 

@@ -25,7 +25,7 @@ class Passes:
     """Counts backward passes; after the first, this machine draws random numbers of its own."""
 
     def __init__(self) -> None:
-        self.count, self.seed = 0, 0
+        self.count, self.seed, self._own_seed = 0, 0, -1
 
     def install(self) -> None:
         """Begins to count."""
@@ -41,16 +41,18 @@ class Passes:
 
     def scripts_seed(self) -> int:
         """Returns the seed of torch's generator, as the script has set it on every machine."""
-        return self.seed if self.count else torch.initial_seed()
+        return self.seed if torch.initial_seed() == self._own_seed else torch.initial_seed()
 
     def _begins(self) -> None:
         self.count += 1
-        if self.count == 1:
+        if torch.initial_seed() != self._own_seed:
             # Not sooner: first weights and splits of the data must be the same on all machines.
+            # And again whenever the script has set a seed, as some do in each epoch.
             self.seed = torch.initial_seed()
             if machine := command_options()["join"]["machine"]:
                 drawn = int(torch.randint(1 << 62, (), device="cpu"))
                 _seed_all(machine, drawn, np.random.random(), random.random())
+            self._own_seed = torch.initial_seed()
         import_module("thinwire.machines.script").script().backward_begins(self.count)
 
 
@@ -60,12 +62,13 @@ def install() -> None:
     show_log()
     # A script that sets no seed must still split its data alike on all machines.
     rank = os.environ.get("RANK") or import_module("multiprocessing").current_process().name
-    torch.default_generator.manual_seed(
-        _mixed(given["seed"], "0" if rank == "MainProcess" else rank)
-    )
+    seed = _mixed(given["seed"], "0" if rank == "MainProcess" else rank)
+    torch.default_generator.manual_seed(seed)
+    np.random.seed(seed)
+    random.seed(seed)
     passes.install()
     if given["machines"] > 1 and not given["own_data"]:
-        Division(_share, passes.scripts_seed, lambda: passes.count).install()
+        Division(_share, passes.scripts_seed, lambda: passes.count).install(given["machine"])
     init = torch.optim.Optimizer.__init__
 
     @functools.wraps(init)

@@ -21,6 +21,7 @@ from thinwire.base.log import LOG
 from thinwire.bucket.notes import Front, Note
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.ddp.rounds import Rounds
+from thinwire.machines.data import Division
 from thinwire.machines.place import Machine, own_ranks
 from thinwire.replica.held import steps_taken
 from thinwire.replica.parameters import Part
@@ -29,8 +30,12 @@ from thinwire.trainers.rollouts import tensors_in
 
 STEPS = "steps_of_script"
 """The one key that a checkpoint gains."""
-COMPARED = 6
-"""Machines compare the batches of so many steps. The first few may be equal on all."""
+COMPARED, AGAIN = 6, 64
+"""Machines compare the batches of so many steps, every so many rounds. The first may be equal."""
+
+
+def _may_be_twins() -> bool:
+    return not (command_options()["join"]["own_data"] or Division.has_divided)
 
 
 class Joined(Rounds):
@@ -57,7 +62,7 @@ class Joined(Rounds):
         self.front: Front | None = None
         self.ended = self._follows = False
         self._notes, self._samples, self._batches = machine.notes, 0, 0
-        self._to_compare = 0 if command_options()["join"]["own_data"] else COMPARED
+        self._to_compare = COMPARED
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
         self._notes.own = Note(step=self.taken + 1)
         site = dist.group.WORLD if own_ranks()[1] > 1 else None
@@ -73,7 +78,7 @@ class Joined(Rounds):
         """Counts the samples of a forward pass, and adds the first ones to a checksum."""
         tensors = [t.detach() for t in tensors_in(inputs) if t.dim()]
         self._samples += len(max(tensors, key=Tensor.numel)) if tensors else 0
-        for tensor in tensors if self._to_compare else ():
+        for tensor in tensors if self._to_compare and _may_be_twins() else ():
             self._batches = crc32(str(piecewise.checksum(tensor)).encode(), self._batches)
 
     def _write_note(self) -> None:
@@ -82,6 +87,7 @@ class Joined(Rounds):
         note = Note(self._samples * self.worker.site.size, self.taken, rates, seconds)
         if not self._to_compare:
             note, self._batches = replace(note, batches=self._batches), 0
+            self._to_compare = COMPARED * (self.runner.begun % AGAIN == 0)
         self._notes.own, self._samples = replace(note, wish=self.runner.pacer.take_wish()), 0
 
     def _take_news(self) -> None:
@@ -94,7 +100,7 @@ class Joined(Rounds):
         if ends and self.front and self.front.step > self.taken and self.worker.members.is_first:
             LOG.warning(
                 "%s: machine %d has finished the run at step %d, and this script is at step %d. "
-                "Its further steps leave the finished model as it is, so you may stop it",
+                "Up to that step it leaves the finished model as it is, so you may stop it",
                 name, self.front.rank, self.front.step, self.taken,
             )  # fmt: skip
 
@@ -120,6 +126,9 @@ class Joined(Rounds):
             group, own = self._own_rates.pop()
             group["lr"] = own
         self.taken, self._to_compare = self.taken + 1, max(0, self._to_compare - 1)
+        if self.ended and self.front is not None and self.taken > self.front.step:
+            # This script trains for longer than the one that has finished.
+            self.ended = self._notes.news["ended"] = False
         if not self.ended:
             super()._step_done()
         if self.ended:

@@ -8,7 +8,9 @@ from __future__ import annotations
 import atexit
 import functools
 import os
-from typing import Any
+import sys
+from threading import current_thread, main_thread
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 import torch
@@ -18,11 +20,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from thinwire.base.command import ON_ROUNDS
 from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
-from thinwire.base.log import LOG
+from thinwire.base.log import LOG, warn
 from thinwire.ddp.ending import AT_DESTROY, AT_EXIT, all_can_finish
 from thinwire.ddp.lost import shorten_losses
 from thinwire.ddp.script import before_scaler_step
 from thinwire.errors import ConfigError, ThinwireError
+from thinwire.internals.python import when_main_thread_ends
 from thinwire.internals.torch import before_destroy, never_compiled, unseen_by_autograd
 from thinwire.machines.model import models_of
 from thinwire.machines.place import Machine, own_ranks, sizes_of_machines
@@ -54,6 +57,7 @@ class Script:
         self.rounds: list[Joined] = []
         self.evaluation = Evaluation()
         self._made = self._passes = 0
+        self._gave_up = False
         self._process = os.getpid()
         self._unrelated: WeakSet[torch.optim.Optimizer] = WeakSet()
         self._replaced: WeakSet[torch.optim.Optimizer] = WeakSet()
@@ -63,7 +67,19 @@ class Script:
         before_destroy(functools.partial(self.end, AT_DESTROY))
         atexit.register(self.end, AT_EXIT)
         shorten_losses()
+        self._watch_exit()
         ON_ROUNDS.append(_refuse_others)
+
+    def _watch_exit(self) -> None:
+        """Notes an exit with an error code, which functions of `atexit` cannot see."""
+        usual = sys.exit
+
+        @functools.wraps(usual)
+        def noted(code: Any = None, /) -> NoReturn:
+            self._gave_up = bool(code)
+            usual(code)
+
+        sys.exit = noted
 
     def backward_begins(self, passes: int) -> None:
         """Warns of a script that computes gradients, and never steps."""
@@ -84,9 +100,18 @@ class Script:
         models = [] if any(old.is_stepping for old in older) else models_of(optimizer)
         if not (models or self._made):
             raise ConfigError(NO_STEP)
-        together = any(isinstance(m, Wrapper) for m in models) or any(map(is_sharded, params))
+        known = older or any(m in old.models for old in self.rounds for m in models)
+        shared = (
+            known or any(isinstance(m, Wrapper) for m in models) or any(map(is_sharded, params))
+        )
         # A further model that the ranks do not share, such as a probe, may train on one alone.
-        if not models or (self._made and own_ranks()[1] > 1 and not (together or older)):
+        if not models or (self._made and own_ranks()[1] > 1 and not shared):
+            if models:
+                warn(
+                    f"the ranks do not share the {type(models[0]).__name__} that "
+                    f"{type(optimizer).__name__} steps, so each machine trains its own. To share "
+                    "it, wrap it in DistributedDataParallel"
+                )
             self._unrelated.add(optimizer)
             return
         for old in older:
@@ -103,7 +128,14 @@ class Script:
     def attach(self, models: list[Any], optimizer: torch.optim.Optimizer) -> Joined:
         """Joins the other machines with what an optimizer trains of these models."""
         self.evaluation.put_back()
-        sizes_of_machines()  # A machine that is quick to start would train alone.
+        # It waits for all, or a machine that is quick to start would train alone.
+        machine, (rank, size) = Machine(self._made), own_ranks()
+        if (counted := sizes_of_machines()[machine.rank]) != size and rank == 0:
+            LOG.warning(
+                "%s has %d ranks, but the data was divided for %d. Its epochs may have another "
+                "length than the others': start a new run to mend that",
+                machine.name, size, counted,
+            )  # fmt: skip
         ignored = {
             id(t)
             for each in models
@@ -116,8 +148,10 @@ class Script:
         # Joining rewrites the weights, and a second-order optimizer still needs their graph.
         tensors = [t for t in (*part.parameters(), *part.buffers()) if not t.is_inference()]
         with unseen_by_autograd(tensors):
-            self.rounds.append(Joined(part, optimizer, self.evaluation, Machine(self._made)))
+            self.rounds.append(Joined(part, optimizer, self.evaluation, machine))
         self._made += 1
+        if self._made == 1 and current_thread() is main_thread():
+            when_main_thread_ends(functools.partial(self.end, AT_EXIT))
         return self.rounds[-1]
 
     def release(self, rounds: Joined, finish: bool) -> None:
@@ -131,7 +165,7 @@ class Script:
 
     def end(self, patience: float) -> None:
         """Ends all rounds, with a last one if this machine's ranks come within so many seconds."""
-        if os.getpid() != self._process or has_failed():
+        if os.getpid() != self._process or has_failed() or self._gave_up:
             return  # To leave would tell the others that the script has finished.
         if patience == AT_EXIT and 0 < self._passes < PATIENCE and not self._made:
             LOG.warning(NO_STEP)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from functools import wraps
+from functools import cache, wraps
 from importlib import import_module
 from typing import Any
+
+import torch
 
 from thinwire.base.command import command_options
 from thinwire.machines.script import script
@@ -60,7 +62,6 @@ class InTrainer:
             self._pace.set_rate()
         if state.global_step >= state.max_steps:
             _sync()
-        control.should_training_stop |= _has_ended()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Ends training with one model on all machines."""
@@ -76,7 +77,8 @@ class InLightning:
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if trainer.global_step == trainer.max_steps or (last_epoch and trainer.is_last_batch):
             _sync()
-        trainer.should_stop |= _has_ended()
+        ends = [each.front.step for each in script().rounds if each.ended and each.front]
+        trainer.should_stop |= bool(ends) and trainer.estimated_stepping_batches <= min(ends)
 
     def on_train_end(self, *_: Any) -> None:
         """Ends training with one model on all machines."""
@@ -93,7 +95,14 @@ def plug_into(trainer: Any) -> None:
         trainer.add_callback(InTrainer(trainer))
         return
     package = type(trainer.fit_loop).__module__.partition(".loops.")[0]
+    _count_whole(type(trainer.validate_loop))
     trainer.callbacks.insert(0, _in_lightning(import_module(package).Callback))
+
+
+@cache
+def _count_whole(loop: Any) -> None:
+    """Makes Lightning count all batches of an evaluation, since it reads no more than that."""
+    loop.setup_data = torch.no_grad()(loop.setup_data)
 
 
 def _in_lightning(base: type) -> Any:
@@ -102,10 +111,6 @@ def _in_lightning(base: type) -> Any:
 
 def _name() -> str:
     return f"machine {command_options()['join']['machine']}"
-
-
-def _has_ended() -> bool:
-    return any(rounds.ended for rounds in script().rounds)
 
 
 def _sync() -> None:

@@ -212,6 +212,7 @@ class RoundRunner:
             yield from worker.broadcast_in_site()
             yield from share_inner_in_site(worker)
         keep_what_fits(worker)
+        worker.drift.load_state_dict({}, ())
         if not worker.settings.in_step:
             self.local, self._position = 0, Position(0, self.position)
 
