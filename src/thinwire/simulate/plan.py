@@ -591,7 +591,7 @@ def options() -> tuple[Option, ...]:
             "Qsparse 1 %, server",
             f"tw.qsparse_local_sgd(H={{H}}, {two_code}, exchange=tw.Server())",
             qsparse_local_sgd(compressor=two, exchange=Server(Feedback())),
-            "H = 8: MLPs as with 5 %, a small GPT a little behind (bench/short_runs.py)",
+            "no stored result; language models may fall behind 5 %",
         ),
         Option(
             "Qsparse 1 %, gather",
