@@ -131,7 +131,19 @@ def slow_line(me, sizes):
     return loop(me, sizes, H=None)
 
 
-def returns(me, sizes):
+class Container(torch.optim.Optimizer):
+    """Steps other optimizers, and has neither their rates nor their state; as in torchtitan."""
+
+    def __init__(self, *optimizers):
+        self.optimizers = list(optimizers)
+        super().__init__([p for o in optimizers for p in o.param_groups[0]["params"]], {"lr": 1})
+
+    def step(self):
+        for optimizer in self.optimizers:
+            optimizer.step()
+
+
+def returns(me, sizes, contained=False):
     """The last machine starts at step 0 when the other is at step 16. The rate is set by hand."""
     machine, _ = enter(me, sizes)
     model, rates = wrapped("ddp"), []
@@ -148,9 +160,10 @@ def returns(me, sizes):
         until((me.folder / "run/lists/3").exists)
     else:
         (me.folder / "goodbye").write_text("left")
+    stepped = Container(optimizer) if contained else optimizer
     for number, rows in enumerate(islice(loader, 40)):
         optimizer.param_groups[0]["lr"] = 0.1 * (1 - number / 40)
-        step(model, optimizer, rows)
+        step(model, stepped, rows)
         if not machine and number == 0:  # So that it need not wait for a minute.
             (me.folder / "run/rounds/0").mkdir(parents=True)
             (me.folder / "goodbye").rename(me.folder / "run/rounds/0/1.1.left")

@@ -92,6 +92,12 @@ def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines,
     assert "machine 0 has finished the run at step 40" in run.logs[1]
 
 
+def test_rounds_follow_the_optimizer_inside_a_container(machines) -> None:
+    ends = (run := machines((1, 1))).values(jobs.returns, sizes=(1, 1), contained=True)
+    one_model(run, ends)
+    assert ends[1]["rates"][:24:4] == ends[0]["rates"][15:39:4]
+
+
 def test_distributed_checkpoints_hold_the_agreed_model_and_resume(machines) -> None:
     run = machines((2, 1))
     before, after = (run.values(jobs.checkpoints, sizes=(2, 1), resumes=r) for r in (False, True))

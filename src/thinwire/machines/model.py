@@ -54,3 +54,14 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     loose = [p for n, p in enumerate(params) if n not in covered and isinstance(p, nn.Parameter)]
     loose = [p for p in loose if p.requires_grad and models and not wrappers]
     return [*models, nn.ParameterList(loose)] if loose else models
+
+
+def is_container(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether an optimizer leaves all its parameters to a list of others, as torchtitan's.
+
+    Those have the learning rates and the state, which rounds need.
+    """
+    lists = (each for each in vars(optimizer).values() if isinstance(each, list | tuple))
+    inside = [each for held in lists for each in held if isinstance(each, torch.optim.Optimizer)]
+    theirs = {id(p) for each in inside if each is not optimizer for p in params_of(each)}
+    return bool(theirs) and theirs.issuperset(map(id, params_of(optimizer)))

@@ -27,7 +27,7 @@ from thinwire.ddp.script import before_scaler_step
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.python import when_main_thread_ends
 from thinwire.internals.torch import before_destroy, never_compiled, unseen_by_autograd
-from thinwire.machines.model import models_of
+from thinwire.machines.model import is_container, models_of
 from thinwire.machines.place import Machine, own_ranks, sizes_of_machines
 from thinwire.machines.rounds import Joined
 from thinwire.optimizer import only_makes_state, rounds_of
@@ -92,6 +92,9 @@ class Script:
         if rounds_of(optimizer) or optimizer in self._unrelated or only_makes_state(optimizer):
             return
         if self.rounds and os.getpid() != self._process:
+            return
+        if is_container(optimizer):
+            self._unrelated.add(optimizer)  # Those inside get the rounds, when it steps them.
             return
         self._process, params = os.getpid(), params_of(optimizer)
         held = set(map(id, params))
