@@ -126,7 +126,8 @@ def concluded(
     # Its script may be in a long last evaluation, so it counts until it speaks again.
     if (before := front_of(last)) is not None and before.rank not in notes:
         fronts.append(before)
-    listed, round = replace(listed, front=[*max(fronts, key=lambda f: f.step)]), listed.of[1]
+    _, round = listed.of
+    listed = replace(listed, front=[*max(fronts, key=lambda front: front.step)])
     if stages is None:
         return listed
     if stages.auto and (wish := next((n.wish for n in notes.values() if n.wish), None)):

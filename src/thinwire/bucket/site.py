@@ -11,6 +11,7 @@ Cost: the first rank compresses the whole model on the host, where it holds 16 b
 from __future__ import annotations
 
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -105,27 +106,32 @@ class BucketSite(Group):
         worker.run_coroutine(self._take_result(worker, None))
 
     def run(self, round: Round) -> CommCoroutine[None]:
-        worker, speaker = round.worker, self._speaker
+        worker = round.worker
+        report = RoundReport(round.number, round.local_steps, 0, 0, 0, False)
         with round.coding.running():
             # The speaker's round has the weight of `Timed` itself.
-            own = replace(round.learned(), weight=1.0)[:]
-            whole = speaker and Round(speaker, round.number, round.local_steps, round.called)
-            update = yield from self._parts.gather(own, worker.at_site)
-        if whole is not None:
-            whole.lr, whole.shared, whole.note = round.lr, round.shared, round.note
-            whole.update, whole.has_gradient = update, round.has_gradient
+            own = replace(round.learned(), weight=1.0)
+            update = yield from self._parts.gather(own[:], worker.at_site)
+        yield from worker.on_first(partial(self._speak, round, update))
         del own, update
-        yield from worker.on_first(lambda: whole and self._bucket.drive(self._bucket.rounds(whole)))
-        report = RoundReport(round.number, round.local_steps, 0, 0, 0, False)
-        if whole is not None:
-            round.coding.seconds += whole.coding.seconds
-            report = whole.report or report
         with round.coding.running():
-            told = {"noted": whole and whole.noted, "report": asdict(report)}
-            told = yield from self._take_result(worker, round, **told)
+            report = round.report or report
+            told = yield from self._take_result(
+                worker, round, noted=round.noted, report=asdict(report)
+            )
             same = {name: told["report"][name] for name in ("round", "local_steps")}
             round.noted = told["noted"]
             round.report = yield from round.report_of_site(replace(report, **same))
+
+    def _speak(self, round: Round, update: Tensor | None) -> None:
+        """Runs the speaker's round with the update of all ranks, and reports it in theirs."""
+        assert self._speaker is not None
+        whole = Round(self._speaker, round.number, round.local_steps, round.called, lr=round.lr)
+        whole.shared, whole.note = round.shared, round.note
+        whole.update, whole.has_gradient = update, round.has_gradient
+        self._bucket.drive(self._bucket.rounds(whole))
+        round.coding.seconds += whole.coding.seconds
+        round.report, round.noted = whole.report, whole.noted
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
         """Takes the exact mean with the workers that end after the same round in the same way."""
@@ -137,7 +143,8 @@ class BucketSite(Group):
             flat.write(worker.shared.read(), speaker.shared.tensors)
         run(worker.on_first(lambda: speaker and self._bucket.keep_written(speaker, written)))
         if written:
-            worker.write(run(self._parts.scatter(speaker and flat.read(speaker.params), at)))
+            mean = flat.read(speaker.params) if speaker else None
+            worker.write(run(self._parts.scatter(mean, at)))
             worker.shared.write(run(self._statistics(worker)))
             run(worker.broadcast_in_site())
         return super().keep_written(worker, written)
@@ -167,8 +174,8 @@ class BucketSite(Group):
             told |= {"place": self._bucket.save(), "news": notes and notes.news}
             told |= {"brake": [speaker.monitor.factors.tolist(), speaker.monitor.diverged]}
         told, *_ = yield from all_in_site(told, worker.site, at)
-        anchor = yield from self._parts.scatter(speaker and speaker.anchor, at)
-        residual = yield from self._parts.scatter(speaker and speaker.residual, at)
+        anchor = yield from self._parts.scatter(speaker.anchor if speaker else None, at)
+        residual = yield from self._parts.scatter(speaker.residual if speaker else None, at)
         buffers = yield from self._statistics(worker)
 
         def read() -> RoundState:

@@ -36,9 +36,11 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     places = {id(p): place for place, p in enumerate(params)}
 
     def held(module: nn.Module) -> set[int]:
-        own = (p for m in module.modules() for p in own_parameters(m).values())
+        own = (p for m in module.modules() for p in own_parameters(m).values() if p is not None)
         return {
-            places[id(p)] for p in own if id(p) in places and p.requires_grad | (p.grad is not None)
+            places[id(p)]
+            for p in own
+            if id(p) in places and (p.requires_grad or p.grad is not None)
         }
 
     fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())

@@ -41,10 +41,10 @@ class Machine(Bucket):
 
     def __init__(self, optimizer: int = 0) -> None:
         given = command_options()["join"]
-        where, mark, query = (
-            given["where"].partition("?") if "://" in given["where"] else (given["where"], "", "")
-        )
-        where += f"/optimizer-{optimizer}" * bool(optimizer) + mark + query
+        where = given["where"]
+        if optimizer:
+            path, mark, query = where.partition("?") if "://" in where else (where, "", "")
+            where = f"{path}/optimizer-{optimizer}{mark}{query}"
         super().__init__(where, given["machine"], given["machines"], every=EVERY)
         self.notes = Notes(self.rank)
         self.skip_first_checksum()  # Notes compare the batches, which dropout cannot hide.

@@ -95,7 +95,7 @@ def plug_into(trainer: Any) -> None:
         trainer.add_callback(InTrainer(trainer))
         return
     package = type(trainer.fit_loop).__module__.partition(".loops.")[0]
-    _count_whole(type(trainer.validate_loop))
+    _count_whole(trainer.validate_loop.__class__)
     trainer.callbacks.insert(0, _in_lightning(import_module(package).Callback))
 
 

@@ -43,7 +43,7 @@ class Mirror(nn.Module):
 
     def __init__(self, model: nn.Module, other: Callable[[Tensor], Any]) -> None:
         super().__init__()
-        self.original = lambda: model
+        self.original: Callable[[], nn.Module] = lambda: model
         others = {id(t): other(t) for _, t in tensors_of(model)}
         for path, module in model.named_modules(remove_duplicate=False):
             above, _, leaf = path.rpartition(".")
