@@ -15,7 +15,14 @@ from types import CodeType, ModuleType
 
 MOVED: dict[str, tuple[str, ...]] = {
     "advice": ("replica.summary", "base.log", "base.heap", "replica.unsent"),
-    "agreed": ("runtime.agreed_model", "runtime.modes", "runtime.finish"),
+    "agreed": (
+        "runtime.agreed_model",
+        "runtime.agreed_block",
+        "runtime.agreed_loads",
+        "runtime.agreed_reads",
+        "runtime.modes",
+        "runtime.finish",
+    ),
     "attached": ("trainers.attach",),
     "between_rounds": ("runtime.consistency",),
     "buffers": ("replica.buffers",),

@@ -392,7 +392,7 @@ class LocalSGD(torch.optim.Optimizer):
         After the last step call `finish`, which also keeps weights that the program has loaded. To
         evaluate or save the model during training you need no round: see `agreed_model`.
         """
-        self._agreed.check_hidden("sync()")
+        self._agreed.block.check_hidden("sync()")
         self.runner.group.before_step(self.worker)
         with self._modes.training():
             self.runner.compare_start()
@@ -422,12 +422,12 @@ class LocalSGD(torch.optim.Optimizer):
             >>> with optimizer.agreed_model():
             ...     loss = model(torch.ones(1, 4)).square().mean()
         """
-        return self._agreed.shown(mean)
+        return self._agreed.block.shown(mean)
 
     @property
     def mixes_models(self) -> bool:
         """Whether ranks now hold different models, also in what `model.state_dict()` returns."""
-        return self._agreed.differs_in_states
+        return self._agreed.reads.differs_in_states
 
     @uncompiled
     def finish(self, *, written: bool = False) -> None:
@@ -445,9 +445,9 @@ class LocalSGD(torch.optim.Optimizer):
         Raises:
             ConfigError: some ranks have put other weights into the model, and others have not.
         """
-        self._agreed.check_hidden("finish()")
+        self._agreed.block.check_hidden("finish()")
         with self._modes.training():
-            written = self._agreed.ends_written() or written
+            written = self._agreed.loads.ends_written() or written
             self.runner.compare_start()
             self.runner.finish(written)
         self._ended_round()
@@ -469,7 +469,7 @@ class LocalSGD(torch.optim.Optimizer):
         `state_dict` beside it, as always. A plain optimizer can load it, too.
         """
         state = marked(self.runner.state_dict(), self.runner.begun, self.runner.local)
-        return {**state, **self._agreed.learned()}
+        return {**state, **self._agreed.loads.learned()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores this rank from a `state_dict`; load the model's own before or after it.
@@ -558,7 +558,7 @@ class LocalSGD(torch.optim.Optimizer):
         return flat.difference(anchor, self.worker.params)
 
     def _begin_step(self, call: str) -> None:
-        self._agreed.check_hidden(call)
+        self._agreed.block.check_hidden(call)
         self.runner.group.before_step(self.worker)
         self.runner.notice_changes()
         self.runner.compare_start()
@@ -640,7 +640,7 @@ def _adopt_anew(shown: ref[LocalSGD], _inner: torch.optim.Optimizer) -> None:
     if (optimizer := shown()) is not None:
         optimizer._adopt_inner()
         optimizer.runner.resume_from_mark(optimizer._to_lose_less)
-        optimizer._agreed.inner_loaded(optimizer.inner)
+        optimizer._agreed.loads.inner_loaded(optimizer.inner)
 
 
 _NEWEST: WeakKeyDictionary[torch.optim.Optimizer, ref[LocalSGD]] = WeakKeyDictionary()

@@ -162,7 +162,7 @@ def test_a_run_that_was_saved_with_the_server_resumes_with_the_default(N: int, c
         for saved, worker in zip(old, new, strict=True):
             worker.load_state_dict(saved.state_dict())
     assert [digest(worker) for worker in new] == [digest(worker) for worker in old]
-    assert caplog.text.count("saved with exchange Server(") == 1
+    assert caplog.text.count("saved with an earlier default exchange") == 1
     with pytest.raises(tw.ConfigError, match="saved with exchange Auto"):
         old[0].load_state_dict(new[0].state_dict())
 

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import gc
+import io
 import json
 import os
+import sys
+from contextlib import redirect_stderr, suppress
+from datetime import timedelta
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 import thinwire as tw
 from tests.groups.loop_jobs import Loop
 from tests.groups.ways import Me, net
 from thinwire.base.command import ON_ROUNDS, VARIABLE
 from thinwire.ddp import prefix
-from thinwire.hub.endpoint import HubRefused
 from thinwire.runtime import progress
 
 
@@ -51,7 +55,7 @@ def decides(me: Me, way_in: str, cases: list[Any], step: Any = one_step) -> list
             step(me, way_in, own)
             settings = made.pop().worker.settings
             found.append({n: (getattr(settings, n), s) for n, s in settings.sources.items()})
-        except (tw.ConfigError, HubRefused) as error:
+        except tw.ThinwireError as error:
             found.append(str(error))
     return found
 
@@ -72,3 +76,29 @@ def is_watched(me: Me, slow: int, stop: int = 6) -> None:
     me.meet("trained")
     del loop
     gc.collect()
+
+
+def ends_badly(me: Me, how: str) -> str:
+    """Returns what Python prints of the error that ends the script."""
+    if how == "a hook of its own":
+        sys.excepthook = lambda *_: print("reported", file=sys.stderr)
+    ON_ROUNDS.append(prefix._rounds_begin)
+    loop = Loop(me)
+    loop.train(2)
+    me.meet("trained")
+    if me.rank:
+        # The harness needs this process. Gloo closes its connections when a wait times out.
+        loop.optimizer.worker.abort()
+        with suppress(RuntimeError):
+            dist.irecv(torch.ones(1), 0).wait(timedelta(milliseconds=1))
+        return ""
+    try:
+        if how == "Ctrl-C":
+            raise KeyboardInterrupt
+        dist.all_reduce(torch.ones(1)) if how == "a collective" else loop.train(4)
+    except BaseException as error:
+        sys.last_value = error
+    with redirect_stderr(io.StringIO()) as printed:
+        sys.excepthook(type(sys.last_value), sys.last_value, sys.last_value.__traceback__)
+    loop.optimizer.worker.summary.ended(loop.optimizer.stats, os.getpid())
+    return printed.getvalue()

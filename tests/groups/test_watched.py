@@ -64,6 +64,25 @@ def test_a_resumed_run_continues_its_file_and_outlives_one_that_fails(tmp_path) 
     assert (run.logs[0].count("training goes on without --log"), file.read_text()) == (1, "notes")
 
 
+@pytest.mark.network
+@pytest.mark.parametrize(
+    ("how", "printed"),
+    [
+        ("a round", "thinwire: PeerLost: lost rank 1: .{,150}resume from your last checkpoint.*"),
+        ("a collective", "thinwire: a collective of the script lost a rank: .{,150}resume from.*"),
+        ("a hook of its own", ".*reported"),
+        ("Ctrl-C", "(?s).*Traceback.*KeyboardInterrupt"),
+    ],
+    ids=lambda text: text[:12],
+)
+def test_a_lost_rank_gets_one_line_and_no_failed_run_has_ended(how, printed, tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        first, _ = run.values(jobs.ends_badly, how=how)
+    assert re.fullmatch(printed, first.strip()), first
+    assert "training ended" not in run.logs[0]
+    assert ("training was cut short after 2 rounds" in run.logs[0]) == (how == "Ctrl-C")
+
+
 def test_lines_grow_rarer_and_each_has_the_waits_since_the_last(caplog) -> None:
     stats = SimpleNamespace(link=1000, ddp_link=250_000, unknown=0)
     worker = SimpleNamespace(stats=stats, members=SimpleNamespace(fixed=True))

@@ -242,7 +242,7 @@ def joins_with_uneven_inputs() -> Any:
 def attaches_beside_a_table_of_its_own() -> None:
     model = nn.ModuleDict({"table": nn.Embedding(3, 6), "top": DistributedDataParallel(net())})
     nn.init.ones_(model["table"].weight)
-    tw.attach(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    tw.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), H=4)
 
 
 @program

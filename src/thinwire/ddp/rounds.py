@@ -137,7 +137,11 @@ class Rounds(PluggedIn):
         self.skips.forget()
         self._evaluation.put_back()
         # The script may be between its forward and its backward pass, or in an evaluation.
-        with torch.inference_mode(False), self._modes.training(), self._agreed.others_set_aside():
+        with (
+            torch.inference_mode(False),
+            self._modes.training(),
+            self._agreed.block.others_set_aside(),
+        ):
             with unseen_by_autograd(moved):
                 self.idle_round()
             self._agreed.stepped()
@@ -162,12 +166,12 @@ class Rounds(PluggedIn):
     @property
     def is_settled(self) -> bool:
         """Whether the script has scored the model since the last step, or put other weights in."""
-        return self._evaluation.has_scored(self) or self._agreed.holds_other_weights()
+        return self._evaluation.has_scored(self) or self._agreed.model.holds_other_weights()
 
     def keep_saved_model(self) -> None:
         """Ends without a round: the model keeps what `state_dict()` returns now."""
         self._evaluation.put_back()
-        self._agreed.keep_saved()
+        self._agreed.block.keep_saved()
 
     def continue_from_other_weights(self) -> None:
         """Lets training continue from weights that the script has put in between two rounds.
@@ -176,15 +180,18 @@ class Rounds(PluggedIn):
         """
         worker = self.worker
         shared = worker.members.fixed and worker.settings.in_step and self.runner.loaded is None
-        if shared and self._agreed.trains_on_from_others():
+        if shared and self._agreed.model.trains_on_from_others():
             self.runner.drop_local_steps()
             worker.note_replaced()
 
     def _add_state(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with that of the rounds; like torch, it copies nothing."""
-        self._agreed.state_is_read()
+        self._agreed.reads.state_is_read()
         with self._without_inner():
-            own = {**self.runner.state_dict(copies=False), **self._agreed.learned(copies=False)}
+            own = {
+                **self.runner.state_dict(copies=False),
+                **self._agreed.loads.learned(copies=False),
+            }
         own = {name: value for name, value in own.items() if name not in OF_INNER}
         exact = all(p.dtype == torch.float32 for _, p in self.worker.named)
         if exact and "written" not in own and self.worker.settings.in_step:

@@ -15,7 +15,7 @@ from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
-from thinwire.exchange.consensus import show, without_memory
+from thinwire.exchange.consensus import without_memory
 from thinwire.replica.changes import Change
 from thinwire.replica.drift import DRIFT
 from thinwire.replica.earlier import mismatch_with_saved, newer_defaults
@@ -160,11 +160,11 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     settings, had_model = own["settings"], _holds(worker, saved["anchor"])
     del own  # It would keep the old vectors alive.
     if worker.members.is_first:
-        for name, new in newer_defaults(settings, saved["settings"]).items():
+        for name in newer_defaults(settings, saved["settings"]):
             LOG.info(
-                "this state was saved with %s %s; the run continues with the default, %s",
-                name, show(saved["settings"][name]), show(new),
-            )  # fmt: skip
+                "this state was saved with an earlier default %s; the run continues with today's",
+                name,
+            )
     if fixed:
         # This frees the old vectors, so that the new ones can take their memory.
         worker.store(RoundState(host.empty(0), {}, {}, worker.round))

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary, ref
 
 from torch import Tensor, nn
 
 from thinwire.internals.torch import own_buffers, own_parameters
+from thinwire.runtime.agreed_loads import Loads
+from thinwire.runtime.agreed_reads import Reads
 
-if TYPE_CHECKING:
-    from thinwire.runtime.agreed_model import AgreedModel
+T = TypeVar("T")
 
 
-class _OfThisModel:
+class _OfThisModel(Generic[T]):
     """A hook of one module; it does nothing in a copy of the module or after unpickling.
 
     There a callable replaces it that accepts any arguments, and needs no thinwire.
     """
 
-    def __init__(self, agreed: AgreedModel) -> None:
+    def __init__(self, agreed: T) -> None:
         # The optimizer must be freed when the program drops it, though the model lives on.
         self._agreed = ref(agreed)
 
@@ -31,10 +32,10 @@ class _OfThisModel:
         return getattr, (nullcontext(), "__exit__")
 
 
-class StateHook(_OfThisModel):
+class StateHook(_OfThisModel[Reads]):
     """Replaces tensors in a module's `state_dict` by those that all workers agree on."""
 
-    def __init__(self, agreed: AgreedModel) -> None:
+    def __init__(self, agreed: Reads) -> None:
         super().__init__(agreed)
         self._into: Any = None
         self._live: set[int] | None = None
@@ -64,8 +65,8 @@ class StateHook(_OfThisModel):
                 state[prefix + name] = self._made[id(tensor)] = copied
 
 
-class BeforeLoadHook(_OfThisModel):
-    """Lets `AgreedModel` know that a module's state is about to be loaded."""
+class BeforeLoadHook(_OfThisModel[Loads]):
+    """Lets `Loads` know that a module's state is about to be loaded."""
 
     def __call__(self, module: nn.Module, *_: Any) -> None:
         """Passes it on."""
@@ -73,8 +74,8 @@ class BeforeLoadHook(_OfThisModel):
             agreed.model_is_loaded(module)
 
 
-class AfterLoadHook(_OfThisModel):
-    """Lets `AgreedModel` know that a module's state was loaded."""
+class AfterLoadHook(_OfThisModel[Loads]):
+    """Lets `Loads` know that a module's state was loaded."""
 
     def __call__(self, module: nn.Module, _: Any) -> None:
         """Passes it on."""

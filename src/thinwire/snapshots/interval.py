@@ -174,7 +174,7 @@ class WholeSteps:
         if self.is_amid:
             return "a step was started, and after_step() was not called after it"
         # A last round, by sync() or finish(), may change the model.
-        if self._optimizer._agreed.program_wrote and self._optimizer.round == self._round:
+        if self._optimizer._agreed.model.program_wrote and self._optimizer.round == self._round:
             return (
                 "the program has written other weights into the model since then. Call close() "
                 "before you do that"

@@ -199,18 +199,18 @@ class Attached(LocalSGD):
 
     def saved_model(self) -> AbstractContextManager[None]:
         """Like `agreed_model`, but weights that the program has put into the model stay."""
-        return self._agreed.shown(as_saved=True)
+        return self._agreed.block.shown(as_saved=True)
 
     def holds_own_weights(self) -> bool:
         """Returns whether the model holds this rank's local steps, and not what is saved."""
-        return self._agreed.holds_own_weights()
+        return self._agreed.block.holds_own_weights()
 
     def trains_on(self, inputs: Any) -> None:
         """Is given the arguments of a forward pass of training."""
 
     def note_own_score(self) -> None:
         """Notes that the model runs without gradients on this rank's own weights."""
-        self._agreed.scored_own = True
+        self._agreed.model.scored_own = True
 
     def name_own_average(self) -> None:
         """Warns once if the model is evaluated with an average of this rank's own weights."""

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from thinwire.base.files import lock
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
-from thinwire.runtime.agreed_model import LEARNED
+from thinwire.runtime.agreed_loads import LEARNED
 from thinwire.runtime.group import GROUP
 from thinwire.runtime.state_dict import ORIGIN
 

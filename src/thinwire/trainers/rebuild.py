@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from thinwire.base import host
 from thinwire.base.flat import as_dtype, unwrapped_name
 from thinwire.replica.site import real_shape
-from thinwire.runtime.agreed_model import LEARNED
+from thinwire.runtime.agreed_loads import LEARNED
 from thinwire.trainers.rank_state import OF_TRAINER, UNREADABLE
 
 LOG = logging.getLogger("thinwire")

@@ -1,0 +1,208 @@
+"""The list of all that thinwire changes in other libraries, beside their public hooks.
+
+`tests/house/test_house_patches.py` searches the source for patches that are missing here, and
+compares the list with docs/patches.md.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Patch(NamedTuple):
+    """One change.
+
+    Args:
+        what: the names that are replaced.
+        purpose: what the replacement does.
+        by: the functions that make or undo it, each as module:name; no name for an import.
+    """
+
+    what: str
+    purpose: str
+    by: str
+
+
+PATCHES = {
+    "`thinwire run`": [
+        Patch(
+            "Python's import system",
+            "notices torch and trainers",
+            "ddp.startup.thinwire_startup:find_spec ddp.startup.thinwire_startup:install "
+            "ddp.startup.sitecustomize:",
+        ),
+        Patch(
+            "`DistributedDataParallel`'s methods",
+            "run rounds",
+            "ddp.prefix:in_torch ddp.wrapper:replace_torchs",
+        ),
+        Patch(
+            "`Trainer.__init__`, the class of Lightning's strategy",
+            "add the plug-in",
+            "ddp.prefix:_after_init trainers.lightning:plug_into",
+        ),
+        Patch(
+            "`torch.autograd.backward`, for three passes",
+            "notices a script without DDP",
+            "ddp.takeover:watch",
+        ),
+    ],
+    "`thinwire run`, or the drop-in wrapper": [
+        Patch(
+            "`Optimizer.state_dict`, `load_state_dict`",
+            "carry the rounds' state",
+            "ddp.loads:watch ddp.rounds:_without_inner",
+        ),
+        Patch("`GradScaler.step`", "finds the optimizer", "ddp.script:before_scaler_step"),
+        Patch(
+            "`distributed_c10d._update_default_pg`",
+            "runs the last round",
+            "internals.torch:before_destroy",
+        ),
+        Patch("`sys.excepthook`", "reports a lost rank in one line", "ddp.lost:shorten_losses"),
+    ],
+    "`--join`, `--listen`": [
+        Patch(
+            "`DataLoader` and its iterator",
+            "divide the data",
+            "machines.data:install internals.torch:filter_loaders",
+        ),
+        Patch(
+            "`Optimizer.__init__`, `torch.autograd.backward`",
+            "notice training",
+            "machines.prefix:install",
+        ),
+        Patch("`sys.exit`", "notices a failure", "machines.script:_watch_exit"),
+        Patch(
+            "the trainer's `training_step`; Lightning's `setup_data`",
+            "tell training from evaluation",
+            "machines.trainers:on_train_begin machines.trainers:_count_whole",
+        ),
+    ],
+    "any rounds": [
+        Patch(
+            "`ProcessGroup`'s sending methods",
+            "count bytes; let a waiting rank join a round",
+            "internals.torch:_replace_sending",
+        ),
+        Patch(
+            "`dedup_save_plans` of `torch.distributed.checkpoint`",
+            "saves one worker's moments",
+            "internals.torch:save_duplicates_of_one_rank",
+        ),
+        Patch(
+            "the model's `_compiled_call_impl`, `nn.Module.__annotations__`",
+            "notice evaluations",
+            "internals.torch:__init__ internals.torch:start internals.torch:stop",
+        ),
+        Patch(
+            "the optimizer's `train`, `eval` and hook tables",
+            "follow its modes and steps",
+            "runtime.modes:__init__ internals.torch:allow_hooks runtime.modes:detach",
+        ),
+        Patch(
+            "the default group's `bound_device_id`, briefly",
+            "lets some ranks make a group",
+            "internals.torch:make_group",
+        ),
+        Patch(
+            "the handler of SIGINT, briefly",
+            "applies a round whole",
+            "algorithm.in_place:uninterrupted",
+        ),
+        Patch(
+            "TCP keepalive on torch's sockets",
+            "keeps idle connections open",
+            "transport.lines:_send_probes",
+        ),
+        Patch(
+            "Numba's cache of thinwire's kernels", "loads them sooner", "internals.numba:set_cache"
+        ),
+    ],
+    "all but `LocalSGD` and `join`": [
+        Patch(
+            "the DDP wrapper's `forward`, `join_hook` and flags",
+            "keep gradients inside the worker",
+            "trainers.wrapper:_silence trainers.site_ddp:put_inside trainers.attach:_wrapped_later",
+        ),
+        Patch(
+            "`Join.__enter__`, `__exit__`", "allow uneven inputs", "trainers.wrapper:_watch_blocks"
+        ),
+        Patch(
+            "the optimizer's flags for `GradScaler`",
+            "count steps that overflow",
+            "internals.torch:set_handles_scaling trainers.attach:_unscale",
+        ),
+        Patch(
+            "a wrapping optimizer's `step`, `train`, `eval`",
+            "include its step in the local step",
+            "trainers.attach:_follow_wrappers",
+        ),
+    ],
+    "Hugging Face": [
+        Patch(
+            "the trainer's `training_step`, `evaluate`, `predict`, `log`, saving",
+            "use the agreed model",
+            "trainers.huggingface.callback:_wrap_methods trainers.huggingface.callback:_wrap "
+            "trainers.huggingface.callback:_save",
+        ),
+        Patch(
+            "its `train`, `get_batch_samples`, step counts",
+            "resume with the others",
+            "trainers.huggingface.checkpoints:train_together "
+            "trainers.huggingface.callback:on_train_begin trainers.huggingface.pace:skip "
+            "internals.transformers:count_as_logged",
+        ),
+        Patch(
+            "its `_wrap_model`, `compute_loss`, gathers, token counts; Accelerate's DDP handler "
+            "and `dispatch_batches`",
+            "send less, and name waits",
+            "internals.transformers:around_wrap_model trainers.huggingface.callback:prepare "
+            "trainers.huggingface.traffic:_wrap_at_home "
+            "trainers.huggingface.traffic:compute_loss trainers.huggingface.traffic:count_tokens "
+            "trainers.huggingface.traffic:name_waits trainers.start:skip_broadcast "
+            "trainers.start:without_broadcast",
+        ),
+    ],
+    "Lightning": [
+        Patch(
+            "checkpoint loading, step counts, SIGTERM's handler",
+            "resume and stop together",
+            "internals.lightning:around_restore internals.lightning:__init__ "
+            "internals.lightning:restore internals.lightning:stop_trainer "
+            "trainers.lightning.pace:_take_over trainers.lightning.pace:skip "
+            "trainers.lightning.pace:end",
+        ),
+        Patch(
+            "`_sync_module_states`",
+            "sends only tensors that differ",
+            "trainers.lightning.strategy:setup",
+        ),
+        Patch(
+            "an average's `update_parameters`, the list of callbacks",
+            "use the agreed model",
+            "trainers.lightning.averages:follow trainers.lightning.averages:release "
+            "trainers.lightning.strategy:_end_fit",
+        ),
+    ],
+    "`Snapshots`": [
+        Patch(
+            "signal handlers",
+            "save before the end",
+            "snapshots.background:heed snapshots.background:unheed",
+        ),
+    ],
+    "a `Quorum`": [
+        Patch(
+            "torchft's `_executor`, `_create_pg`",
+            "let a worker exit, and choose its address",
+            "internals.torchft:set_executor internals.torchft:gloo_at",
+        ),
+    ],
+    "`import thinwire`": [
+        Patch(
+            "Python's import system", "finds thinwire's moved modules", "moved: moved:exec_module"
+        ),
+    ],
+}
+"""The patches, by what a program must use to get them."""

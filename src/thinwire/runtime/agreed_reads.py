@@ -1,0 +1,126 @@
+"""What the model's `state_dict` returns between two rounds; see agreed_model.py."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from thinwire.internals.torch import (
+    version_of,
+)
+from thinwire.replica.site import held_as, local
+from thinwire.runtime.agreed_block import Block
+from thinwire.runtime.agreed_writes import SinceStep
+from thinwire.runtime.runner import RoundRunner
+
+OWN_SAVED = (
+    "the model has run without gradients on this rank's own weights, as a part of training, and "
+    "state_dict() now gives the model that all ranks agree on. If that was an evaluation, run it "
+    "in eval mode under torch.no_grad(), and not between a forward pass and its backward pass"
+)
+LOST_WRITE = (
+    "the program has written to a tensor of state_dict(). Between two rounds that is a copy of the "
+    "agreed model, so the write has not reached the model. Write to the parameter itself, under "
+    "torch.no_grad(), or call load_state_dict()"
+)
+NO_OVERLAP = (
+    "state_dict() is read after every step, and waits each time for the late round on its way: so "
+    "late= overlaps nothing. For a moving average read model.parameters(), or leave out late="
+)
+
+
+class Reads:
+    """Hands out copies of the agreed tensors, and warns of uses that these do not serve."""
+
+    def __init__(self, runner: RoundRunner, model: SinceStep, block: Block) -> None:
+        self._runner, self._worker, self._model, self._block = runner, runner.worker, model, block
+        self._handed: list[tuple[Tensor, int]] = []
+        self._reads_in_a_row = 0
+
+    def stepped(self, read: bool) -> None:
+        """Notes a step or a round; `read` is whether a state was read since the one before."""
+        self._reads_in_a_row = (self._reads_in_a_row + 1) * read
+        handed, self._handed = self._handed, []
+        if any(version_of(alias) != version for alias, version in handed):
+            self._model.warn(LOST_WRITE, of_all=False)
+
+    @property
+    def in_states(self) -> bool:
+        """Whether `state_dict` of the module now returns agreed tensors in place of its own."""
+        worker = self._worker
+        return (
+            not worker.reads_own and worker.has_others and bool(self._block.depth or worker.ahead)
+        )
+
+    @property
+    def differs_in_states(self) -> bool:
+        """Whether `state_dict` now returns different models on different workers."""
+        worker = self._worker
+        if not worker.has_others or (self._block.aside is not None and self._block.aside.common):
+            return False
+        own_models = not worker.settings.in_step and worker.members.fixed
+        return own_models or (worker.ahead and not self.in_states)
+
+    def lacks(self) -> tuple[int, int]:
+        """Returns how many of the last steps `state_dict` now lacks, and the steps of the run."""
+        lacks = self.in_states and not self._model.holds_other_weights()
+        return min(self._runner.local, self._worker.unsent.steps) * lacks, self._runner.position
+
+    def state_is_read(self) -> set[int] | None:
+        """Returns the parameters that `state_dict` returns as they are; None for all tensors."""
+        written = self._model.written()
+        if len(written) == len(self._worker.named):
+            return None
+        self._model.read = True
+        self._model.since_read.note(self._worker.named)
+        if self._block.aside is not None:
+            # Copies, since the model gets this worker's own tensors back.
+            return set()
+        if self._model.scored_own:
+            self._model.warn(OWN_SAVED, of_all=False)
+        settings = self._worker.settings
+        chooses = settings.stages or (settings.late == "auto" and not settings.timed)
+        if self._reads_in_a_row > 1 and chooses:
+            # Each read would wait for a late round, which would cost loss and save no time.
+            self._runner.pacer.overlaps = False
+        elif self._reads_in_a_row > 1 and self._runner.is_exchanging:
+            self._model.warn(NO_OVERLAP, of_all=False)
+        return written
+
+    def hand_out(self, copied: Tensor) -> None:
+        """Notes a copy that `state_dict` returns, to find out later whether it was written to."""
+        if (
+            type(copied) is Tensor
+            and not copied.is_inference()
+            and LOST_WRITE not in self._model.warned
+        ):
+            # This shares the copy's version, and none of its memory.
+            alias = copied.detach()
+            alias.data = copied.new_empty(0)
+            self._handed.append((alias, version_of(alias)))
+
+    def buffers(self) -> dict[int, Tensor]:
+        """Returns copies of the shared buffers as all workers agree on them, by their identity."""
+        self._runner.finish_begun()
+        self._worker.shared.follow_assigned()
+        return self._worker.shared.agreed_copies()
+
+    def of(self, tensor: Tensor, buffers: dict[int, Tensor] | None = None) -> Tensor | None:
+        """Returns a copy of a tensor as all workers agree on it, or None if no round moves it.
+
+        Args:
+            tensor: a parameter or a buffer.
+            buffers: what `buffers` has returned, for a caller that asks for many.
+        """
+        self._runner.finish_begun()
+        whole, entries = self._worker.copies.of(tensor), self._model.layout.get(id(tensor))
+        if whole is None and entries is None:
+            agreed = (self.buffers() if buffers is None else buffers).get(id(tensor))
+            return (
+                agreed if agreed is None or self._block.aside is None else tensor.detach().clone()
+            )
+        if self._block.aside is not None:
+            return tensor.detach().clone()
+        held = torch.empty_like(local(tensor).detach())
+        values = self._worker.agreed[entries].view(held.shape) if whole is None else whole
+        return held_as(tensor, held.copy_(values))

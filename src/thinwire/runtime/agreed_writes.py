@@ -1,0 +1,112 @@
+"""What the program has done to its model since the last step; see agreed_model.py."""
+
+from __future__ import annotations
+
+from itertools import accumulate, pairwise
+
+from torch import Tensor, nn
+
+from thinwire.base.log import warn
+from thinwire.internals.torch import (
+    version_of,
+)
+from thinwire.replica.site import Named, local
+from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Writes
+
+
+class SinceStep:
+    """A worker's tensors, and what the program has done with them since the last step or round.
+
+    Args:
+        worker: holds the tensors.
+        module: their module, if `LocalSGD` was given one.
+
+    Attributes:
+        writes: finds values that the program has written.
+        versions_at_step: `versions` after the last step; None before the first.
+        read: whether the program has read a `state_dict`; `since_read` finds writes after that.
+        was_loaded: whether it has loaded a state into the model.
+        scored_own: whether it has run the model without gradients, on this worker's own weights,
+            although it does not know of `agreed_model()`.
+        warned: the warnings that it has had in this run.
+    """
+
+    def __init__(self, worker: Worker, module: nn.Module | None) -> None:
+        self._worker, self.module = worker, module
+        self.writes, self.since_read = Writes(worker.follows_edits), Writes()
+        self.versions_at_step: int | None = None
+        self.read = self.was_loaded = self.scored_own = self._looked = False
+        self.warned: set[str] = set()
+        self._laid_out: tuple[Named, dict[int, slice]] = ([], {})
+
+    def stepped(self, watched: bool) -> None:
+        """Starts anew after a step or a round; notes the values only if writes are `watched`."""
+        self.versions_at_step = self.versions()
+        self.read = self.was_loaded = self.scored_own = self._looked = False
+        self._worker.edits.ignores_next = False
+        if watched:
+            self.writes.note(self._worker.named)
+
+    def warn(self, text: str, of_all: bool = True) -> None:
+        """Warns once; of what all ranks do alike, on the first rank alone."""
+        if text not in self.warned and (self._worker.members.is_first or not of_all):
+            self.warned.add(text)
+            warn(text)
+
+    def written(self) -> set[int]:
+        """Returns the identities of the parameters that the program has given other values.
+
+        Inside `shown` these are the writes since the block began, else those since the last step.
+        """
+        return self.writes.found(self._worker.named)
+
+    def holds_other_weights(self) -> bool:
+        """Returns whether the program has put a whole other model into the parameters."""
+        return len(self.written()) == len(self._worker.named)
+
+    @property
+    def program_wrote(self) -> bool:
+        """Whether the program has written to the parameters since the last step or round."""
+        if self.versions_at_step is None:
+            return False
+        return self.versions_at_step != self.versions() or self.holds_other_weights()
+
+    def trains_on_from_others(self) -> bool:
+        """Returns whether training is about to continue from other weights than the last step's.
+
+        Writes of the size of a few steps, as Lookahead makes them, are part of a local update.
+        """
+        # Once for a step, since on a device it is a wait.
+        looked, self._looked = self._looked, True
+        named = self._worker.named
+        if looked or len(self.writes.found(named, sparse_too=False)) < len(named):
+            return False
+        if others := self.was_loaded or self.writes.are_far(named):
+            self._worker.edits.add(*self.writes.step_begins(named))
+            self.writes.forget_usual()
+        return others
+
+    def tensors(self) -> list[Tensor]:
+        """Returns this rank's local tensors of the parameters, and the shared buffers."""
+        worker = self._worker
+        worker.shared.follow_assigned()
+        return [*(local(p) for _, p in worker.named), *map(local, worker.shared.whole)]
+
+    def identities(self) -> list[int]:
+        """Returns the identities by which the model knows the tensors of `tensors`."""
+        return [*(id(p) for _, p in self._worker.named), *map(id, self._worker.shared.whole)]
+
+    def versions(self) -> int:
+        """Returns the sum of the counters that torch raises with each write to a parameter."""
+        return sum(version_of(p) for _, p in self._worker.named)
+
+    @property
+    def layout(self) -> dict[int, slice]:
+        """Each tensor's place in the anchor, by its identity."""
+        named, site = self._worker.named, self._worker.site
+        if self._laid_out[0] is not named:
+            ends = accumulate((piece.numel() for piece in site.pieces(named)), initial=0)
+            entries = {id(p): slice(*at) for (_, p), at in zip(named, pairwise(ends), strict=True)}
+            self._laid_out = named, entries
+        return self._laid_out[1]

@@ -1,0 +1,91 @@
+"""Every patch of another library is in `internals/patches.py`, and the manual has that list."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+
+import pytest
+
+from tests.house.house_source import SRC, files, module_of, room_of, tree_of
+from thinwire.internals.patches import PATCHES
+
+CALLS = ("setattr", "delattr", "replaced", "_wrap", "signal", "setsockopt")
+TABLES = ("vars(", "__dict__", "__annotations__", "sys.meta_path", "sys.modules")
+PUBLIC = {"grad", "data", "daemon", "should_stop", "should_training_stop", "__cause__"}
+"""Attributes that their libraries mean programs to set."""
+NO_PATCHES = {
+    "base.host:made_of", "base.text:", "elastic.meet:forget_frames", "hub.endpoint:_of_plain",
+    "hub.endpoint:_of_tls", "internals.numba:rebuilt", "internals.torch:forget_workers",
+    "internals.torch:new_gloo_options", "kernels.conventions:_once", "kernels.meanwhile:_forked",
+    "optimizer:__set__", "replica.miniature:miniature", "snapshots.loader:__init__",
+    "topology.changing:matching", "trainers.patch:replaced", "transport.process_group:_all_reduce",
+    "port.store:_connected", "replica.whole:__init__",
+}  # fmt: skip
+"""Functions that change an object of thinwire's own making, and the helper that others call."""
+
+
+def changes(node: ast.AST, fields: set[str], imported: set[str]) -> bool:
+    """Whether a node may change an object of another library, given thinwire's own fields."""
+    if isinstance(node, ast.Call):
+        name = getattr(node.func, "attr", getattr(node.func, "id", ""))
+        if name in ("update", "pop", "insert", "append", "setdefault"):
+            return any(table in ast.unparse(node.func) for table in TABLES)
+        return name in CALLS and bool(node.args) and ast.unparse(node.args[0]) != "self"
+    if not isinstance(getattr(node, "ctx", None), (ast.Store, ast.Del)):
+        return False
+    if isinstance(node, ast.Subscript):
+        return any(table in ast.unparse(node.value) for table in TABLES)
+    if not isinstance(node, ast.Attribute) or ast.unparse(node.value) in ("self", "cls"):
+        return False
+    return node.attr not in fields or ast.unparse(node).partition(".")[0] in imported
+
+
+def patching(tree: ast.Module, fields: set[str]) -> Iterator[str]:
+    """Yields the functions and methods that may patch something; "" for code outside of them."""
+    imported = {n.asname or n.name for n in ast.walk(tree) if isinstance(n, ast.alias)}
+    for top in tree.body:
+        for part in top.body if isinstance(top, ast.ClassDef) else [top]:
+            if any(changes(node, fields, imported) for node in ast.walk(part)):
+                yield getattr(part, "name", "")
+
+
+def fields_of(tree: ast.Module) -> Iterator[str]:
+    for node in ast.walk(tree):
+        stored = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if stored and getattr(node.value, "id", "") == "self":
+            yield node.attr
+        for line in node.body if isinstance(node, ast.ClassDef) else ():
+            targets = getattr(line, "targets", [getattr(line, "target", None)])
+            yield from (target.id for target in targets if isinstance(target, ast.Name))
+
+
+def test_the_list_has_every_patch_and_no_other() -> None:
+    trees = {module_of(p): tree_of(p) for p in files() if room_of(module_of(p)) != "cli"}
+    fields = PUBLIC.union(*map(fields_of, trees.values()))
+    found = {f"{module}:{name}" for module in trees for name in patching(trees[module], fields)}
+    listed = {place for each in PATCHES.values() for patch in each for place in patch.by.split()}
+    assert sorted(found - listed - NO_PATCHES) == [], "add these to PATCHES, or to NO_PATCHES"
+    assert sorted((listed | NO_PATCHES) - found) == [], "these patch nothing"
+
+
+def test_the_manual_has_the_same_list() -> None:
+    page = (SRC.parent / "docs" / "patches.md").read_text(encoding="utf-8")
+    rows = [line for line in page.splitlines() if line.startswith("| ")][1:]
+    assert rows == [
+        f"| {when * (not n)} | {patch.what} | {patch.purpose} |"
+        for when, patches in PATCHES.items()
+        for n, patch in enumerate(patches)
+    ]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "torch.amp.GradScaler.step = f", "kind.__init__ = f", "setattr(kind, name, f)",
+        "vars(planner)['save'] = f", "kind.__annotations__.pop(name)", "replaced(a, 'b', f)",
+    ],
+)  # fmt: skip
+def test_a_patch_is_seen(line: str) -> None:
+    code = f"import torch\ndef patches(): {line}\ndef counts(): round.step = self.other = 1"
+    assert list(patching(ast.parse(code), {"step"})) == ["patches"]
