@@ -6,6 +6,7 @@ import json
 import os
 import time
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from itertools import islice
 
@@ -129,6 +130,33 @@ def slow_line(me, sizes):
     Pacer.step_seconds = 0.03 if me.rank >= sum(sizes[:-1]) else 0.01
     Pacer.round_ended = lambda self, round, *_: ended(self, round, 0.001, 0.2)
     return loop(me, sizes, H=None)
+
+
+def outlives(me, sizes):
+    """The store fails in round 1, and the last machine dies in round 3; returns measured rounds."""
+    from thinwire.runtime.pacer import Pacer
+
+    machine, _ = enter(me, sizes, H=None)
+    model, measured = wrapped("ddp"), []
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    Pacer.round_ended = lambda _, round, *__: measured.append(round)
+
+    def fails_once(*_, **__):
+        del bucket._driver.store.get
+        raise ConnectionError
+
+    for number, rows in enumerate(islice(batches("sampler"), 26 if machine else 40)):
+        step(model, optimizer, rows)
+        runner = script().rounds[0].runner
+        if (me.rank, number) == (0, 10):
+            bucket = runner.group._bucket
+            bucket._driver.store.get = fails_once
+        if (me.rank, number) == (0, 26):
+            bucket._lists._terms = replace(bucket._terms, wait=1.0)
+        if (me.rank, number) == (1, 26):  # As if the script had given its group this timeout.
+            for lane in runner.worker.members.inside._lanes.groups:
+                lane._set_default_timeout(timedelta(seconds=0.2))
+    return measured
 
 
 class Container(torch.optim.Optimizer):

@@ -92,6 +92,13 @@ def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines,
     assert "machine 0 has finished the run at step 40" in run.logs[1]
 
 
+def test_a_long_wait_is_neither_a_slow_line_nor_a_timeout_inside_a_machine(machines) -> None:
+    ends = (run := machines((2, 1))).values(jobs.outlives, sizes=(2, 1))
+    assert ends[0] == [0, 2, 4]
+    assert "round 3: machine 1 has sent nothing in time" in run.logs[0]
+    assert "trained alone" not in run.logs[0]
+
+
 def test_rounds_follow_the_optimizer_inside_a_container(machines) -> None:
     ends = (run := machines((1, 1))).values(jobs.returns, sizes=(1, 1), contained=True)
     one_model(run, ends)

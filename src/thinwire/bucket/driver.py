@@ -56,11 +56,13 @@ class Driver:
     Attributes:
         settled: whether the worker has joined. Until then a store that refuses is not asked again.
         failed: whether the last call has ended with an error.
+        outages: how often the store has answered again after it had failed.
     """
 
     def __init__(self, store: Store, patience: float) -> None:
         self.store, self.patience = store, patience
         self.settled = self.failed = self._reached = self._keeps_all = False
+        self.outages = 0
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="thinwire-bucket")
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
@@ -177,5 +179,6 @@ class Driver:
             self.store.renew()
         self._reached, self.failed = True, False
         if warned is not None:
+            self.outages += 1
             LOG.warning("%s: answers again", self.store)
         return result

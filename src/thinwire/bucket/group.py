@@ -24,6 +24,7 @@ from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
 from thinwire.runtime.group import Group, Options, listed
+from thinwire.runtime.round import Round
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
@@ -86,12 +87,6 @@ class Bucket(ListedRounds):
         store = open_place(where, options, key_of_run(key), followed(N))
         super().__init__(rank, N, wait, every, patience, str(store))
         self._driver = Driver(store, patience)
-        if isinstance(store, EncryptedStore) and rank == 0:
-            LOG.info(
-                "%s: all objects are encrypted and authenticated (%s, fingerprint %s). Not "
-                "private: their names, sizes and times",
-                store, store.key.name, store.key.fingerprint,
-            )  # fmt: skip
 
     def __repr__(self) -> str:
         return f"Bucket({str(self._driver.store)!r}, rank={self.rank}, N={self.N})"
@@ -119,8 +114,20 @@ class Bucket(ListedRounds):
 
     def join(self, worker: Worker) -> None:
         """Adds this worker to the run; it then holds the run's newest model."""
+        if isinstance(store := self._driver.store, EncryptedStore) and self.rank == 0:
+            LOG.info(
+                "%s: all objects are encrypted and authenticated (%s, fingerprint %s). Not "
+                "private: their names, sizes and times",
+                store, store.key.name, store.key.fingerprint,
+            )  # fmt: skip
         super().join(worker)
         self._driver.settled = True
+
+    def rounds(self, round: Round) -> StoreCoroutine[None]:
+        """Runs a worker's round, and notes whether the store was away meanwhile."""
+        outages = self._driver.outages
+        yield from super().rounds(round)
+        round.disturbed |= self._driver.outages > outages
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""

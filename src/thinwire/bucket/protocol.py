@@ -145,8 +145,10 @@ class ListedRounds(Group):
 
     def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
         members = Membership(Alone(), size=self.N, fixed=False, catches_up=True)
+        # A site's ranks wait while the first one does, however short their own group's timeout is.
+        longest = self._terms.patience + (self.wait or 0.0) + USUAL_PATIENCE
         with members.keeping_problem():
-            find_site(members, given, site)
+            find_site(members, given, site, hard=longest)
         return members
 
     def check(self, worker: Worker) -> None:
@@ -243,6 +245,7 @@ class ListedRounds(Group):
         self._steps_took.append((yield Pause(0)) - self._steps_began)
         self._first, counted = self.first_checksum(round) if self.N > 1 else None, False
         self._statistics.begin(round)
+        before = self._lists.last
         while not counted:
             lost = yield from self._life.check(self._terms.patience)
             if missed := (yield from self._catch_up(round, careful=lost)):
@@ -259,6 +262,8 @@ class ListedRounds(Group):
             except Ended:
                 self._end_with_the_run(round)
                 return
+        if before and (last := self._lists.last):
+            round.disturbed = last.ranks != before.ranks or worker.round > began + 1
         self._note_company(worker.round - 1)
         self._steps_began = yield Pause(0)
 
@@ -500,7 +505,8 @@ class ListedRounds(Group):
         last = self._lists.last
         away = sorted(set(range(self.N)) - {self.rank, *last.left}) if last else []
         self._alone = self._alone + 1 if away and last and last.ranks == [self.rank] else 0
-        if str(self._alone).rstrip("0") == "1":
+        named = self.notes is not None and self._alone == 1 and round > 0  # By `name_changes`.
+        if str(self._alone).rstrip("0") == "1" and not named:
             LOG.warning(
                 "%s, round %d: this worker has trained alone for %d round%s; %ss %s have "
                 "written nothing to %s in time. Check that they run, and were given the same place",

@@ -131,6 +131,7 @@ class BucketSite(Group):
         whole.update, whole.has_gradient = update, round.has_gradient
         self._bucket.drive(self._bucket.rounds(whole))
         round.coding.seconds += whole.coding.seconds
+        round.disturbed = whole.disturbed
         round.report, round.noted = whole.report, whole.noted
 
     def keep_written(self, worker: Worker, written: bool) -> bool:

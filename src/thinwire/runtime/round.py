@@ -129,6 +129,8 @@ class Round:
         drift: this rank's frame for `Drift`, if it sends one.
         note: numbers that this rank sends to all others with its update; None for none.
         has_times: whether the note begins with the times of a `Pacer`.
+        disturbed: whether it has waited for a worker or a store that was away. Its time then says
+            nothing about the line.
         noted: the largest of all ranks' numbers, once the round has ended.
         report: the round's report; None if the others ran the round without this worker.
         work: its communication, which may run beside local steps.
@@ -157,6 +159,7 @@ class Round:
     drift: bytes = b""
     note: list[int] | None = None
     has_times: bool = False
+    disturbed: bool = False
     noted: list[int] | None = None
     report: RoundReport | None = None
     work: Work[RoundReport | None] = field(init=False)

@@ -468,7 +468,8 @@ class RoundRunner:
         noted, times = round.noted or [], NUMBERS * round.has_times
         round.report, self.noted = report, noted[times:] or self.noted
         round.apply()
-        if report is not None and round.has_times and not (report.skipped or report.dropped):
+        usual = report is not None and not (report.skipped or report.dropped or round.disturbed)
+        if usual and round.has_times:
             coding = round.coding.seconds
             self.pacer.round_ended(round.number, coding, round.took.seconds - coding)
         if noted[:times]:
