@@ -117,9 +117,10 @@ def loop(me, sizes, inside="ddp", data="sampler", **options):
                 loss = nn.functional.cross_entropy(model.eval()(X[held]), Y[held])
             scores.append((len(held), float(loss), saved(model)))
     stages = script().rounds[0].worker.settings.stages
+    repeats = getattr(script().rounds[0].worker.summary, "stages", None) is not None
     script().end(60.0)
     found = {"seen": seen, "length": length, "scores": scores, "stages": stages and stages.chosen}
-    return {"end": saved(model), **found}
+    return {"end": saved(model), "repeats": repeats, **found}
 
 
 def slow_line(me, sizes):
@@ -133,7 +134,7 @@ def slow_line(me, sizes):
 
 
 def outlives(me, sizes):
-    """The store fails in round 1, and the last machine dies in round 3; returns measured rounds."""
+    """The store fails in round 1, and the last machine dies in round 3."""
     from thinwire.runtime.pacer import Pacer
 
     machine, _ = enter(me, sizes, H=None)
@@ -156,7 +157,7 @@ def outlives(me, sizes):
         if (me.rank, number) == (1, 26):  # As if the script had given its group this timeout.
             for lane in runner.worker.members.inside._lanes.groups:
                 lane._set_default_timeout(timedelta(seconds=0.2))
-    return measured
+    return {"measured": measured, "dense": runner.worker.stats.fewer * runner.worker.stats.uplink}
 
 
 class Container(torch.optim.Optimizer):

@@ -81,6 +81,7 @@ def test_on_a_slow_line_all_machines_overlap_alike_and_name_the_slow_one(machine
     one_model(run, ends)
     assert ends[0]["stages"] == ends[1]["stages"] == ends[2]["stages"]
     assert ends[0]["stages"][-1].late
+    assert not ends[0]["repeats"]
     assert run.logs[0].count("machine 1 is slow") == 1
 
 
@@ -94,7 +95,8 @@ def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines,
 
 def test_a_long_wait_is_neither_a_slow_line_nor_a_timeout_inside_a_machine(machines) -> None:
     ends = (run := machines((2, 1))).values(jobs.outlives, sizes=(2, 1))
-    assert ends[0] == [0, 2, 4]
+    assert ends[0]["measured"] == [0, 2, 4]
+    assert ends[0]["dense"] == pytest.approx(40 * sum(p.nbytes for p in jobs.net().parameters()))
     assert "round 3: machine 1 has sent nothing in time" in run.logs[0]
     assert "trained alone" not in run.logs[0]
 

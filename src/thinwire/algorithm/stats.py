@@ -25,7 +25,18 @@ UP = (
 )
 DOWN = (Kind.REPLY.name, Kind.MEAN.name, Kind.REFUSAL.name, Kind.ANCHOR.name)
 LOST = "LOST"
-NOT_SUMS = ("shares", "held", "witness", "shared", "_others", "_by_rank", "_d", "_N", "_model")
+NOT_SUMS = (
+    "shares",
+    "held",
+    "witness",
+    "shared",
+    "speaks",
+    "_others",
+    "_by_rank",
+    "_d",
+    "_N",
+    "_model",
+)
 PARTS = {BUFFER_PART: "BUFFERS", REPAIR_PART: REPAIR}
 
 
@@ -63,6 +74,7 @@ class Stats:
         stayed: the bytes of "sent", "received" and "program" that did not cross the link, or that
             another rank counts for it.
         shared: with which ranks this one shares its link.
+        speaks: whether this rank sends its whole site's update, and not only its own part.
         unknown: above 0 if the program's or DDP's bytes cannot be told, so that no ratio is given.
         shares: the share with which each rank's update counted in the last round, if there is a
             bound.
@@ -78,6 +90,7 @@ class Stats:
         self.stayed: Counter[str] = Counter()
         self.shared, self._others = SharedLink(), [0, 0, 0]
         self._by_rank: Counter[tuple[str, int]] = Counter()
+        self.speaks = False
         self.reduced = 0
         self.lost = 0
         self.repairs = 0
@@ -239,7 +252,8 @@ class Stats:
 
         It leaves out copies, replies and start-up; `fewer_than_ddp` counts them.
         """
-        return self.gradients / max(self.uplink + self.reduced, 1)
+        parts = self.shared.replica if self.speaks else 1
+        return parts * self.gradients / max(self.uplink + self.reduced, 1)
 
     def __repr__(self) -> str:
         *both, program = self.on_link()
@@ -253,7 +267,7 @@ class Stats:
                 f"{text}, start-up included.{own} {self.shared} carried "
                 f"{fewer_or_more(times)} ({format_size(self.ddp_link)} each way)"
             )
-        whose = "worker" if self.shared.site == 1 else "rank"
+        whose = "worker" if self.shared.site == 1 or self.speaks else "rank"
         return (
             f"{text}. This {whose}'s own updates were {format_size(self.uplink + self.reduced)}: "
             f"the papers' uplink figure is {format_times(self.fewer)}x"

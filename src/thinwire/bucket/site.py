@@ -97,6 +97,7 @@ class BucketSite(Group):
             self._speaker = Worker(whole, idle, settings, bucket.connect(whole, None, settings))
             self._speaker.inner_watch.stand_for(worker.inner_watch.behaviour)
             self._speaker.count_in(worker.stats)
+            worker.stats.speaks = True
             bucket.join(self._speaker)
 
         worker.run_coroutine(worker.on_first(enter))

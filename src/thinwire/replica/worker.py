@@ -170,7 +170,8 @@ class Worker:
     def follow(self, stages: Stages) -> None:
         """Takes this schedule for `H="auto"`."""
         self.settings = replace(self.settings, H=stages)
-        if self.summary is not None:
+        # Where workers come and go, no schedule repeats a run.
+        if self.summary is not None and self.members.fixed:
             self.summary.stages = stages
 
     def resume_as(self, saved: Mapping[str, Any]) -> bool:
