@@ -18,16 +18,16 @@ class Forwarder:
     """
 
     def __init__(self, to: int) -> None:
-        self._sockets = [socket.create_server(("127.0.0.1", 0))]
-        self.port, self.passed = self._sockets[0].getsockname()[1], {"up": 0, "down": 0}
+        self.sockets = [socket.create_server(("127.0.0.1", 0))]
+        self.port, self.passed = self.sockets[0].getsockname()[1], {"up": 0, "down": 0}
         self.change: dict[str, Callable[[bytes], bytes]] = {}
         threading.Thread(target=self._accept, args=(to,), daemon=True).start()
 
     def _accept(self, to: int) -> None:
         with suppress(OSError):
             while True:
-                self._sockets.append(near := self._sockets[0].accept()[0])
-                self._sockets.append(far := socket.create_connection(("127.0.0.1", to)))
+                self.sockets.append(near := self.sockets[0].accept()[0])
+                self.sockets.append(far := socket.create_connection(("127.0.0.1", to)))
                 for way in (("up", near, far), ("down", far, near)):
                     threading.Thread(target=self._pass, args=way, daemon=True).start()
 
@@ -40,6 +40,6 @@ class Forwarder:
             target.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        for each in self._sockets:
+        for each in self.sockets:
             with each, suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import socket
 import sys
 import threading
 import time
@@ -25,6 +26,7 @@ from thinwire.bucket.driver import Driver, followed
 from thinwire.errors import ConfigError, FrameError
 from thinwire.port import access, loading_grpc, messages, open_place
 from thinwire.port.address import Address
+from thinwire.port.lanes import LANES
 from thinwire.port.messages import PIECE, Follow, Kind, Message, decrypted, encrypted
 from thinwire.port.view import View
 
@@ -55,7 +57,8 @@ class Served:
 
 
 @pytest.fixture
-def served(tmp_path: Path) -> Iterator[Served]:
+def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
+    monkeypatch.setattr("thinwire.port.store.FAR", 0)  # Every large object opens lanes.
     yield (served := Served(tmp_path))
     served.listener.close()
 
@@ -157,13 +160,27 @@ def test_a_create_whose_answer_is_lost_without_a_reset_is_still_its_own(
 
 
 def test_an_upload_that_breaks_off_leaves_nothing(served: Served, line: Forwarder) -> None:
-    line.change["up"] = lambda data: data * (line.passed["up"] < 3 * PIECE)
+    line.change["up"] = lambda data: data * (line.passed["up"] < 30 * PIECE)
     with ThreadPoolExecutor(1) as thread:
-        upload = thread.submit(served.client(port=line.port).create, "state/0", bytes(6 * PIECE))
+        upload = thread.submit(served.client(port=line.port).create, "state/0", bytes(40 * PIECE))
         until(served.files)
         line.close()
         assert isinstance(upload.exception(), ConnectionError)
     until(lambda: not served.files())
+
+
+def test_a_broken_lane_ends_its_session_and_leaves_no_thread(
+    served: Served, line: Forwarder
+) -> None:
+    def threads() -> set[threading.Thread]:
+        return {each for each in threading.enumerate() if "thinwire-listener" not in each.name}
+
+    before, store, data = threads(), served.client(port=line.port), os.urandom(9 * PIECE)
+    store.create("state/0", data)
+    assert len(line.sockets) == 1 + 2 * (1 + LANES)
+    line.sockets[-1].shutdown(socket.SHUT_RDWR)
+    until(lambda: threads() <= before)
+    assert store.get("state/0") == data
 
 
 def test_clients_wait_for_a_listener_that_starts_late_or_returns_with_another_key(

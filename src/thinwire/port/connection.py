@@ -19,6 +19,7 @@ from thinwire.base.text import brief
 from thinwire.errors import ConfigError, FrameError
 from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, prove
 from thinwire.port.address import Address
+from thinwire.port.lanes import LANE, SESSION, Turns, in_turn
 from thinwire.port.messages import (
     METHOD,
     OPTIONS,
@@ -58,6 +59,10 @@ class Connection:
         key: the listener's.
         follow: what it is to send without being asked.
         changes: is set whenever a name is added to the view.
+        lanes: how many connections it has.
+
+    Attributes:
+        trip: seconds that its first request took.
 
     Raises:
         ConnectionError: the listener cannot be reached.
@@ -65,7 +70,12 @@ class Connection:
     """
 
     def __init__(
-        self, address: Address, key: SharedKey, follow: Follow, changes: threading.Event
+        self,
+        address: Address,
+        key: SharedKey,
+        follow: Follow,
+        changes: threading.Event,
+        lanes: int = 1,
     ) -> None:
         self._address, self._ahead, self._changes = address, follow.ahead, changes
         self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
@@ -76,25 +86,38 @@ class Connection:
         # On a proxy's machine, loopback is the proxy itself.
         near = address.host == "localhost" or is_loopback(address.host.strip("[]"))
         options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not near)))
-        self._channel = left_to_parent(grpc.insecure_channel(f"dns:///{address.target}", options))
-        call = self._channel.stream_stream(f"/{SERVICE}/{METHOD}")
+        target = f"dns:///{address.target}"
+        self._channels = [
+            left_to_parent(grpc.insecure_channel(target, options)) for _ in range(lanes)
+        ]
+        methods = [channel.stream_stream(f"/{SERVICE}/{METHOD}") for channel in self._channels]
         try:
-            proof = prove(self._challenge(call(iter(()), timeout=SILENCE / 2), key), key)
+            refused = [left_to_parent(call(iter(()), timeout=SILENCE / 2)) for call in methods]
+            proofs = [prove(self._challenge(each, key), key) for each in refused]
         except BaseException:
-            self._channel.close()
+            self._close_channels()
             raise
-        sent = encrypted(self._outbox, key, b"up " + proof)
-        self._call = left_to_parent(call(sent, metadata=((PROOF, proof),)))
-        self._heard, received = time.monotonic(), decrypted(self._call, key, b"down " + proof)
+        self._turns = Turns(encrypted(self._outbox, key, b"up " + b"".join(proofs)), lanes)
+        self._calls, session = [], os.urandom(16)
+        for lane, call in enumerate(methods):
+            headers = (PROOF, proofs[lane]), (SESSION, session), (LANE, bytes([lane, lanes]))
+            self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
+        self._heard = began = time.monotonic()
+        received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
         threading.Thread(target=self._receive, args=(received,), daemon=True).start()
         try:
             self.ask(Kind.FOLLOW, address.folder, json.dumps(follow).encode())
         except BaseException:
             self.close()
             raise
+        self.trip = time.monotonic() - began
+
+    def _close_channels(self) -> None:
+        for channel in self._channels:
+            channel.close()
 
     def _challenge(self, refused: grpc.Call, key: SharedKey) -> bytes:
-        headers = dict(left_to_parent(refused).trailing_metadata() or ())
+        headers = dict(refused.trailing_metadata() or ())
         if refused.code() == grpc.StatusCode.UNIMPLEMENTED:
             raise ConfigError(
                 f"{self._address.target} is no listener of this release of thinwire: check the "
@@ -125,7 +148,9 @@ class Connection:
             for answer in self._awaited.values():
                 answer.done.set()
         self._outbox.close()
-        self._call.cancel()
+        self._turns.close()
+        for call in self._calls:
+            call.cancel()
 
     def ask(self, kind: Kind, name: str, data: bytes = b"") -> tuple[bool, bytes]:
         """Sends a request, and returns whether the answer is yes, and its data."""
@@ -173,7 +198,7 @@ class Connection:
             why = f"an answer is refused: {error}"
         finally:
             self.close(why)
-            self._channel.close()
+            self._close_channels()
 
     def _take(self, message: Message) -> None:
         kind, number, name, data = message

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 import grpc
 
@@ -19,8 +20,9 @@ from thinwire.base.forks import check_not_forked, left_to_parent
 from thinwire.base.network import family_of
 from thinwire.base.store import FolderStore
 from thinwire.errors import ConfigError, FrameError
-from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, Gate
+from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, VALID, Gate
 from thinwire.port.address import Address
+from thinwire.port.lanes import LANE, SESSION, Turns, in_turn
 from thinwire.port.messages import METHOD, OPTIONS, SERVICE, Message, Outbox, decrypted, encrypted
 from thinwire.port.served import ServedFolder
 
@@ -61,7 +63,9 @@ class Listener:
         check_not_forked()
         store = FolderStore(folder)
         self._key, self._gate, self._folder = key, Gate(key), ServedFolder(store)
-        methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._session)}
+        self._sessions: WeakValueDictionary[bytes, _Session] = WeakValueDictionary()
+        self._lock = threading.Lock()
+        methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._call)}
         with ExitStack() as held:
             _take(store, held)
             server = grpc.server(
@@ -85,25 +89,60 @@ class Listener:
         """Ends all sessions, and frees port and folder."""
         self._held.close()
 
-    def _session(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        proof, now = dict(context.invocation_metadata()).get(PROOF, b""), time.monotonic()
-        if not self._gate.admits(proof, now):
+    def _call(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+        headers, now = dict(context.invocation_metadata()), time.monotonic()
+        if not self._gate.admits(proof := headers.get(PROOF, b""), now):
             context.set_trailing_metadata(
                 ((CHALLENGE, self._gate.challenge(now)), (FINGERPRINT, self._key.fingerprint))
             )
             context.set_code(grpc.StatusCode.UNAUTHENTICATED)
             return iter(())
-        requests, outbox = decrypted(received, self._key, b"up " + proof), Outbox()
-        threading.Thread(target=self._serve, args=(requests, outbox), daemon=True).start()
-        return encrypted(outbox, self._key, b"down " + proof)
+        lane, lanes = headers.get(LANE, (0, 1))
+        with self._lock:
+            session = self._sessions.setdefault(
+                headers.get(SESSION, proof), _Session(self._folder, self._key, lanes)
+            )
+        return session.enter(lane, proof, received, context)
 
-    def _serve(self, requests: Iterator[Message], outbox: Outbox) -> None:
+
+class _Session:
+    """Serves one client, once all its lanes are there."""
+
+    def __init__(self, folder: ServedFolder, key: SharedKey, lanes: int) -> None:
+        self._folder, self._key, self._outbox = folder, key, Outbox()
+        self._lanes: dict[int, tuple[bytes, Iterator[bytes]]] = {}
+        self._complete = threading.Barrier(lanes, timeout=VALID)
+        self._turns = Turns(self._answers(), lanes)
+
+    def enter(
+        self, lane: int, proof: bytes, received: Iterator[bytes], context: grpc.ServicerContext
+    ) -> Iterator[bytes]:
+        """Adds a lane, and yields what it carries to the client."""
+        self._lanes[lane] = proof, received
+        if not context.add_callback(self._close):
+            self._close()
+        with suppress(threading.BrokenBarrierError):
+            self._complete.wait()
+            yield from self._turns.of(lane)
+
+    def _answers(self) -> Iterator[bytes]:
+        proofs, received = zip(*(self._lanes[lane] for lane in sorted(self._lanes)), strict=True)
+        requests = decrypted(in_turn(received), self._key, b"up " + b"".join(proofs))
+        threading.Thread(target=self._serve, args=(requests,), daemon=True).start()
+        yield from encrypted(self._outbox, self._key, b"down " + b"".join(proofs))
+
+    def _serve(self, requests: Iterator[Message]) -> None:
         try:
             # The client reports a broken session, and opens another.
             with suppress(grpc.RpcError, EOFError, FrameError):
-                self._folder.serve(requests, outbox)
+                self._folder.serve(requests, self._outbox)
         finally:
-            outbox.close()
+            self._close()
+
+    def _close(self) -> None:
+        self._complete.abort()
+        self._outbox.close()
+        self._turns.close()
 
 
 def _take(store: FolderStore, held: ExitStack) -> None:

@@ -1,4 +1,4 @@
-"""What travels between a listener and a client, on one gRPC stream in each direction.
+"""What travels between a listener and a client: a stream of messages in each direction.
 
     kind 1 | number 8 | length of the name 2 | name | at most `PIECE` bytes of data
 
@@ -20,7 +20,7 @@ from thinwire.base.encryption import SharedKey
 
 SERVICE, METHOD = "thinwire.Port1", "Session"
 """Another format gets another service, so that releases which differ can say so."""
-PIECE = 1 << 17
+PIECE = 1 << 16
 LIMIT = PIECE + (1 << 12)
 """Bytes of the longest message."""
 PING = 5.0

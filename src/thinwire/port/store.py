@@ -13,7 +13,11 @@ from thinwire.base.store import Store
 from thinwire.errors import ConfigError
 from thinwire.port.address import Address, checked_name
 from thinwire.port.connection import Connection
-from thinwire.port.messages import Follow, Kind
+from thinwire.port.lanes import LANES
+from thinwire.port.messages import PIECE, Follow, Kind
+
+FAR, LARGE = 0.01, PIECE
+"""Seconds of a round trip and bytes of an object; above both, a client opens lanes."""
 
 
 class PortStore(Store):
@@ -35,7 +39,7 @@ class PortStore(Store):
         self.changes: threading.Event = threading.Event()
         self._connection: Connection | None = None
         self._closer: weakref.finalize[..., PortStore] | None = None
-        self._lock = threading.Lock()
+        self._lock, self._lanes = threading.Lock(), 1
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
@@ -43,6 +47,10 @@ class PortStore(Store):
 
     def create(self, name: str, data: bytes) -> bool:
         connection = self._connected()
+        if self._lanes == 1 and connection.trip > FAR and len(data) > LARGE:
+            self._lanes = LANES
+            connection.close()
+            connection = self._connected()
         try:
             created, there = connection.ask(Kind.CREATE, self._at(name), data)
         except OSError:
@@ -85,7 +93,9 @@ class PortStore(Store):
             if self._connection is not None and self._connection.is_open():
                 return self._connection
             try:
-                self._connection = Connection(self._address, self._key, self._follow, self.changes)
+                self._connection = Connection(
+                    self._address, self._key, self._follow, self.changes, self._lanes
+                )
             except ConfigError as error:
                 if self._connection is None:
                     raise

@@ -1,0 +1,49 @@
+"""One session on several connections, its lanes, which messages take in turn.
+
+TCP starts slowly after each pause, and carries at most its send buffer in a round trip. So on a
+long line several connections move a large frame sooner than one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import cycle
+from queue import SimpleQueue
+
+LANES = 4
+SESSION, LANE = "session-bin", "lane-bin"
+"""Headers: random bytes that a session's lanes share; and the lane's number, then their count."""
+
+
+class Turns:
+    """Deals messages out to lanes, each of which has a thread of its own."""
+
+    def __init__(self, messages: Iterator[bytes], lanes: int) -> None:
+        self._messages = messages
+        self._turns: list[SimpleQueue[bool]] = [SimpleQueue() for _ in range(lanes)]
+        self._turns[0].put(True)
+
+    def of(self, lane: int) -> Iterator[bytes]:
+        """Yields the messages of one lane."""
+        while self._turns[lane].get() and (message := next(self._messages, None)) is not None:
+            self._turns[(lane + 1) % len(self._turns)].put(True)
+            yield message
+        self.close()
+
+    def close(self) -> None:
+        """Ends the lanes that wait for their turn."""
+        for turn in self._turns:
+            turn.put(False)
+
+
+def in_turn(lanes: Sequence[Iterator[bytes]]) -> Iterator[bytes]:
+    """Yields the messages of all lanes in the order in which they were dealt out.
+
+    Example:
+        >>> list(in_turn([iter([b"a", b"c"]), iter([b"b"])]))
+        [b'a', b'b', b'c']
+    """
+    for lane in cycle(lanes):
+        if (message := next(lane, None)) is None:
+            return
+        yield message
