@@ -310,6 +310,33 @@ With 8 bits and curvatures that differ, by whether workers mix before or after t
 {mixing}
 """
 
+PORT = """
+# Rounds through one port
+
+The hosts are network namespaces that share one machine's cores. Each has one worker with
+`tw.Bucket`, and the first has [the listener](../../docs/port.md), too.
+
+## Time
+
+Seconds of a round of two machines, at 100 Mbit/s and a round trip of 50 ms. They are medians of 7,
+each after a pause, until the slower machine has ended. The process group does not encrypt.
+Other work loaded the machine, and the measurement had priority over it.
+
+{time}
+
+## The listener's link
+
+MB a round at the interfaces, with updates of 1 MB:
+
+{link}
+
+## Memory
+
+Resident MB, with two machines and updates of 0.2 MB:
+
+{memory}
+"""
+
 TEXTS = {
     "choices": CHOICES,
     "kernels": KERNELS,
@@ -318,5 +345,6 @@ TEXTS = {
     "scripts": SCRIPTS,
     "two_hosts": TWO_HOSTS,
     "lines": LINES,
+    "port": PORT,
     "faults": FAULTS,
 }
