@@ -12,7 +12,8 @@ YES, REFUSED = "yes", "refused"
 ALL = (YES,) * 4
 
 TABLE: dict[str, tuple[str, str, str, str]] = {
-    "the default preset": (YES, YES, YES, "its H; the hub's compressor"),
+    "`isoloco()`, the default": (YES, YES, YES, REFUSED),
+    "`qsparse_local_sgd()`": (YES, YES, YES, "its H; the hub's compressor"),
     "no `exchange=`, with a compressor or without": (YES, YES, YES, "the hub's settings"),
     "`agreed_model()` and `model.state_dict()` between rounds": ALL,
     "export of the agreed model": ALL,
@@ -43,7 +44,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "other buffers that training changes": ("each its own; a warning",) * 4,
     '`buffers="average"`': (YES, YES, REFUSED, REFUSED),
     "a warning if workers train on the same batches": (YES, YES, YES, "in the hub's log"),
-    "`isoloco()`": (YES, YES, YES, REFUSED),
+    "`Evened`, `Isotropic`": (YES, YES, YES, REFUSED),
     '`H="auto"`': (YES, REFUSED, REFUSED, REFUSED),
     "`attach`": ALL,
     "`tw.DistributedDataParallel`: it scores what it saves, and resumes": ALL,
@@ -56,7 +57,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "a second `train()` or `fit`": ALL,
 }
 LONG_ON_MACHINES = (
-    "their best", "Trainer and", "Accelerate with", "a second", "a bound", "`isoloco()`", "`late`",
+    "their best", "Trainer and", "Accelerate with", "a second", "a bound", "`Evened`", "`late`",
     "`fragments`", "`Timed`", "`outer_on`", "`attach`", "`tw.Distributed",
     "stop, and resume by `Snapshots`",
 )  # fmt: skip
@@ -84,7 +85,7 @@ def cell(row: str) -> Callable[[Any], Any]:
     promises = TABLE[row]
     ways = [pytest.param(*pair, id=pair[0]) for pair in zip(WAYS, promises, strict=True)]
     # Machines have that engine, too, so CI needs little of it alone.
-    rare = [] if row == "the default preset" else [pytest.mark.exhaustive]
+    rare = [] if row == "`isoloco()`, the default" else [pytest.mark.exhaustive]
     long = row.startswith(LONG_ON_MACHINES)
     ways += [
         pytest.param(variant(1), promises[0], id="another engine", marks=rare),

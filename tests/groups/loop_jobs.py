@@ -28,7 +28,7 @@ class Loop:
         self.me, self.model, self.steps = me, net() if model is None else model, 0
         trained = [p for p in self.model.parameters() if p.requires_grad]
         inner = torch.optim.SGD(trained, lr=lr, momentum=0.5)
-        settings = me.placed(**{**tw.qsparse_local_sgd(H=H), **settings})
+        settings = me.placed(**{**me.method(), **settings})
         self._called = SiteDDP(self.model, settings["site"], {}) if me.each > 1 else self.model
         self.optimizer = (tw.attach if attach else tw.LocalSGD)(self.model, inner, **settings)
         self._stepped = inner if attach else self.optimizer
@@ -200,7 +200,7 @@ def has_frozen_weights(me: Me) -> list[float]:
     model[0].requires_grad_(False).bias.add_(me.rank)
     if me.way in ("bucket", "hub") and me.rank:
         me.meet("first")  # So that it is known whose weights count.
-    settings = me.placed(**tw.qsparse_local_sgd(H=H))
+    settings = me.placed(**me.method())
     inner = torch.optim.SGD(model[2].parameters(), lr=0.1)
     tw.LocalSGD(model, inner, **settings)
     me.meet("first", 1)
@@ -399,7 +399,7 @@ def gives_parameters(me: Me) -> dict[str, Any]:
 def has_two_optimizers(me: Me) -> dict[str, Any]:
     model, draws = net(), torch.Generator().manual_seed(me.rank)
     both = [
-        tw.LocalSGD(own, kind(own, lr=0.05), group=me.group(), **tw.qsparse_local_sgd(H=H))
+        tw.LocalSGD(own, kind(own, lr=0.05), group=me.group(), **me.method())
         for kind, layer in ((torch.optim.SGD, model[0]), (torch.optim.AdamW, model[2]))
         for own in [list(layer.parameters())]
     ]

@@ -223,7 +223,7 @@ def attaches(me: Me) -> dict[str, Any]:
     model = nn.parallel.DistributedDataParallel(raw)
     both = nn.Sequential(raw, scale)
     optimizer = torch.optim.Adam(both.parameters(), lr=0.01)
-    rounds = tw.attach(both, optimizer, ranks_per_worker=2, **tw.qsparse_local_sgd(H=H))
+    rounds = tw.attach(both, optimizer, ranks_per_worker=2, **me.method())
     train(nn.Sequential(model, scale), optimizer, range(3))
     later = nn.parallel.DistributedDataParallel(raw, init_sync=False)
     train(nn.Sequential(later, scale), optimizer, range(3, 5))

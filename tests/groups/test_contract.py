@@ -13,10 +13,11 @@ import thinwire as tw
 from tests.bucket.with_minio import bucket_for
 from tests.groups import loop_jobs as jobs
 from tests.groups.contract import REFUSED, TABLE, YES, cell, markdown
-from tests.groups.ways import net, run_of
+from tests.groups.ways import H, net, run_of
 from thinwire.base.store import open_store
 from thinwire.bucket.reader import newest_model
 
+pytestmark = pytest.mark.usefixtures("evened_net")
 START, LOADED = (jobs.values(net(seed).parameters()) for seed in (0, 7))
 
 
@@ -39,12 +40,24 @@ def check_refused_at_start(run, way_out: str, **settings) -> None:
         assert re.match(rf"ConfigError: .*{way_out}", ended.error), ended
 
 
-@cell("the default preset")
-def test_the_default_preset_trains(way, promise, tmp_path) -> None:
-    with run_of(way, tmp_path) as run:
-        check_learned(way, [each["agreed"] for each in run.values(jobs.trains)])
+def check_preset(way: str, promise: str, folder: Path, preset) -> None:
+    with run_of(way, folder) as run:
+        if promise == REFUSED:
+            check_refused_at_start(run, "leave (it )?out", **preset)
+            return
+        check_learned(way, [each["agreed"] for each in run.values(jobs.trains, **preset)])
     assert re.search("workers (of 2 ranks each )?train 610 parameters", run.logs[0])
     assert "identical" not in "".join(run.logs)
+
+
+@cell("`isoloco()`, the default")
+def test_the_default_preset_trains(way, promise, tmp_path) -> None:
+    check_preset(way, promise, tmp_path, tw.isoloco(H))
+
+
+@cell("`qsparse_local_sgd()`")
+def test_qsparse_local_sgd_trains(way, promise, tmp_path) -> None:
+    check_preset(way, promise, tmp_path, tw.qsparse_local_sgd(H))
 
 
 @cell("no `exchange=`, with a compressor or without")
@@ -56,7 +69,7 @@ def test_a_program_that_names_no_exchange_trains(way, promise, more, tmp_path) -
     assert {each["exchange"] for each in ended} == {"Auto" if promise == YES else "Hub"}
 
 
-@cell("`isoloco()`")
+@cell("`Evened`, `Isotropic`")
 @pytest.mark.parametrize("outer", [tw.Isotropic(), tw.Evened()], ids=repr)
 def test_even_singular_values_keep_replicas_equal(way, promise, outer, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

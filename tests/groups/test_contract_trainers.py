@@ -15,6 +15,7 @@ from tests.groups.ways import H, Job, run_of
 from thinwire.base.encryption import make_key_file
 
 pytestmark = [
+    pytest.mark.usefixtures("evened_net"),
     pytest.mark.xdist_group("contract of trainers"),
     pytest.mark.skipif(
         not all(map(find_spec, ("transformers", "accelerate", "lightning"))), reason="no trainers"

@@ -26,7 +26,7 @@ from tests.groups import settings_jobs
 from tests.groups.auto_jobs import dictate_times, schedule_of
 from tests.groups.key_jobs import with_key
 from tests.groups.loop_jobs import values
-from tests.groups.ways import H, Me, net
+from tests.groups.ways import Me, net
 from thinwire.ddp import prefix
 from thinwire.huggingface import ThinwireCallback
 from thinwire.lightning import ThinwireStrategy
@@ -280,7 +280,7 @@ def trains(me: Me, trainer: str, **asked: Any) -> dict[str, Any]:
     dictate_times(me)
     task = Task(me, plan)
     folder = me.folder / (plan.folder or ("out" if group is None else f"out-{me.rank}"))
-    settings = {**tw.qsparse_local_sgd(H=H), **plan.settings, "group": group}
+    settings = {**me.method(), **plan.settings, "group": group}
     try:
         saved = TRAINERS[trainer](task, plan, folder, settings)
     except Stopped:
@@ -323,7 +323,7 @@ def one_step(me: Me, way_in: str, own: dict[str, Any]) -> None:
 def is_given_localsgd(me: Me, callback: bool) -> dict[str, Any]:
     plan, group = Plan(), launched(me)
     task = Task(me, plan)
-    optimizer = tw.LocalSGD(task, task.optimizer()[0], group=group, **tw.qsparse_local_sgd(H=H))
+    optimizer = tw.LocalSGD(task, task.optimizer()[0], group=group, **me.method())
     args = TrainingArguments(
         str(me.folder / f"out-{me.rank}"), max_steps=plan.steps, use_cpu=True, report_to=[],
         disable_tqdm=True, save_strategy="no", max_grad_norm=0, seed=me.rank,

@@ -29,6 +29,7 @@ from torch import nn
 import thinwire as tw
 from tests.bucket.with_minio import bucket_for
 from tests.programs import other_engine
+from thinwire import outer
 from thinwire.trainers.sites import with_sites
 
 H = 2
@@ -66,6 +67,10 @@ class Me:
         """Returns the arguments of `LocalSGD`, with this worker's group and machine."""
         settings["group"] = self.group()
         return with_sites(settings, None) if self.each > 1 else settings
+
+    def method(self) -> dict[str, Any]:
+        """Returns the default preset; for a hub, which refuses it, the one that a hub takes."""
+        return {**(tw.qsparse_local_sgd if self.way == "hub" else tw.isoloco)(H=H)}
 
     def group(self, wait: float = 20) -> Any:
         """Returns what to pass as `group=`: the one argument in which the four ways differ."""
@@ -119,7 +124,10 @@ class Ended:
     log: str = ""
 
 
-def _work(job: Callable[..., Any], me: Me, given: dict[str, Any], file: Path) -> None:
+def _work(
+    job: Callable[..., Any], me: Me, given: dict[str, Any], file: Path, narrowest: int
+) -> None:
+    outer.NARROWEST = narrowest  # The fixture `evened_net` changes it.
     os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "TORCHFT_USE_OTEL": "false", "HF_HUB_OFFLINE": "1"}
     torch.set_num_threads(1)
     log, handler = logging.getLogger("thinwire"), logging.FileHandler(file.with_suffix(".log"))
@@ -173,7 +181,8 @@ class Run:
             workers = []
             for (rank, local), file in zip(places, files, strict=True):
                 me = Me(self.way, rank, self.N, self.folder, self.address, self.lives, local)
-                workers.append(context.Process(target=_work, args=(job, me, given, file)))
+                arguments = job, me, given, file, outer.NARROWEST
+                workers.append(context.Process(target=_work, args=arguments))
                 workers[-1].start()
                 running.callback(workers[-1].join)
                 running.callback(workers[-1].kill)
