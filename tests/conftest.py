@@ -13,6 +13,7 @@ import pytest
 import torch
 from hypothesis import settings
 
+from tests import forked
 from tests.listed_cases import mark_unlisted
 
 gc.set_threshold(50_000)  # Collecting the tests makes a million objects that all stay.
@@ -54,6 +55,12 @@ def _own_log(request: pytest.FixtureRequest) -> None:
     """Frees optimizers that an earlier error kept alive, so that they log nothing in this test."""
     if "caplog" in request.fixturenames:
         collect_and_freeze()
+
+
+@pytest.fixture
+def forked_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Has `LocalGroup` fork its ranks; see `tests.forked`."""
+    monkeypatch.setattr("sys.executable", forked.python())
 
 
 def collect_and_freeze() -> None:

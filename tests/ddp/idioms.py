@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import importlib
 import io
 import logging
 import sys
@@ -827,6 +828,9 @@ def main():
     dist.new_group([0])
     logging.getLogger("thinwire").addHandler(heard := Heard())
     found, chosen = {}, [name for name in sys.argv[2:] if name in IDIOMS]
+    # thinwire searches all objects for each optimizer, but not the frozen ones. DDP imports this.
+    importlib.import_module("torch._dynamo")
+    gc.freeze()
     for name in chosen or IDIOMS:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -838,7 +842,8 @@ def main():
         lines = [line for line in heard.lines if "closing round" not in line]
         found[name] = {**result, "told": [str(w.message) for w in caught] + lines}
         heard.lines.clear()
-        gc.collect(0)
+        # Each Gloo group that is not freed has a thread which wakes 100 times a second.
+        gc.collect()
     torch.save(found, Path(sys.argv[1], f"end-{dist.get_rank()}.pt"))
     dist.destroy_process_group()
 

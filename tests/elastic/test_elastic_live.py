@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import forked
 from tests.ports import free_port
 from thinwire.base.encryption import make_key_file
 from thinwire.elastic import Lighthouse
@@ -25,6 +26,7 @@ def three_and_a_stranger(usual: list[str], strange: list[str]) -> list[tuple[int
     workers: list[subprocess.Popen[str]] = []
 
     def start(number: int, arguments: list[str]) -> subprocess.Popen[str]:
+        # Not forked: the stranger joins while the others start.
         worker = subprocess.Popen(
             [sys.executable, PROGRAM, address, f"w{number}", *arguments],
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
@@ -76,7 +78,7 @@ def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(numbe
     with Lighthouse(min_replicas=3, wait=10.0, bind="127.0.0.1:0") as lighthouse:
         address = f"http://127.0.0.1:{lighthouse.address.rpartition(':')[2]}"
         alone = subprocess.Popen(
-            [sys.executable, PROGRAM, address, "w0", "2", "6"],
+            [forked.python(), PROGRAM, address, "w0", "2", "6"],
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
             env={**environment(), "RUST_LOG": "off"},
         )  # fmt: skip
@@ -109,7 +111,7 @@ def test_rounds_that_are_late_outlive_a_worker_and_take_it_in_again(
         with file.open("w") as out:
             workers.append(
                 subprocess.Popen(
-                    [sys.executable, "-u", PROGRAM, *arguments], stdout=out, stderr=out,
+                    [forked.python(), "-u", PROGRAM, *arguments], stdout=out, stderr=out,
                     env={**environment(), "RUST_LOG": "off"},
                 )
             )  # fmt: skip
@@ -153,7 +155,7 @@ class Site:
         self.ranks = []
         place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": "2"}
         for rank, file in enumerate(self.files):
-            command = [sys.executable, SITE_PROGRAM, arguments[0], name, *arguments[1:]]
+            command = [forked.python(), SITE_PROGRAM, arguments[0], name, *arguments[1:]]
             env = {**environment(), **place, "RANK": str(rank)}
             with file.open("w") as out:
                 self.ranks.append(subprocess.Popen(command, stdout=out, stderr=out, env=env))

@@ -92,6 +92,7 @@ def test_many_pieces_balance_the_books(N: int, small: dict) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 @pytest.mark.in_ci("3")
 @pytest.mark.parametrize("N", [2, 3, 5])
 def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
 
+from tests import forked
 from tests.hub import hub_site_program as program
 from tests.hub.live_hub import live
 
@@ -28,8 +28,7 @@ def test_a_site_is_one_worker_and_ends_in_the_bits_of_one_rank(kind: str, tmp_pa
             )
 
         alone = program.lives(hub.address, model, whole)
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--nproc-per-node", "2", program.__file__]
+    command = [*forked.torchrun(2), program.__file__]
     with live(tmp_path / "site", model=program.net()) as hub:
         done = subprocess.run(
             [*command, hub.address, kind, str(tmp_path)],

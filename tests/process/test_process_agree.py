@@ -73,6 +73,7 @@ def spec(H, compressor, exchange, outer):
 
 
 def torchrun(*arguments: str, n: int = N, timeout: float = 240) -> subprocess.CompletedProcess:
+    # Not forked: each rank hashes strings in its own way, and the bits must not depend on that.
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     command += ["--nproc-per-node", str(n), *arguments]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests import forked
 from tests.process import engines_program as program
 from thinwire.exchange import chain
 
@@ -24,8 +24,7 @@ PROMPT = 6.0
 
 
 def torchrun(*arguments: str, n: int, timeout: float) -> None:
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--nproc-per-node", str(n), program.__file__, *arguments]
+    command = [*forked.torchrun(n), program.__file__, *arguments]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=timeout, check=False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 from typing import Any
 
@@ -13,6 +12,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from tests import forked
 from tests.ports import free_port
 from tests.process import overlap_program as program
 
@@ -25,7 +25,7 @@ def start(argument: str) -> list[subprocess.Popen[str]]:
     place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "WORLD_SIZE": str(N)}
     return [
         subprocess.Popen(
-            [sys.executable, program.__file__, argument], text=True,
+            [forked.python(), program.__file__, argument], text=True,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE,
             env={**os.environ, **place, "OMP_NUM_THREADS": "1", "RANK": str(rank)},
         )

@@ -18,12 +18,14 @@ def told() -> list[dict]:
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("programs")
 def test_a_group_made_after_the_optimizer_is_found(told: list[dict]) -> None:
     assert [rank["late weight"] for rank in told] == [-1.0, -1.0]
     assert [rank["late group"] for rank in told] == [[], []]
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("programs")
 @pytest.mark.parametrize(
     ("program", "way_out"),
     [
@@ -41,17 +43,20 @@ def test_what_saves_nothing_says_so_once_on_one_rank(told, program: str, way_out
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("programs")
 def test_each_rank_that_steps_the_inner_optimizer_hears_so_once(told: list[dict]) -> None:
     for (warning,) in (rank["steps_inner"] for rank in told):
         assert "Call step() of the optimizer that LocalSGD returned" in warning
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("programs")
 def test_who_saves_the_optimizer_too_is_not_warned(told: list[dict]) -> None:
     assert [rank["saves_all_amid"] for rank in told] == [[], []]
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("programs")
 def test_a_state_read_amid_a_round_is_the_agreed_one_and_needs_no_warning(told: list[dict]) -> None:
     assert [rank["saves_agreed_amid"] for rank in told] == [[], []]
     # Rank 1 has learned -1 since.
@@ -59,6 +64,7 @@ def test_a_state_read_amid_a_round_is_the_agreed_one_and_needs_no_warning(told: 
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("programs")
 def test_a_program_that_ends_amid_a_round_says_so(told: list[dict]) -> None:
     first, second = (rank["last words"] for rank in told)
     assert "1 local steps that no round has sent" in first
@@ -66,6 +72,7 @@ def test_a_program_that_ends_amid_a_round_says_so(told: list[dict]) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("programs")
 def test_rank_0_says_what_a_run_will_send_and_what_it_has_sent(told: list[dict]) -> None:
     first, second = (rank["last words"] for rank in told)
     # One line when training starts, one when it ends; the program has set up no logging.

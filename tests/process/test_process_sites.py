@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import torch
 import torch.distributed.fsdp
 
 import thinwire as tw
+from tests import forked
 
 if not hasattr(torch.distributed.fsdp, "fully_shard"):
     pytest.skip("this torch has no fully_shard", allow_module_level=True)
@@ -23,8 +23,7 @@ Ranks = list[dict[str, Any]]
 
 
 def torchrun(cases: list[str], n: int, folder: Path) -> Ranks:
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--nproc-per-node", str(n), program.__file__, ";".join(cases), str(folder)]
+    command = [*forked.torchrun(n), program.__file__, ";".join(cases), str(folder)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=400, check=False

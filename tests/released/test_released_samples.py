@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests import forked
 from tests.released.programs import (
     SIGNTOPK,
     Run,
@@ -137,6 +137,7 @@ def test_a_state_dict_is_loaded_and_training_continues_as_it_did(sample: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.xdist_group("trainers")
 @samples("trainer-*")
 def test_a_trainer_resumes_mid_round_from_an_old_and_a_new_checkpoint(sample: Path) -> None:
     pytest.importorskip(sample.name.removeprefix("trainer-").replace("huggingface", "transformers"))
@@ -147,7 +148,7 @@ def test_a_trainer_resumes_mid_round_from_an_old_and_a_new_checkpoint(sample: Pa
         "print(json.dumps([train(pathlib.Path(folder)) for folder in sys.argv[1:]]))"
     )
     done = subprocess.run(
-        [sys.executable, "-c", program, sample, new, new],
+        [forked.python(*forked.TRAINERS), "-c", program, sample, new, new],
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr

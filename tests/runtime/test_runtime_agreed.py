@@ -30,6 +30,7 @@ def ranks() -> list[dict]:
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("agreed")
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_two_ranks(ranks: list[dict], program: str) -> None:
     assert ranks[0][program]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
 
 import thinwire as tw
+from tests import forked
 from tests.runtime.runtime_cases import Run, adam, backward, net, same_bits, through_a_file, vector
 
 METHODS = {name: preset() for name, preset in tw.PRESETS.items() if name != "diloco"}
@@ -245,7 +245,7 @@ def test_a_state_loads_into_sites_of_another_size(old: int, new: int, who, caplo
 @pytest.mark.network
 @pytest.mark.slow
 def test_loops_that_end_at_different_steps_get_an_error_and_do_not_hang(tmp_path) -> None:
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    torchrun = forked.torchrun(2)
     program = Path(__file__).with_name("unequal_loops.py")
     subprocess.run([*torchrun, program, tmp_path], capture_output=True, timeout=240, check=False)
     error = (tmp_path / "error-1").read_text()

@@ -241,6 +241,7 @@ def poisoned_anchors(rank: int, N: int, args: dict, say) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["skip", "drop"])
 def test_processes_do_the_same_as_the_simulation_to_the_last_bit(policy) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests import forked
 from thinwire.algorithm.ledger import conservation_error
 from thinwire.runtime.clock import RoundClock
 from thinwire.transport.work import inline
@@ -219,7 +219,7 @@ def test_workers_with_other_times_are_told_so_before_the_first_round() -> None:
 @pytest.mark.network
 @pytest.mark.parametrize("late", ["0", "auto"])
 def test_two_processes_of_unequal_speed_meet_by_the_clock(late: str, tmp_path: Path) -> None:
-    program = [sys.executable, str(Path(__file__).with_name("timed_program.py"))]
+    program = [forked.python(), str(Path(__file__).with_name("timed_program.py"))]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     ranks = [
         subprocess.Popen(

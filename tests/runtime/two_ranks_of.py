@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 
+from tests import forked
 from tests.ports import free_port
 
 
@@ -21,7 +21,7 @@ def two_ranks_of(name: str) -> list[dict]:
     program = Path(__file__).with_name(name)
     ranks = [
         subprocess.Popen(
-            [sys.executable, program], env={**where, "RANK": str(rank)}, text=True,
+            [forked.python(), program], env={**where, "RANK": str(rank)}, text=True,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         )
         for rank in range(2)

@@ -6,7 +6,6 @@ import gc
 import logging
 import signal
 import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests import forked
 from tests.runtime.runtime_cases import same_bits, whole_state
 from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots.folder import File
@@ -225,7 +225,7 @@ if sys.argv[2] == "fails":
 @pytest.mark.slow
 def test_a_program_that_ends_without_close_has_its_last_steps_in_a_snapshot(tmp_path) -> None:
     for how, steps in (("fails", []), ("ends", [3])):
-        command = [sys.executable, "-c", PROGRAM, str(tmp_path), how]
+        command = [forked.python(), "-c", PROGRAM, str(tmp_path), how]
         subprocess.run(command, check=how == "ends", capture_output=True, timeout=240)
         assert steps_in(tmp_path) == steps
 

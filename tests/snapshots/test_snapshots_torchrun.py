@@ -7,7 +7,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from functools import cache
@@ -18,6 +17,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests import forked
 from tests.runtime.runtime_cases import same_bits, with_rounds_bytes_alone
 from tests.snapshots import snapshot_worker
 from tests.snapshots.snapshot_worker import Worker
@@ -45,8 +45,7 @@ def torchrun(
     told: dict[str, Any], out: Path, restarts: int = 0, n: int = N
 ) -> subprocess.Popen[bytes]:
     out.mkdir(exist_ok=True)
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--nproc-per-node", str(n), "--max-restarts", str(restarts)]
+    command = [*forked.torchrun(n), "--max-restarts", str(restarts)]
     command += ["--monitor-interval", "0.2", snapshot_worker.__file__, json.dumps(told), str(out)]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     return subprocess.Popen(

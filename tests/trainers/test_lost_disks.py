@@ -14,6 +14,7 @@ SAVED_AT = {"huggingface": 6, "lightning": 26, "accelerate": 6}
 
 
 @pytest.mark.network
+@pytest.mark.xdist_group("trainers")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", SAVED_AT)
 @pytest.mark.in_ci("huggingface")

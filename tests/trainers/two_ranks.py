@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from tests import forked
 from tests.unpatched import users_environment
 
 N = 2
@@ -29,9 +30,8 @@ def run(program: str, folder: Path, *more: object) -> Ended:
     Returns:
         What each rank left, and the bytes that crossed the loopback interface; None if unknown.
     """
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     file = Path(__file__).with_name(program)
-    command = [*torchrun, "--nproc-per-node", str(N), str(file)]
+    command = [*forked.torchrun(N, *forked.TRAINERS), str(file)]
     command += [str(folder), *map(str, more)]
     apart = os.geteuid() == 0 and shutil.which("unshare") and shutil.which("ip")
     if apart:

@@ -20,6 +20,7 @@ def messages(N, job, **args):
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_frames_share_the_receivers_downlink_and_wait_for_the_latency(jobs):
     link, n = "40mbit,30ms", 250_000
     said = messages(4, jobs("everybody_to_rank_0"), link=link, bytes=n, rounds=3)
@@ -30,6 +31,7 @@ def test_frames_share_the_receivers_downlink_and_wait_for_the_latency(jobs):
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_a_faster_downlink_takes_the_frames_of_several_at_once(jobs):
     link, n = "20mbit,0ms,down=200mbit", 2_500_000
     said = messages(3, jobs("everybody_to_rank_0"), link=link, bytes=n, rounds=3)
@@ -68,6 +70,7 @@ def test_what_all_say_to_all_in_one_turn_shares_each_line_once(monkeypatch):
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_a_reduce_takes_as_long_as_a_ring(jobs):
     said = messages(3, jobs("sums"), link="20mbit,10ms", d=100_000)
     wanted = Link.parse("20mbit,10ms").all_reduce(400_000, 3)
@@ -76,6 +79,7 @@ def test_a_reduce_takes_as_long_as_a_ring(jobs):
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 @pytest.mark.parametrize("preset", ["qsparse_local_sgd", "qprsgd_gossip", "vanilla"])
 @pytest.mark.in_ci("qsparse_local_sgd")
 def test_a_link_with_jitter_and_loss_changes_no_bit_and_no_count(jobs, preset):
@@ -86,6 +90,7 @@ def test_a_link_with_jitter_and_loss_changes_no_bit_and_no_count(jobs, preset):
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_a_frame_that_is_dropped_is_an_error_of_the_round_where_nothing_can_go_on(jobs):
     with pytest.raises(ThinwireError, match="0 bytes are too few for a frame"):
         messages(

@@ -16,6 +16,7 @@ def messages():
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_rounds_over_gloo_have_the_same_bits_with_a_key(messages, tmp_path):
     make_key_file(tmp_path / "run.key")
     cases = [("qsparse_local_sgd", 40), ("qprsgd_ring", 300_000)]
@@ -27,6 +28,7 @@ def test_rounds_over_gloo_have_the_same_bits_with_a_key(messages, tmp_path):
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 @pytest.mark.parametrize("without", [0, 1])
 def test_a_rank_without_a_key_is_named_before_anybody_trains(messages, tmp_path, without):
     make_key_file(tmp_path / "run.key")
