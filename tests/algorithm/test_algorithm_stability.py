@@ -26,6 +26,8 @@ def final_loss(inner: str, N: int, H: int, late: int, monkeypatch) -> float:
     return float("inf") if alarmed else cluster.models[0].loss()
 
 
+@pytest.mark.in_ci("16-8-8-*", "2-8-0-momentum", "4-4-4-exact", "256-8-3-adam", "64-32-32-adam")
+@pytest.mark.quick("16-8-8-adam")
 @pytest.mark.parametrize("inner", ["exact", "momentum", "adam"])
 @pytest.mark.parametrize(
     ("N", "H", "late"),
@@ -115,6 +117,7 @@ def test_the_lead_is_not_taken_for_something_learned(shards, late, dtype) -> Non
     torch.testing.assert_close(when_all_is_sent(), before, rtol=0, atol=1e-7)
 
 
+@pytest.mark.quick("*-13")
 @pytest.mark.parametrize("stop", [12, 13, 15])
 @pytest.mark.parametrize(
     "layout", [{}, {"late": 2}, {"shards": 2}, {"shards": 2, "late": 4, "fragments": 2}], ids=str
@@ -134,6 +137,7 @@ def test_a_lockstep_with_late_rounds_saves_the_agreed_model() -> None:
         assert not torch.equal(saved, own)
 
 
+@pytest.mark.slow
 def test_layers_that_train_in_turns_keep_their_brakes(monkeypatch) -> None:
     monkeypatch.setattr(tw.Evened, "gains", lambda *_: (4.0, 3.0))
 

@@ -196,9 +196,7 @@ def library(C: Compressor, exchange: tw.Exchange):
 
 
 @pytest.mark.quick("TopK(k=3) >> Sign()")
-@pytest.mark.in_ci(
-    "TopK(k=5) >> QSGD(bits=3)", "RandK(k=3)", "Levels(levels=6)", "Rotated(levels=7)"
-)
+@pytest.mark.in_ci("RandK(k=3)")
 @pytest.mark.parametrize(("C", "Q"), CASES, ids=[repr(C) for C, _ in CASES])
 def test_a_hundred_rounds_follow_algorithm_1(C: Compressor, Q: QComp) -> None:
     run = library(C, tw.Server(tw.Feedback(permit="any")))

@@ -41,6 +41,7 @@ def same_payload(a: Payload, b: Payload, what: object) -> None:
         same_bits(a.values, b.values, what)
 
 
+@pytest.mark.quick("*TwoLevel*", "*Sign()")
 @compressors
 def test_the_message_is_a_function_of_vector_and_key(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -50,6 +51,7 @@ def test_the_message_is_a_function_of_vector_and_key(C: Compressor) -> None:
         same_bits(u, before, what)
 
 
+@pytest.mark.quick("*TwoLevel*", "*Sign()")
 @compressors
 def test_sender_and_every_receiver_decode_the_same_bits(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -68,6 +70,7 @@ def test_the_body_is_as_long_as_the_price_says(C: Compressor) -> None:
             assert len(body) == C.nbytes(spans), what
 
 
+@pytest.mark.quick("*TwoLevel*", "*Sign()")
 @compressors
 def test_accumulating_is_adding_what_is_decompressed(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -94,6 +97,7 @@ def test_a_zero_is_said_as_zero(C: Compressor) -> None:
             same_bits(said, torch.zeros(spans.d), (name, spans))
 
 
+@pytest.mark.quick("TopK*TwoLevel*", "*Sign()")
 @compressors
 def test_the_definition_and_the_fast_kernels_agree_on_whole_messages(C: Compressor) -> None:
     for what, spans, u in each_case(C):

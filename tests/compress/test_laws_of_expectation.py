@@ -141,6 +141,14 @@ def test_the_contraction_holds(C: Compressor) -> None:
         check_contraction(samples(C, u, 240), u, gamma)
 
 
+@pytest.mark.in_ci(
+    "*TwoLevel*",
+    "RandK(k=*",
+    "QSGD(bits=2*",
+    "Levels()",
+    "Rotated()",
+    "Ternary(scale='none', bucket=7)",
+)
 @pytest.mark.slow
 @compressors
 def test_the_contraction_holds_over_many_keys(C: Compressor) -> None:

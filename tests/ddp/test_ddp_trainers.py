@@ -18,10 +18,10 @@ pytestmark = [
 ]
 
 
-LONGER = [pytest.param(way, marks=pytest.mark.exhaustive) for way in ("ddp", "machines")]
+LONGER = [pytest.param(way, marks=pytest.mark.exhaustive) for way in ("late", "ddp", "machines")]
 
 
-@pytest.fixture(scope="module", params=["auto", "late", *LONGER])
+@pytest.fixture(scope="module", params=["auto", *LONGER])
 def ran(request, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, list[dict[str, Any]]]:
     folder = tmp_path_factory.mktemp(request.param)
     if request.param == "machines":

@@ -89,7 +89,7 @@ def test_replicas_that_part_between_two_quorums_are_found_and_named() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("N", [1, 2])
 @pytest.mark.parametrize("name", [name for name in SETTINGS if name != "gather"])  # as above
-@pytest.mark.in_ci("*-1", "gather, mean over N-2")
+@pytest.mark.in_ci("*-1")
 def test_no_fault_at_any_yield_of_any_exchange_of_two_does_harm(name: str, N: int) -> None:
     survives(name, N)
 

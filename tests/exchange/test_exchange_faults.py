@@ -96,6 +96,7 @@ def same_refusal(ends: Sequence[End], found: list[tuple[int, str]], round: int) 
         assert str(end.error) == str(ends[0].error)
 
 
+@pytest.mark.quick("QSGD(bits=8, norm='max', scale='none', bucket=8)-nan-two-phase")
 @pytest.mark.in_ci("QSGD*-nan-*", "Identity()-inf-two-phase")
 @forms
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
@@ -119,6 +120,7 @@ def test_all_ranks_name_every_rank_whose_values_are_not_finite(form: str) -> Non
         same_refusal(ends, [(0, "w"), (1, "b"), (N - 1, "w")], 3)
 
 
+@pytest.mark.in_ci("False-ring")
 @pytest.mark.quick("True-two-phase")
 @pytest.mark.parametrize("form", ["ring", "two-phase"])
 @pytest.mark.parametrize("held_back", [False, True])

@@ -94,6 +94,7 @@ def test_replicas_hold_the_same_bits_without_feedback_too(form: str, N: int) -> 
             assert end.value[1] == {}
 
 
+@pytest.mark.in_ci("TopK(density=0.2) >> Sign()-*", "QSGD*")
 @pytest.mark.slow
 @forms
 @operators

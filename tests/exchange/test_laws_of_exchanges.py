@@ -92,6 +92,7 @@ def sent_by(outcomes: list[End], at: list[RoundContext]) -> list[torch.Tensor]:
     return said
 
 
+@pytest.mark.quick("*-TopK(density=0.05) >> TwoLevel()")
 @pytest.mark.in_ci(*IN_CI)
 @tables
 def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
@@ -130,6 +131,7 @@ def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
             same_values(books, learned[rank], scale, (N, rank))
 
 
+@pytest.mark.quick("*-TopK(density=0.05) >> TwoLevel()")
 @pytest.mark.in_ci(*IN_CI)
 @tables
 def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(

@@ -82,6 +82,7 @@ def test_a_wrong_frame_at_any_yield_is_a_frame_error(exchange: tw.Exchange) -> N
             check_refused(exchange, place, run_with(exchange, place, change), what)
 
 
+@pytest.mark.in_ci("Gather(feedback=Feedback())", "Server(feedback=Feedback(), downlink=Sign())")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange", [tw.Gather(), tw.Sharded(), tw.Server(root=1), tw.Server(downlink=Sign())], ids=repr

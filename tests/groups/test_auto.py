@@ -33,6 +33,7 @@ def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     assert "a few percent of loss" not in log
 
 
+@pytest.mark.in_ci("process group0", "elastic", "bucket")
 @pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 def test_late_auto_follows_the_line_in_the_same_way(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -65,6 +66,7 @@ def test_a_file_saved_with_a_round_on_its_way_resumes(way, tmp_path) -> None:
         assert (other["end"], other["H"], other["position"]) == (first["end"], first["H"], 160)
 
 
+@pytest.mark.in_ci("ranks")
 @layouts
 def test_a_layer_may_begin_to_train_while_a_round_is_on_its_way(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

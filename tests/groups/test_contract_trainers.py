@@ -99,6 +99,7 @@ def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path
         assert (resumed["rates"], resumed["round"]) == (rates(SAVES_AT, 11, 11), 6)
 
 
+@pytest.mark.in_ci("process group-*", "elastic-Accelerate", "bucket-Lightning", "hub-Trainer")
 @each_trainer
 @cell("their best model at the end")
 def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> None:
@@ -109,6 +110,7 @@ def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> No
         assert each["end"] == each["saved"] == each["agreed"]
 
 
+@pytest.mark.in_ci("process group-Trainer", "elastic-Lightning", "bucket-Lightning", "hub-Trainer")
 @pytest.mark.parametrize("trainer", TRAINERS[:2])
 @cell("Trainer and Lightning with `Timed`")
 def test_trainers_by_the_clock(way, promise, trainer, tmp_path) -> None:
@@ -131,6 +133,7 @@ def test_accelerate_by_the_clock(way, promise, tmp_path) -> None:
     check_learned(way, [each["end"] for each in seen])
 
 
+@pytest.mark.in_ci("process group-*", "elastic-Trainer", "bucket-Lightning", "hub-Trainer")
 @pytest.mark.parametrize("trainer", TRAINERS[:2])
 @cell("a second `train()` or `fit`")
 def test_a_second_training_takes_its_own_steps(way, promise, trainer, tmp_path) -> None:

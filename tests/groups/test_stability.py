@@ -15,6 +15,7 @@ pytestmark = pytest.mark.network
 ways = pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 
 
+@pytest.mark.in_ci("process group0", "elastic", "bucket")
 @ways
 def test_late_rounds_end_at_the_optimum_as_in_a_simulation(way, tmp_path) -> None:
     method = {**tw.isoloco(8), "late": 8}

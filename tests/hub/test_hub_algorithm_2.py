@@ -137,6 +137,7 @@ def test_three_hundred_ticks_follow_algorithm_2(H, root) -> None:
     check_follows(traced(tw.Asynchronous(root=root), H))
 
 
+@pytest.mark.slow
 def test_dividing_by_who_spoke_would_be_noticed() -> None:
     run = traced(tw.Asynchronous(), tw.RandomGaps(4))
     with pytest.raises(AssertionError):

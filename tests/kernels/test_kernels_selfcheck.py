@@ -151,6 +151,7 @@ def test_a_kernel_that_does_not_start_leaves_rounds_on_the_host_with_one_warning
     assert advice in record.getMessage()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("untried")
 def test_a_division_that_loses_subnormals_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     import triton

@@ -113,6 +113,7 @@ def test_long_streams_of_gaps_are_those_of_the_definition() -> None:
             assert answers[0][1:] == answers[1][1:] == (0, "index stream ends early"), size
 
 
+@pytest.mark.slow
 def test_threads_refuse_as_one_does() -> None:
     draw = torch.Generator().manual_seed(9)
     refused = 0

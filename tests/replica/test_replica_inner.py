@@ -88,6 +88,7 @@ METHODS = {
 }
 
 
+@pytest.mark.quick("default")
 @pytest.mark.parametrize("method", METHODS)
 def test_master_weights_change_no_bit(method) -> None:
     kinds = ["plain", "masters", "listed masters", "flat masters"]
@@ -113,6 +114,7 @@ def prune(model) -> None:
     model[0].weight.data[:, 1::2] = 0
 
 
+@pytest.mark.quick("default")
 @pytest.mark.parametrize("method", ["default", "late", "sites"])
 def test_a_large_write_is_in_the_next_round_as_it_was_written(method) -> None:
     pair = Pair("AdamW", **METHODS[method])

@@ -163,7 +163,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 @pytest.mark.usefixtures("second_device_fails")
-@pytest.mark.in_ci(*QUICK, "qsparse_local_sgd")
+@pytest.mark.in_ci("thinning", "sign_server")
 @pytest.mark.slow
 def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
     settings: dict,
@@ -258,6 +258,7 @@ DEFAULT = tw.qsparse_local_sgd()
 RAGGED = ((20, 15), (0,), (7,), (190,))
 
 
+@pytest.mark.in_ci("2-*", "5-1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("N", "round"),
@@ -421,7 +422,7 @@ QUANTIZERS = [
 
 
 @pytest.mark.quick("TwoLevel()")
-@pytest.mark.in_ci("QSGD(bits=4)", "Sign()")
+@pytest.mark.in_ci("TwoLevel()", "Sign()")
 @pytest.mark.parametrize("Q", QUANTIZERS, ids=repr)
 @pytest.mark.slow
 def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> None:
@@ -437,6 +438,7 @@ def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> No
                     assert int.from_bytes(frame[HEADER:], "little") == 1
 
 
+@pytest.mark.slow
 def test_what_a_device_finds_broken_is_told_in_the_words_of_the_host() -> None:
     C, spans = tw.TopK(k=9) >> tw.QSGD(bits=4, coding="fixed"), Spans.of(900)
     body = b"form" + pack(C.compress(torch.randn(900), tw.Key(0)), C)

@@ -36,6 +36,7 @@ def loaded(N: int, files: list[tuple[dict, dict]], **method) -> Run:
     return run
 
 
+@pytest.mark.in_ci("isoloco-*", "qsparse_local_sgd-*", "*-3")
 @pytest.mark.parametrize("N", [1, 3, 4])
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.slow
@@ -123,6 +124,7 @@ def test_checkpoints_of_different_runs_are_refused_before_a_step(steps: int, wor
     same_bits(vector(run.nets[0]), before)
 
 
+@pytest.mark.quick("qsparse_local_sgd-*")
 @pytest.mark.parametrize("older", [None, STEPS - 1, 4])
 @pytest.mark.parametrize("winner", [0, 2])
 @pytest.mark.parametrize("name", ["qsparse_local_sgd", "diloco", "late", "downlink"])

@@ -33,6 +33,7 @@ def test_a_short_run_of_the_fuzzer_finds_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.in_ci("disagree")
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["disagree", "raise"])
 def test_the_fuzzer_finds_a_planted_fault(tmp_path: Path, fault: str) -> None:

@@ -144,6 +144,7 @@ def test_altered_messages_are_refused_or_sound(data, C: Compressor, seed: int) -
     check_payload(data.draw(mutated(message(C, seed))), C)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @long_fuzzed
 @given(data=st.data(), C=operators, seed=st.integers(0, 99))
