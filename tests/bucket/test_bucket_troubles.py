@@ -62,7 +62,8 @@ class Worker:
         self.model = nn.Linear(4, 2) if model is None else model
         inner = torch.optim.SGD([p for p in self.model.parameters() if p.requires_grad], lr=0.1)
         group = tw.Bucket(where, rank, N, **{"every": 2, **more})
-        self.optimizer = tw.LocalSGD(self.model, inner, group=group, H=1, exchange=tw.Gather())
+        exact = {"compressor": tw.Identity(), "exchange": tw.Gather()}
+        self.optimizer = tw.LocalSGD(self.model, inner, group=group, H=1, **exact)
 
     def train(self, rounds: int) -> list[float]:
         while self.optimizer.round < rounds:
