@@ -8,6 +8,7 @@ import time
 import numpy as np
 import pytest
 
+from tests.cli.forked_commands import thinwire
 from tests.cli.launcher_jobs import alive
 from thinwire.base.busiest import format_times
 from thinwire.base.link import Link
@@ -18,9 +19,10 @@ PNG = b"\x89PNG\r\n\x1a\n"
 D = 38_410
 
 
-def start(*arguments, **options):
+def start(*arguments, anew=False, **options):
+    command = [sys.executable, "-m", "thinwire_cli"] if anew else thinwire()
     return subprocess.Popen(
-        [sys.executable, "-m", "thinwire_cli", "demo", *arguments],
+        [*command, "demo", *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -111,7 +113,7 @@ def test_ctrl_c_ends_all_workers_within_two_seconds_and_leaves_a_readable_log(
 ):
     log = tmp_path / "l.jsonl"
     arguments = ["--workers", "2", "--epochs", "100000", "--log", str(log)]
-    with start(*arguments, start_new_session=True) as process:
+    with start(*arguments, "--preset", "isoloco", anew=True, start_new_session=True) as process:
         wait_for(lambda: log.exists() and '"event": "epoch"' in log.read_text(), process)
         began = time.monotonic()
         # The whole foreground group hears Ctrl-C.
@@ -132,7 +134,7 @@ def test_ctrl_c_ends_all_workers_within_two_seconds_and_leaves_a_readable_log(
 @pytest.mark.exhaustive
 def test_a_worker_killed_during_the_demo_ends_it_with_one_line(tmp_path):
     log = tmp_path / "l.jsonl"
-    with start("--workers", "2", "--epochs", "100000", "--log", str(log)) as process:
+    with start("--workers", "2", "--epochs", "100000", "--log", str(log), anew=True) as process:
         wait_for(lambda: log.exists() and '"event": "epoch"' in log.read_text(), process)
         lines = [json.loads(line) for line in log.read_text().splitlines()[:2]]
         os.kill(lines[1]["pids"][1], signal.SIGKILL)

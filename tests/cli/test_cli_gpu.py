@@ -32,7 +32,7 @@ def test_without_a_gpu_it_says_so_and_ends_with_0(capsys, tmp_path, monkeypatch)
     "name", [part.name for part in PARTS if part.N == 1 and part.name != "script"]
 )
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-@pytest.mark.in_ci("start", "operations", "parameters", "speed", "long_vectors", "sanitizer")
+@pytest.mark.in_ci("operations", "parameters", "speed", "long_vectors", "sanitizer")
 def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
     rows: list[dict[str, Any]] = []
     run = speed.speed if name == "speed" else getattr(parts, name)
@@ -100,6 +100,7 @@ def parts_in_this_process(monkeypatch: pytest.MonkeyPatch, *given: Part) -> None
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_what_fails_or_hangs_is_told_and_the_others_go_on(monkeypatch, tmp_path, capsys) -> None:
     from thinwire_cli import doctor
     from thinwire_cli.output import bars

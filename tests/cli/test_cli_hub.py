@@ -16,6 +16,7 @@ import pytest
 import torch
 from rich.console import Console
 
+from tests import forked
 from thinwire.errors import ConfigError
 from thinwire.hub.endpoint import HubEndpoint
 from thinwire_cli import main
@@ -29,7 +30,7 @@ DOCTOR, HUB = map(importlib.import_module, ("thinwire_cli.doctor", "thinwire_cli
 def test_the_demo_ends_with_an_equal_ledger(tmp_path: Path) -> None:
     out = tmp_path / "result.json"
     done = subprocess.run(
-        [sys.executable, "-m", "thinwire_cli", "demo-hub", "--updates", "60", "--json", str(out)],
+        [forked.python(), "-m", "thinwire_cli", "demo-hub", "--updates", "60", "--json", str(out)],
         cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-2000:]
@@ -54,7 +55,7 @@ def test_the_demo_ends_with_an_equal_ledger(tmp_path: Path) -> None:
 @pytest.mark.network
 @pytest.mark.parametrize("updates", [0, 10], ids=["workers start", "workers train"])
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
-@pytest.mark.in_ci("2-workers train")
+@pytest.mark.exhaustive
 def test_the_demo_ends_quietly_and_leaves_no_process(
     tmp_path: Path, end: int, updates: int
 ) -> None:

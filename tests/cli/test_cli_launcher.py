@@ -27,6 +27,7 @@ def test_workers_talk_in_one_group_of_single_threaded_workers(jobs):
         ("rank_1_is_killed", "killed by SIGKILL"),
     ],
 )
+@pytest.mark.usefixtures("forked_ranks")
 def test_a_worker_that_dies_ends_all_with_its_rank_and_last_line(jobs, job, words):
     with (
         pytest.raises(ThinwireError, match=f"worker 1 of 3 failed: {words}"),
@@ -37,6 +38,7 @@ def test_a_worker_that_dies_ends_all_with_its_rank_and_last_line(jobs, job, word
     assert all(process.returncode is not None for process in ranks.processes)
 
 
+@pytest.mark.usefixtures("forked_ranks")
 def test_a_worker_that_cannot_find_its_job_says_so():
     with (
         pytest.raises(ThinwireError, match="No module named 'no_such_module'"),

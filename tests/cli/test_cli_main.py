@@ -178,6 +178,7 @@ def test_python_m_thinwire_cli_is_the_same_program():
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_doctor_finds_two_workers_that_end_in_equal_bits(run, tmp_path):
     file = tmp_path / "doctor.json"
     code, out, _ = run("doctor", "--json", str(file))

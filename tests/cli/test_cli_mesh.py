@@ -11,6 +11,8 @@ from datetime import timedelta
 import pytest
 from torch.distributed import HashStore
 
+from tests import forked
+from tests.cli.forked_commands import thinwire
 from thinwire.errors import ConfigError
 from thinwire_cli import mesh
 from thinwire_cli.mesh import Mesh, launched, mesh_of
@@ -62,8 +64,7 @@ def test_a_rank_without_a_launcher_is_alone(monkeypatch) -> None:
 @pytest.mark.network
 @pytest.mark.slow
 def test_under_torchrun_one_rank_shows_the_mesh_of_all(tmp_path) -> None:
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--nproc-per-node", "4", "-m", "thinwire_cli", "doctor", "--json", "d.json"]
+    command = [*forked.torchrun(4), "--no-python", *thinwire("doctor", "--json", "d.json")]
     loopback = {"GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0"}
     done = subprocess.run(
         command, cwd=tmp_path, env={**os.environ, "OMP_NUM_THREADS": "1", **loopback},

@@ -2,11 +2,11 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 
 import pytest
 
+from tests.cli.forked_commands import thinwire
 from thinwire_cli import main
 
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -169,7 +169,7 @@ def test_a_wrong_argument_is_refused_with_a_right_one(
 
 @pytest.mark.network
 def test_ctrl_c_leaves_a_readable_log(tmp_path):
-    command = [sys.executable, "-m", "thinwire_cli", "simulate", "--rounds", "100000"]
+    command = thinwire("simulate", "--rounds", "100000")
     with subprocess.Popen(
         [*command, "--log", "l.jsonl"], cwd=tmp_path, stderr=subprocess.PIPE, text=True
     ) as process:

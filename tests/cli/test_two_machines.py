@@ -232,6 +232,7 @@ optimizer.leave()
 
 
 @pytest.mark.network
+@pytest.mark.exhaustive
 def test_an_elastic_group_starts_over_ipv6_without_names_or_variables(machines) -> None:
     pytest.importorskip("torchft")
     (machines.folder / "elastic.py").write_text(ELASTIC)

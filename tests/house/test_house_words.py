@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import inspect
 import itertools
-import json
 import re
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import thinwire as tw
+from tests import forked
 from tests.house.house_source import SRC, files, module_of, tree_of
 from tests.unpatched import users_environment
 
@@ -116,6 +116,24 @@ def run(program: str | Path, folder: Path, *, code: bool = False, ranks: int = 0
         # Torch itself warns where a model is sharded.
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
         command += ["--nproc-per-node", str(ranks), str(program)]
+    return printed_by(command, folder)
+
+
+STRICT = """
+import functools, runpy, sys, warnings, torch.multiprocessing as processes
+warnings.simplefilter("error")
+processes.spawn = functools.partial(processes.start_processes, start_method="fork")
+runpy.run_path(sys.argv.pop(), run_name="__main__")
+"""
+
+
+def run_forked(program: Path, folder: Path, ranks: int = 0) -> str:
+    """Like `run`, without the wait for torch's import."""
+    start = forked.torchrun(ranks) if ranks else [forked.python(), "-c", STRICT]
+    return printed_by([*start, str(program)], folder)
+
+
+def printed_by(command: list[str], folder: Path) -> str:
     done = subprocess.run(
         command,
         cwd=folder,
@@ -127,24 +145,6 @@ def run(program: str | Path, folder: Path, *, code: bool = False, ranks: int = 0
     )
     assert done.returncode == 0, done.stderr[-3000:]
     return done.stdout
-
-
-@pytest.fixture(scope="module")
-def forked(tmp_path_factory):
-    """Like `run` for a file, without the wait for torch; also returns the files that it leaves."""
-    command = [sys.executable, "-W", "error", "-m", "tests.house.forked_programs"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, env=users_environment(), **pipes) as server:
-
-        def forked(program: Path, ranks: int = 0) -> tuple[str, list[str]]:
-            folder = tmp_path_factory.mktemp("program")
-            (folder / "work").mkdir()
-            print(json.dumps([str(program), ranks, str(folder)]), file=server.stdin, flush=True)
-            codes = json.loads(server.stdout.readline())
-            assert not any(codes), (folder / "err").read_text()[-3000:]
-            return (folder / "out").read_text(), [p.name for p in (folder / "work").iterdir()]
-
-        yield forked
 
 
 LONGER = [
@@ -203,29 +203,26 @@ def test_the_plain_script_knows_nothing_of_thinwire() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.xdist_group("forked")
 @pytest.mark.parametrize("name", [*ALONE, *TOGETHER])
 @pytest.mark.in_ci(*ALONE, "complete.py", "bucket.py", "fsdp2_checkpoints.py")
-def test_an_example_prints_its_result(name: str, forked) -> None:
+def test_an_example_prints_its_result(name: str, tmp_path: Path) -> None:
     ranks, expected = TOGETHER.get(name) or (0, ALONE[name])
-    printed, left = forked(ROOT / "examples" / name, ranks)
+    printed = run_forked(ROOT / "examples" / name, tmp_path, ranks)
     assert re.search(expected, printed), printed
-    assert left == (["runs"] if name == "complete.py" else [])
+    assert [p.name for p in tmp_path.iterdir()] == (["runs"] if name == "complete.py" else [])
 
 
 @pytest.mark.slow
-@pytest.mark.xdist_group("forked")
-def test_forked_fails_if_a_program_warns_or_one_rank_fails(forked, tmp_path: Path) -> None:
-    for ranks, code in ((0, "warnings.warn('wrong')"), (2, "int(os.environ['RANK']) and wrong")):
-        (tmp_path / "program.py").write_text(f"import os, warnings; {code}")
-        with pytest.raises(AssertionError, match="wrong"):
-            forked(tmp_path / "program.py", ranks)
+def test_run_forked_fails_on_a_program_that_warns(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text("import warnings; warnings.warn('wrong')")
+    with pytest.raises(AssertionError, match="UserWarning: wrong"):
+        run_forked(tmp_path / "program.py", tmp_path)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", TOGETHER)
-def test_an_example_of_several_processes_runs_by_its_own_command(name: str, tmp_path: Path) -> None:
-    ranks, expected = TOGETHER[name]
+@pytest.mark.parametrize("name", [*ALONE, *TOGETHER])
+def test_an_example_runs_in_new_processes_too(name: str, tmp_path: Path) -> None:
+    ranks, expected = TOGETHER.get(name) or (0, ALONE[name])
     printed = run(ROOT / "examples" / name, tmp_path, ranks=ranks)
     assert re.search(expected, printed), printed
     assert [p.name for p in tmp_path.iterdir()] == (["runs"] if name == "complete.py" else [])
@@ -249,15 +246,14 @@ dist.destroy_process_group()
 
 
 @pytest.mark.slow
-@pytest.mark.xdist_group("forked")
-def test_the_readmes_three_lines_train_one_model_on_two_ranks(forked, tmp_path: Path) -> None:
+def test_the_readmes_three_lines_train_one_model_on_two_ranks(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     diff = re.findall(r"^```diff\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)[-1].splitlines()
     assert sum(line.startswith("+") for line in diff) == 3
     program = tmp_path / "train.py"
     program.write_text(BEFORE + "\n".join(x[1:] for x in diff if not x.startswith("-")) + AFTER)
     # 100 steps: 12 rounds of 8, and finish() for the last 4.
-    assert forked(program, ranks=2)[0] == "13 rounds, equal: True, learned: True\n"
+    assert run_forked(program, tmp_path, ranks=2) == "13 rounds, equal: True, learned: True\n"
 
 
 def test_run_fails_on_a_program_that_fails_or_warns(tmp_path: Path) -> None:

@@ -6,11 +6,11 @@ import json
 import os
 import platform
 import subprocess
-import sys
 
 import pytest
 
 import thinwire as tw
+from tests import forked
 from thinwire.simulate.plan import memory
 from thinwire_cli import main
 from thinwire_cli.local_group import LocalGroup
@@ -20,6 +20,7 @@ FAST, SLOW = "40mbit,20ms", "10mbit,20ms,down=40mbit"
 
 
 @pytest.mark.network
+@pytest.mark.usefixtures("forked_ranks")
 def test_the_line_is_measured_in_the_slower_direction_whichever_it_is(jobs) -> None:
     with LocalGroup(2, jobs("measures"), {"lines": [[FAST, SLOW], [SLOW, FAST]]}) as group:
         said = list(group.messages())
@@ -35,8 +36,7 @@ def test_the_line_is_measured_in_the_slower_direction_whichever_it_is(jobs) -> N
 @pytest.mark.slow
 def test_a_job_of_two_processes_plans_for_itself(tmp_path) -> None:
     (tmp_path / "my_train.py").write_text("import time\ndef step():\n    time.sleep(0.05)\n")
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += ["--nproc-per-node", "2", "-m", "thinwire_cli", "plan", "--measure"]
+    command = [*forked.torchrun(2), "-m", "thinwire_cli", "plan", "--measure"]
     command += ["--params", "1e5", "--step-from", "my_train:step"]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(
