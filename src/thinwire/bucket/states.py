@@ -18,6 +18,7 @@ from thinwire.bucket.statistics import PostedStatistics
 from thinwire.errors import FrameError
 from thinwire.internals.torch import saved_buffers
 from thinwire.replica.frozen import is_quantized
+from thinwire.replica.parameters import Part
 from thinwire.replica.whole import Mirror
 from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import ReceivedState, StateTransfer
@@ -139,7 +140,8 @@ class States:
         own = {name: agreed.get(id(tensor), tensor) for name, tensor in own.items()}
         named = list(module.named_parameters(remove_duplicate=False)) if module is not None else []
         first = {id(p): name for name, p in named if name in worker.spans.names}
-        module = module.original() if isinstance(module, Mirror) else module
+        while isinstance(inside := module.module if isinstance(module, Part) else module, Mirror):
+            module = inside.original()
         rest = {
             "rest": _on_host(own),
             "frozen": sorted(untrained.keys() - own.keys()),

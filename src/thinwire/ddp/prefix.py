@@ -55,6 +55,12 @@ def in_lightning(module: Any) -> None:
     _after_init(module.Trainer, "thinwire.trainers.lightning")
 
 
+def in_deepspeed(module: Any) -> None:
+    """Gives each engine rounds with the other machines, if this one has joined a run."""
+    if command_options().get("join"):
+        import_module("thinwire.machines.engines").install(module)
+
+
 def _after_init(kind: Any, plug_in: str) -> None:
     init = kind.__init__
 

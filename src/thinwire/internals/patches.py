@@ -78,6 +78,11 @@ PATCHES = {
             "tell training from evaluation",
             "machines.trainers:on_train_begin machines.trainers:_count_whole",
         ),
+        Patch(
+            "DeepSpeed's setup, step, saving and loading; its loader's length",
+            "run rounds, and save the agreed model",
+            "internals.deepspeed:around machines.zero:take_step machines.stand_in:_measured",
+        ),
     ],
     "any rounds": [
         Patch(

@@ -9,6 +9,7 @@ import atexit
 import functools
 import os
 import sys
+from collections.abc import Callable
 from threading import current_thread, main_thread
 from typing import Any, NoReturn
 from weakref import WeakSet
@@ -51,11 +52,14 @@ class Script:
     Attributes:
         rounds: those that run now.
         evaluation: shows the agreed model while the script evaluates.
+        ignores_steps: whether a library now steps optimizers only to make their state.
+        is_ending: whether the script has reached its end, perhaps on this rank alone.
     """
 
     def __init__(self) -> None:
         self.rounds: list[Joined] = []
         self.evaluation = Evaluation()
+        self.ignores_steps = self.is_ending = False
         self._made = self._passes = 0
         self._gave_up = False
         self._process = os.getpid()
@@ -91,7 +95,7 @@ class Script:
         optimizer = innermost(optimizer)
         if rounds_of(optimizer) or optimizer in self._unrelated or only_makes_state(optimizer):
             return
-        if self.rounds and os.getpid() != self._process:
+        if self.ignores_steps or (self.rounds and os.getpid() != self._process):
             return
         if is_container(optimizer):
             self._unrelated.add(optimizer)  # Those inside get the rounds, when it steps them.
@@ -128,7 +132,12 @@ class Script:
             self.release(old, finish=True)
         self.attach(models, optimizer)
 
-    def attach(self, models: list[Any], optimizer: torch.optim.Optimizer) -> Joined:
+    def attach(
+        self,
+        models: list[Any],
+        optimizer: torch.optim.Optimizer,
+        kind: Callable[..., Joined] = Joined,
+    ) -> Joined:
         """Joins the other machines with what an optimizer trains of these models."""
         self.evaluation.put_back()
         # It waits for all, or a machine that is quick to start would train alone.
@@ -151,7 +160,7 @@ class Script:
         # Joining rewrites the weights, and a second-order optimizer still needs their graph.
         tensors = [t for t in (*part.parameters(), *part.buffers()) if not t.is_inference()]
         with unseen_by_autograd(tensors):
-            self.rounds.append(Joined(part, optimizer, self.evaluation, machine))
+            self.rounds.append(kind(part, optimizer, self.evaluation, machine))
         self._made += 1
         if self._made == 1 and current_thread() is main_thread():
             when_main_thread_ends(functools.partial(self.end, AT_EXIT))
@@ -172,6 +181,7 @@ class Script:
             return  # To leave would tell the others that the script has finished.
         if patience == AT_EXIT and 0 < self._passes < PATIENCE and not self._made:
             LOG.warning(NO_STEP)
+        self.is_ending = True
         while self.rounds:
             rounds, name = self.rounds[0], f"machine/{self._made}/{len(self.rounds)}"
             try:
@@ -185,6 +195,7 @@ class Script:
                 # The script has done its work, and alone it would end well.
                 LOG.warning("the last round did not run: %s", error)
                 self.rounds = [each for each in self.rounds if each is not rounds]
+        self.is_ending = False
 
 
 @functools.cache

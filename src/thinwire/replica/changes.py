@@ -7,7 +7,7 @@ group decides what follows; see `Group.model_changed`.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -89,6 +89,7 @@ class TrackedModel:
 
     Attributes:
         named: the tensors that the rounds move, by name, as agreed between all ranks.
+        on_written: functions that are called after rounds have written to them.
     """
 
     def __init__(self, given: Given, inner: torch.optim.Optimizer, site: Site = ALONE) -> None:
@@ -100,6 +101,7 @@ class TrackedModel:
         self._in_turns: set[int] = set()
         self._written: list[tuple[int, int, int]] = []
         self._gathers = gathers_weights(given)
+        self.on_written: list[Callable[[], None]] = []
 
     def take(self, named: Named) -> None:
         """Sets the tensors that the rounds move from now on."""
@@ -114,6 +116,8 @@ class TrackedModel:
         for module in self._gathers:
             # The weights it had gathered for an evaluation are older than this.
             module.reshard()
+        for call in self.on_written:
+            call()
         self._written = self._stamps()
 
     def learned(self) -> None:

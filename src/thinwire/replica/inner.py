@@ -65,6 +65,8 @@ class InnerWatch:
 
     def _probe(self) -> Behaviour:
         inner = self._inner
+        if isinstance(other := vars(inner).get("stands_for"), Behaviour):
+            return other
         if not self._simulated:
             return probe(inner)
         held = (vars(inner), *inner.param_groups)

@@ -12,7 +12,7 @@ from typing import Any, cast
 from torch import Tensor, nn
 
 from thinwire.base import flat, host
-from thinwire.internals.torch import saved_buffers
+from thinwire.internals.torch import own_parameters, saved_buffers
 from thinwire.replica.parameters import Given, tensors_of
 from thinwire.replica.site import (
     BLOCK,
@@ -47,7 +47,7 @@ class Mirror(nn.Module):
         others = {id(t): other(t) for _, t in tensors_of(model)}
         for path, module in model.named_modules(remove_duplicate=False):
             above, _, leaf = path.rpartition(".")
-            own = nn.Module() if path else self
+            own = _empty_like(module) if path else self
             if path:
                 self.get_submodule(above).add_module(leaf, own)
             for name in {"kernel_size", "track_running_stats"} & vars(module).keys():
@@ -56,6 +56,15 @@ class Mirror(nn.Module):
                 own.register_parameter(name, others.get(id(p)))
             for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
                 own.register_buffer(name, others.get(id(buffer)), name in saved_buffers(module))
+
+
+def _empty_like(module: nn.Module) -> nn.Module:
+    """Returns a module without tensors; a table stays one, since rounds do not even those out."""
+    if not isinstance(module, nn.Embedding | nn.EmbeddingBag) or "weight" not in own_parameters(
+        module
+    ):
+        return nn.Module()
+    return nn.Embedding(0, 0, _weight=host.empty(0).view(0, 0))
 
 
 def whole_model(given: Given, site: Site) -> Given:

@@ -52,9 +52,11 @@ class Evaluation:
         while self._early:
             self._early.pop().stop()
 
-    def add(self, rounds: Attached, models: Sequence[nn.Module]) -> None:
-        """Watches the parts of these models that the rounds train."""
-        params = [p for _, p in rounds.worker.named]
+    def add(
+        self, rounds: Attached, models: Sequence[nn.Module], params: Sequence[torch.Tensor] = ()
+    ) -> None:
+        """Watches the parts of these models that hold `params`, by default those of the rounds."""
+        params = params or [p for _, p in rounds.worker.named]
         ours = {id(p) for p in params}
         trained = self._all[rounds] = _Trained(rounds, models, self._rollouts)
         self._training_begins()

@@ -13,6 +13,7 @@ AWAITED = {
     "transformers.trainer": "in_transformers",
     "lightning.pytorch.trainer.trainer": "in_lightning",
     "pytorch_lightning.trainer.trainer": "in_lightning",
+    "deepspeed.runtime.engine": "in_deepspeed",
 }
 """Modules, and the function of `thinwire.ddp.prefix` that is called once each is imported."""
 

@@ -41,7 +41,10 @@ class Pace:
 
     def set_rate(self) -> None:
         """Steps the scheduler once for each skipped step."""
-        advance(self._trainer.lr_scheduler, self._owed)
+        scheduler = self._trainer.lr_scheduler
+        if self._trainer.is_deepspeed_enabled:  # Accelerate's wrapper leaves steps to the engine.
+            scheduler = getattr(scheduler, "scheduler", scheduler)
+        advance(scheduler, self._owed)
         self._owed = 0
 
     def end(self) -> None:
