@@ -29,7 +29,7 @@ def test_without_a_gpu_it_says_so_and_ends_with_0(capsys, tmp_path, monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", [part.name for part in PARTS if part.N == 1 and part.name != "script"]
+    "name", [part.name for part in PARTS if part.N == 1 and ".script:" not in part.target]
 )
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.in_ci("operations", "parameters", "speed", "long_vectors", "sanitizer")
@@ -46,11 +46,11 @@ def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
 def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "TRITON_INTERPRET", "1")
     for part in PARTS:
-        if part.name in ("mixed", "rounds"):
+        if part.name in ("mixed", "overlap", "rounds"):
             found = gpu.run(part, SMALL, 400)
             assert found["ok"], found
             rounds = [row.get("round") for row in found["rows"]]
-            assert rounds == ([None] * 2 if part.name == "mixed" else ["0", "1", "settled"])
+            assert rounds == ([None] * 2 if part.name != "rounds" else ["0", "1", "settled"])
 
 
 @pytest.mark.network
@@ -61,6 +61,14 @@ def test_a_script_runs_and_resumes_beside_a_stand_in_for_nccl(layout: str, monke
     monkeypatch.setattr(script, "LAYOUTS", {layout: script.LAYOUTS[layout]})
     script.script(0, 1, SMALL, lambda event, **row: rows.append(row))
     assert rows == [{"layout": layout, "ok": True, "fault": ""}]
+
+
+@pytest.mark.network
+@pytest.mark.exhaustive
+def test_the_script_joins_two_machines_beside_a_stand_in_for_nccl() -> None:
+    rows: list[dict[str, Any]] = []
+    script.joined(0, 1, SMALL, lambda event, **row: rows.append(row))
+    assert [row["fault"] for row in rows] == [""]
 
 
 @pytest.mark.parametrize(

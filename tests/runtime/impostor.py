@@ -23,7 +23,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten, tree_map
 
 import thinwire as tw
+from tests.runtime.streams import Card
 from thinwire import kernels
+from thinwire.base import host, streams
 from thinwire.compress import slices
 from thinwire.exchange import outcome, sharded
 from thinwire.kernels import cpu, selfcheck
@@ -45,6 +47,8 @@ class Far(torch.Tensor):
     "to_device" and "to_host"; and "blocking" copies, for which the host waits, too."""
     storages: Counter[int] = Counter()  # noqa: RUF012
     """Tensors of each piece of its memory, by address."""
+    card: Card | None = None
+    """Checks the order between streams, inside `with_streams`."""
     held = peak = 0
     """Bytes that tensors there take, and the most they have taken."""
     __torch_function__ = torch._C._disabled_torch_function_impl
@@ -59,6 +63,8 @@ class Far(torch.Tensor):
         finalize(far, Far.let_go, storage.data_ptr(), storage.nbytes())
         if not Far.storages[storage.data_ptr()]:
             Far.held += storage.nbytes()
+            if Far.card:
+                Far.card.use(storage.data_ptr(), "a new tensor", writes=True)
             Far.peak = max(Far.peak, Far.held)
         Far.storages[storage.data_ptr()] += 1
         return far
@@ -68,6 +74,11 @@ class Far(torch.Tensor):
         Far.storages[address] -= 1
         if not Far.storages[address]:
             Far.held -= nbytes
+            if Far.card:
+                Far.card.free(address)
+
+    def record_stream(self, stream: Any) -> None:
+        Far.card.keep_for(self.near.untyped_storage().data_ptr(), stream)
 
     @property
     def device(self) -> torch.device:
@@ -82,6 +93,10 @@ class Far(torch.Tensor):
         kwargs = dict(kwargs or {})
         name = func.overloadpacket.__name__
         Far.counts["waits"] += name in WAITS
+        if not (func.is_view or name in ("detach", "alias", "empty_like")):
+            used(name, (args, kwargs), args[0] if name.endswith("_") else kwargs.get("out"))
+        if Far.card and name in WAITS:
+            Far.card.current_stream().synchronize()
         Far.counts["operations"] += not (func.is_view or name in ALIASES)
         if name == "_to_copy" and kwargs.get("device", CUDA).type == "cpu":
             return bring(args[0])
@@ -106,6 +121,13 @@ class Far(torch.Tensor):
         return tree_map(lambda x: Far(x) if isinstance(x, torch.Tensor) else x, answer)
 
 
+def used(name: str, read: Any, written: Any = None) -> None:
+    for given, writes in ((read, False), (written, True)) if Far.card else ():
+        for x in tree_flatten(given)[0]:
+            if isinstance(x, Far):
+                Far.card.use(x.near.untyped_storage().data_ptr(), name, writes)
+
+
 def near(x: Any) -> Any:
     return x.near if isinstance(x, Far) else x
 
@@ -113,10 +135,14 @@ def near(x: Any) -> Any:
 ALIASES = ("detach", "alias", "_to_copy", "empty_like", "_unsafe_view")
 """What has a device do nothing, beside views, or is counted as a copy."""
 WAITS = ("_local_scalar_dense", "nonzero", "equal", "is_nonzero", "_unique2", "unique_dim")
+WAITS += ("masked_select",)
 """What torch answers with a number or a length that the host must know."""
 
 
 def bring(far: Far) -> torch.Tensor:
+    if Far.card:
+        used("a copy to the host", far)
+        Far.card.current_stream().synchronize()
     Far.left.append(tuple(far.shape))
     Far.counts.update(waits=1, to_host=far.near.nbytes)
     return far.near.clone()
@@ -141,6 +167,7 @@ class Impostor(TorchFunctionMode):
             if device is not None and isinstance(args[0], Far):
                 if device.type == "cpu":
                     return bring(args[0])
+                used("a copy", args[0] if kwargs.get("copy") else ())
                 return Far(args[0].near.clone()) if kwargs.get("copy") else args[0]
         elif func is torch.Tensor.__setitem__ and isinstance(args[0], Far):
             if isinstance(args[1], slice) and isinstance(args[2], int | float):
@@ -154,6 +181,7 @@ class Impostor(TorchFunctionMode):
 
 def count_launch(function: Any, programs: int, *given: Any, **constants: Any) -> None:
     assert all(isinstance(x, Far) for x in given if isinstance(x, torch.Tensor)), function
+    used(function.fn.__name__, given)
     Far.counts["kernels"] += programs > 0
     Far.counts[function.fn.__name__] += programs > 0
 
@@ -192,6 +220,17 @@ def impostor(interpreted: bool = True) -> Iterator[list[tuple[int, ...]]]:
     kernels._default.cache_clear()
 
 
+@contextmanager
+def with_streams() -> Iterator[Card]:
+    """Gives the impostor streams and events."""
+    card = Card(CUDA, Impostor)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Far, "card", card)
+        patch.setattr(streams, "_cuda", card)
+        patch.setattr(host, "constant", card.constant)
+        yield card
+
+
 def take_results_from_the_cpu(patch: pytest.MonkeyPatch) -> None:
     table, tables = kernels._table("gpu", CUDA), kernels._table
     both = {op: functools.partial(operate, op, getattr(table, op)) for op in kernels.OPERATIONS}
@@ -219,6 +258,7 @@ def operate(name: str, on_device: Any, *given: Any) -> Any:
         copies = kernels._to_cpu(given)
     made, right = on_device(*given), getattr(cpu, name)(*copies)
     if name in kernels._CHANGING:
+        used(name, (), given[0])
         with uncounted():
             kernels._write_back(given[0], copies[0])
 
@@ -233,7 +273,8 @@ def operate(name: str, on_device: Any, *given: Any) -> Any:
 @contextmanager
 def uncounted() -> Iterator[None]:
     counts, left = Far.counts.copy(), len(Far.left)
-    yield
+    with Far.card.without_waits() if Far.card else nullcontext():
+        yield
     Far.counts = counts
     del Far.left[left:]
 

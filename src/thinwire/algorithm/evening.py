@@ -69,6 +69,23 @@ class Gain(NamedTuple):
         return 1 / max(2.0, self.factor)
 
 
+class Team(NamedTuple):
+    """Ranks that hold the same update, and divide its matrices among them.
+
+    Args:
+        size: their number. It decides which matrices are computed together, and so the last bits.
+        rank: this one's number.
+        take_from: overwrites a tensor with that of a rank; None if this rank computes all itself.
+    """
+
+    size: int = 1
+    rank: int = 0
+    take_from: Callable[[int, Tensor], None] | None = None
+
+
+ALONE = Team()
+
+
 @dataclass(frozen=True, eq=False)
 class Trained:
     """A tensor after a worker's local steps; all its fields have the shape that this rank holds.
@@ -130,7 +147,9 @@ def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
         own.sub_(part.to(own.device).float() * host.float_(share))
 
 
-def evened(tensors: Sequence[Trained], device: torch.device, leads: bool = False) -> Tensor:
+def evened(
+    tensors: Sequence[Trained], device: torch.device, leads: bool = False, team: Team = ALONE
+) -> Tensor:
     """Returns the evened update of these tensors as one vector.
 
     It is in bfloat16, which is precise enough for the two bits an entry that are sent.
@@ -141,6 +160,7 @@ def evened(tensors: Sequence[Trained], device: torch.device, leads: bool = False
         device: where their anchors are.
         leads: also moves each `end` to where the worker trains on while this update travels: from
             its start, by the gain's lead times the update.
+        team: the ranks that make this call together.
     """
     shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
     update = torch.empty(sum(t.numel() for t in shapes), dtype=torch.bfloat16, device=device)
@@ -153,7 +173,7 @@ def evened(tensors: Sequence[Trained], device: torch.device, leads: bool = False
             continue
         whole = own if t.rows is None else torch.empty_like(t.anchor, dtype=update.dtype)
         if evens:
-            _even_all(dict(t.matrices(whole)), device, leads)
+            _even_all(dict(t.matrices(whole)), device, leads, team)
         else:
             for piece, place in zip(
                 t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True
@@ -163,34 +183,54 @@ def evened(tensors: Sequence[Trained], device: torch.device, leads: bool = False
                 place.copy_(_lengthened(piece, start, learned, still, leads))
         if t.rows is not None:
             own.copy_(t.rows(whole))
-    _even_all(matrices, device, leads)
+    _even_all(matrices, device, leads, team)
     return update
 
 
-def _even_all(places: dict[Trained, Tensor], device: torch.device, leads: bool) -> None:
+def _even_all(places: dict[Trained, Tensor], device: torch.device, leads: bool, team: Team) -> None:
     """Writes the evened update of each matrix to its place."""
-    for batch in _batches(list(places), device):
-        rows = len(batch[0].end)
-        start = torch.stack([t.start().reshape(rows, -1) for t in batch])
-        ends = (t.end.to(device).float().reshape(rows, -1) for t in batch)
-        learned, still = _learned(start, torch.stack(list(ends)), batch[0].decay)
-        for tile, unmoved in zip(tiles_of(learned), tiles_of(still), strict=True):
-            _even(tile, unmoved, [t.gain.evenness for t in batch])
-        for n, t in enumerate(batch):
-            whole = _lengthened(t, start[n], learned[n], still[n], leads)
-            places[t].copy_(whole if t.rows is None else t.rows(whole))
+    batches = list(_batches(list(places), device, team.size))
+    size, rank = (team.size, team.rank) if team.take_from else (1, 0)
+    for first in range(0, len(batches), size):
+        # Each rank evens out one batch before any of them waits for another's.
+        turn = batches[first : first + size]
+        own = [_stacked(batch, device, evens=True) for batch in turn[rank : rank + 1]]
+        for owner, batch in enumerate(turn):
+            start, learned, still = own.pop() if owner == rank else _stacked(batch, device)
+            if team.take_from:
+                team.take_from(owner, learned)
+            for n, t in enumerate(batch):
+                whole = _lengthened(t, start[n], learned[n], still[n], leads)
+                places[t].copy_(whole if t.rows is None else t.rows(whole))
+            del start, learned, still, whole
+
+
+def _stacked(
+    batch: list[Trained], device: torch.device, evens: bool = False
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Returns the start of these matrices and what `_learned` does, each (b, r, c)."""
+    rows = len(batch[0].end)
+    start = torch.stack([t.start().reshape(rows, -1) for t in batch])
+    ends = (t.end.to(device).float().reshape(rows, -1) for t in batch)
+    learned, still = _learned(start, torch.stack(list(ends)), batch[0].decay)
+    # State on the host goes through the model's card, which needs room for one tile only.
+    card = batch[0].end.device if batch[0].end.device.type == "cuda" else device
+    for tile, unmoved in zip(tiles_of(learned), tiles_of(still), strict=True) if evens else ():
+        _even(tile, unmoved, [t.gain.evenness for t in batch], card)
+    return start, learned, still
 
 
 def _at_once(device: torch.device) -> int:
     return BATCH.get(device.type, BATCH["cuda"])
 
 
-def _batches(matrices: list[Trained], device: torch.device) -> Iterator[list[Trained]]:
+def _batches(matrices: list[Trained], device: torch.device, ranks: int) -> Iterator[list[Trained]]:
     def kind(t: Trained) -> tuple[torch.Size, float]:
         return t.end.shape, t.decay
 
     for (shape, _), group in groupby(sorted(matrices, key=kind), kind):
         same, count = list(group), max(1, _at_once(device) // shape.numel())
+        count = min(count, -(-len(same) // ranks))
         yield from (same[at : at + count] for at in range(0, len(same), count))
 
 
@@ -203,10 +243,10 @@ def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
     return moved.sub_(start, alpha=decay).masked_fill_(still, 0) if decay else moved, still
 
 
-def _even(learned: Tensor, still: Tensor, evenness: list[float]) -> None:
+def _even(learned: Tensor, still: Tensor, evenness: list[float], card: torch.device) -> None:
     """Evens out (b, r, c) matrices in place, each as far as its evenness says."""
     size = _norms(learned)
-    X = orthogonalized(learned / size).masked_fill_(still, 0)
+    X = orthogonalized((learned / size).to(card)).to(learned.device).masked_fill_(still, 0)
     X.mul_(size.div_(_norms(X)))
     for n, share in enumerate(evenness):
         if share < 1:

@@ -106,6 +106,9 @@ class BucketSite(Group):
         worker.resume_as(first["settings"])
         worker.run_coroutine(self._take_result(worker, None))
 
+    def divides_evening(self, worker: Worker) -> bool:
+        return True
+
     def run(self, round: Round) -> CommCoroutine[None]:
         worker = round.worker
         report = RoundReport(round.number, round.local_steps, 0, 0, 0, False)

@@ -20,7 +20,7 @@ from thinwire.ddp.in_step import FIRST_STEP
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.ddp.skips import Skips
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import unseen_by_autograd
+from thinwire.internals.torch import is_capturing, unseen_by_autograd, version_of
 from thinwire.replica.held import steps_taken
 from thinwire.replica.parameters import Part, tensors_of
 from thinwire.replica.site import Site, is_sharded, local
@@ -72,6 +72,9 @@ class Rounds(PluggedIn):
         **settings: Any,
     ) -> None:
         self._evaluation = evaluation
+        # Of the parameters after the last step; None from the next forward pass on.
+        self._stamp: int | None = 0
+        self._looks_at_step = False
         saved = LOADED.get(optimizer)
         trainable = _trainable(optimizer) if saved is None else _trainable_as_saved(part, saved)
         with trainable, _keeping_weights(optimizer, saved is not None, self):
@@ -103,6 +106,9 @@ class Rounds(PluggedIn):
         """Does nothing: the script has shown its wrappers, and saves the optimizer itself."""
 
     def _begin_step(self, call: str) -> None:
+        looks, self._looks_at_step = self._looks_at_step, False
+        if looks:
+            self.continue_from_other_weights()
         with _trainable(self.inner):
             super()._begin_step(call)
 
@@ -111,6 +117,24 @@ class Rounds(PluggedIn):
             self.runner.local_step_done()
         self._joined = 0
         super()._step_done()
+        self._stamp, self._looks_at_step = self._stamp_now(), False
+
+    def _stamp_now(self) -> int:
+        return sum(version_of(p) + local(p).data_ptr() for _, p in self.worker.named)
+
+    def forward_begins(self) -> None:
+        """Looks for other weights before a training forward pass, if there is a sign of some."""
+        self.skips.forward_begins()
+        stamp, self._stamp = self._stamp, None
+        if stamp is None:
+            return  # Before a second pass, an optimizer such as SAM moves the weights itself.
+        likely = stamp != self._stamp_now() or self._evaluation.has_scored(self)
+        if likely and not is_capturing():
+            self.continue_from_other_weights()
+        else:
+            # A write through `.data` leaves no sign. On a device each look is a wait, so there the
+            # next round finds it; see replica/edits.py.
+            self._looks_at_step = self.worker.named[0][1].device.type == "cpu"
 
     def join_round(self, round: int) -> bool:
         """Takes part in a round that others wait for; returns False if it has begun that one."""
@@ -119,7 +143,7 @@ class Rounds(PluggedIn):
         if round == COMPARISON and self.runner.must_compare:
             # This rank has skipped the first step after a start or a resume.
             self._evaluation.put_back()
-            with unseen_by_autograd(moved):
+            with unseen_by_autograd(moved), worker.site.without_engine():
                 self._begin_step("a collective")
                 self.runner.local_step_done()
             return True
@@ -142,7 +166,7 @@ class Rounds(PluggedIn):
             self._modes.training(),
             self._agreed.block.others_set_aside(),
         ):
-            with unseen_by_autograd(moved):
+            with unseen_by_autograd(moved), worker.site.without_engine():
                 self.idle_round()
             self._agreed.stepped()
         self._evaluation.watch()

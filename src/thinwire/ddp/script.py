@@ -148,8 +148,7 @@ class Wrapped:
         whole.evaluation.called(self.module, inputs)
         if self.rounds:
             for rounds in self.rounds if trains else ():
-                rounds.skips.forward_begins()
-                rounds.continue_from_other_weights()
+                rounds.forward_begins()
         else:
             # Until it has rounds, nobody knows whether this module trains in eval mode.
             trains = torch.is_grad_enabled()

@@ -476,7 +476,7 @@ def _replace_sending() -> None:
         def send(group: Any, *arguments: Any, **named: Any) -> Any:
             waiters = [called(group, name, arguments) for called in tuple(_WATCHERS)]
             wait, frame = next(filter(None, waiters), None), sys._getframe(1)
-            if wait is None or name not in TELL_THEIR_END or _is_capturing():
+            if wait is None or name not in TELL_THEIR_END or is_capturing():
                 return method(group, *arguments, **named)
             while frame.f_back and frame.f_globals.get("__name__", "").startswith(COMPILER):
                 frame = frame.f_back
@@ -497,7 +497,8 @@ def _replace_sending() -> None:
             setattr(dist.ProcessGroup, name, watched(name, method))
 
 
-def _is_capturing() -> bool:
+def is_capturing() -> bool:
+    """Returns whether a CUDA graph is being captured, which forbids every wait."""
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
 
 
@@ -551,6 +552,14 @@ def filter_loaders(
     iterator.__init__, iterator.__next__ = begin, next_kept
 
 
+_DESTROYING = threading.Event()
+
+
+def is_running(group: Any) -> bool:
+    """Returns whether a group's engine still works: torch stops it ahead of `before_destroy`."""
+    return is_known(group) and not _DESTROYING.is_set()
+
+
 def before_destroy(call: Callable[[], None]) -> None:
     """Makes `destroy_process_group` of the default group call a function, while it still exists.
 
@@ -564,8 +573,10 @@ def before_destroy(call: Callable[[], None]) -> None:
     def updated(group: Any) -> None:
         try:
             if group is None:
+                _DESTROYING.set()
                 call()
         finally:
+            _DESTROYING.clear()
             update(group)
 
     setattr(c10d, name, updated)

@@ -41,7 +41,6 @@ MOST_SENT = 2048
 NUMBERS = ("checked", "first", "level", "doubled", "swings")
 Record = dict[str, NDArray[Any]]
 """One tensor's part of the fields of a `Trend` and a `Brake`."""
-ENTRY = np.dtype([("place", "<i4"), ("value", "<f4")])
 
 
 class Monitor:
@@ -185,13 +184,11 @@ class Monitor:
         places = np.concatenate([self._sample.own + n * row for row in range(len(own))])
         values[places] = own.numpy().ravel()
         if site.size > 1:
-            entries, at = np.empty(len(places), ENTRY), replace(at, part=BUFFER_PART)
-            entries["place"], entries["value"] = places, values[places]
-            frame, most = seal(Kind.VECTOR, at, entries.tobytes()), HEADER + 8 * len(values)
+            at, most = replace(at, part=BUFFER_PART), HEADER + 4 + 12 * len(values)
+            frame = seal(Kind.VECTOR, at, _in_runs(places, values))
             frames = yield from at_site(all_gather(frame, site.rank, site.size, most, far=True))
             for rank, each in enumerate(frames):
-                entries = np.frombuffer(unseal(each, replace(at, rank=rank), Kind.VECTOR)[1], ENTRY)
-                values[entries["place"]] = entries["value"]
+                _write_runs(unseal(each, replace(at, rank=rank), Kind.VECTOR)[1], values)
         # Differences of larger values would overflow.
         return np.nan_to_num(values).clip(-1e37, 1e37).reshape(2, n)
 
@@ -253,6 +250,27 @@ class Monitor:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))
             self._brake = replace(Brake.at(values, self._sample), factors=np.array(told["factors"]))
+
+
+def _in_runs(places: NDArray[Any], values: Values) -> bytes:
+    """Returns the values at these places, after the start and the length of each run of places.
+
+    Example:
+        >>> _write_runs(_in_runs(np.array([1, 2, 4]), np.arange(5.0)), found := np.zeros(5))
+        >>> _write_runs(_in_runs(np.arange(0), np.arange(5.0)), found)
+        >>> found.tolist()
+        [0.0, 1.0, 2.0, 0.0, 4.0]
+    """
+    firsts = np.flatnonzero(np.diff(places, prepend=-2) != 1)
+    runs = np.array([len(firsts), *places[firsts], *np.diff(firsts, append=len(places))], "<i4")
+    return runs.tobytes() + values[places].astype("<f4").tobytes()
+
+
+def _write_runs(body: host.Bytes, values: Values) -> None:
+    words = np.frombuffer(body, "<i4")
+    starts, lengths, sent = np.split(words[1:], [words[0], 2 * words[0]])
+    shifts = np.repeat(starts - (lengths.cumsum() - lengths), lengths)
+    values[np.arange(len(sent)) + shifts] = sent.view("<f4")
 
 
 def _tensors(arrays: Record) -> dict[str, Tensor]:

@@ -11,14 +11,18 @@ responsible for the same part.
 Where the model is sharded, as by FSDP2 or tensor parallel, a rank's part is its shard. Where
 several ranks of a site hold copies of a tensor, each is responsible for some rows, and copies them
 to the others after each round. So the slow network carries each entry once a site.
+
+Rows go over the site's own engine, such as NCCL, where it can be used; else as frames over Gloo.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from threading import current_thread, main_thread
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
@@ -35,10 +39,12 @@ from thinwire.errors import (
     ThinwireError,
     TransportError,
 )
+from thinwire.exchange.chain import broadcast
 from thinwire.exchange.consensus import Info, decide, first_problem, mismatch, other_version
 from thinwire.exchange.failure import ModelChanged
-from thinwire.internals.torch import local_shape_and_offset, module_of_dtensor
+from thinwire.internals.torch import is_running, local_shape_and_offset, module_of_dtensor
 from thinwire.transport.base import CommCoroutine, Recv, Send, at_site, sendrecv
+from thinwire.transport.lanes import or_peer_lost
 from thinwire.wire.body import Reader
 from thinwire.wire.frame import BUFFER_PART, HEADER, WATCH_PART, Address, Kind, seal, unseal
 
@@ -94,6 +100,41 @@ class Site:
     group: dist.ProcessGroup | None = None
     formed: bool = False
     _parts: dict[Any, Part] = field(default_factory=dict, repr=False)
+    _engines: set[str] = field(default_factory=set, repr=False)
+    _busy: list[bool] = field(default_factory=list, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.group is not None and is_running(self.group):
+            pairs = (each.partition(":") for each in dist.get_backend_config(self.group).split(","))
+            self._engines.update(kind for kind, _, engine in pairs if engine != "gloo")
+
+    def can_use_engine(self, tensors: Sequence[Tensor]) -> bool:
+        """Returns whether this rank can now send these tensors by another engine than Gloo."""
+        devices = {t.device for t in tensors}
+        fits = len(devices) == 1 and devices.pop().type in self._engines and not self._busy
+        # Another thread's collectives would mix with DDP's, in another order on each rank.
+        return fits and current_thread() is main_thread() and is_running(self.group)
+
+    @contextmanager
+    def without_engine(self) -> Iterator[None]:
+        """For a round amid a collective of the program, behind which NCCL might queue its own."""
+        self._busy.append(True)
+        try:
+            yield
+        finally:
+            self._busy.pop()
+
+    def all_hold(self, tensors: Sequence[Tensor]) -> bool:
+        """Returns whether each rank of this site holds a whole copy of these tensors."""
+        return all(len(self.part(t).copies) == self.size for t in tensors)
+
+    def take_from(self, root: int, tensor: Tensor, engine: bool, run: int) -> CommCoroutine[None]:
+        """Overwrites a contiguous tensor with that of one rank, by the engine or in frames."""
+        raw = tensor.view(-1).view(torch.uint8)
+        if engine:
+            or_peer_lost(root, dist.broadcast, raw, self.ranks[root], self.group)
+        else:
+            yield from at_site(broadcast(raw, run, BUFFER_PART, self.rank, self.size, root))
 
     def part(self, p: Tensor) -> Part:
         """Returns the part of a tensor that this rank is responsible for.
@@ -114,7 +155,7 @@ class Site:
             held: a view into this, instead of what this rank holds of `p`.
         """
         held = local(p) if held is None else held
-        return held if self.size == 1 else self._rows(p, self.rank, held)
+        return held if self.size == 1 else self.rows(p, self.rank, held)
 
     def pieces(self, named: Named) -> list[Tensor]:
         """Returns `piece` of each of these tensors."""
@@ -149,8 +190,16 @@ class Site:
         # All ranks with copies of a tensor must reach it in the same order: first the tensors with
         # most copies.
         for copies in sorted(alike, key=lambda ranks: (-len(ranks), ranks)):
-            if len(copies) > 1:
-                for block in _blocks(alike[copies]):
+            engine = bool(self._engines) and len(copies) == self.size
+            if engine:
+                # This also finds a rank that is lost. A wait inside NCCL could not be ended.
+                can = self.can_use_engine([p for p, _ in alike[copies]])
+                infos = yield from all_in_site({"engine": can}, self, at)
+                engine = all(info.get("engine") for info in infos)
+            for block in blocks_of(alike[copies]) if len(copies) > 1 else ():
+                if engine:
+                    yield from self._share_by_engine(block, at)
+                else:
                     yield from at_site(self._share(block, copies, at))
 
     def whole(self, p: Tensor, piece: Tensor, at: Address) -> CommCoroutine[Tensor]:
@@ -170,13 +219,24 @@ class Site:
         made = held_as(p, held)
         return cast("DTensor", made).full_tensor() if is_sharded(p) else made
 
+    def _share_by_engine(self, block: list[_Copy], at: Address) -> CommCoroutine[None]:
+        device, dtype = block[0][0].device, block[0][1].dtype
+        for rank in range(self.size):
+            rows = [self.rows(p, rank, own) for p, own in block]
+            if len(vector := packed(rows, dtype, device, read=rank == self.rank)):
+                yield from self.take_from(rank, vector, True, at.run)
+                if rank != self.rank:
+                    flat.write(vector, rows)
+
     def _share(
         self, block: list[_Copy], copies: tuple[int, ...], at: Address
     ) -> CommCoroutine[None]:
-        rows = {rank: [self._rows(p, rank, own) for p, own in block] for rank in copies}
+        rows = {rank: [self.rows(p, rank, own) for p, own in block] for rank in copies}
         others = [rank for rank in copies if rank != self.rank]
         own = Address(at.run, at.round, self.rank, BUFFER_PART)
-        frame = seal(Kind.VECTOR, own, host.bytes_of(flat.read(rows[self.rank])))
+        # Joined and divided on the device, since each copy of a single tensor would be a wait.
+        device = flat.common_device(rows[self.rank])
+        frame = seal(Kind.VECTOR, own, host.bytes_of(flat.read(rows[self.rank], device=device)))
         entries = {rank: sum(t.numel() for t in rows[rank]) for rank in copies}
         bound = HEADER + 4 * max(entries.values())
         recvs = tuple(Recv(rank, bound) for rank in others)
@@ -184,10 +244,11 @@ class Site:
         for rank, theirs in zip(others, frames, strict=True):
             _, body = unseal(theirs, Address(at.run, at.round, rank, BUFFER_PART), Kind.VECTOR)
             reader = Reader(body, f"frame from rank {rank} of this site, round {at.round}")
-            flat.write(reader.floats(entries[rank], "rows"), rows[rank])
+            flat.write(host.to_device(reader.floats(entries[rank], "rows"), device), rows[rank])
             reader.end()
 
-    def _rows(self, p: Tensor, rank: int, held: Tensor) -> Tensor:
+    def rows(self, p: Tensor, rank: int, held: Tensor) -> Tensor:
+        """Like `piece`, for any rank that holds the same entries as this one."""
         part = self.part(p)
         if len(part.copies) == 1:
             return held
@@ -477,11 +538,20 @@ _Copy = tuple[Tensor, Tensor]
 """A tensor, and this rank's part of it."""
 
 
-def _blocks(tensors: list[_Copy]) -> list[list[_Copy]]:
+def packed(
+    rows: Sequence[Tensor], dtype: torch.dtype, device: torch.device, read: bool = True
+) -> Tensor:
+    """Returns these tensors one after another; if they are not `read`, only room for them."""
+    vector = torch.empty(sum(t.numel() for t in rows), dtype=dtype, device=device)
+    return flat.read(rows, out=vector) if read else vector
+
+
+def blocks_of(tensors: Sequence[_Copy]) -> list[list[_Copy]]:
+    """Divides tensors into groups of one dtype, and of `BLOCK` entries or a single tensor."""
     blocks: list[list[_Copy]] = []
     room = 0
-    for tensor, held in tensors:
-        if tensor.numel() > room or not blocks:
+    for tensor, held in sorted(tensors, key=lambda each: str(each[1].dtype)):
+        if tensor.numel() > room or not blocks or held.dtype != blocks[-1][0][1].dtype:
             blocks.append([])
             room = BLOCK
         blocks[-1].append((tensor, held))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
@@ -22,6 +21,7 @@ from thinwire.base.flat import ALL, Spans, unwrapped_name
 from thinwire.base.log import LOG, warn
 from thinwire.base.rng import Key
 from thinwire.base.schedules import Stages
+from thinwire.base.streams import StreamLock
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import ExchangeState, RoundContext
@@ -111,7 +111,7 @@ class Worker:
         self.given, self.inner, self.settings = given, inner, settings
         self.stats, self.unsent = Stats(), Unsent()
         self.summary: Summary | None = None
-        self.lock = threading.RLock()
+        self.lock = StreamLock()
         self.change: Change | None = None
         self.ahead, self.refused, self.reads_own = False, 0, False
         self.state = RoundState(host.empty(0), {}, {}, 0)

@@ -145,6 +145,11 @@ def _alike_in(worker: Worker, state: RoundState, spans: Spans) -> Held:
     return {name: (tensor, spans) for name, tensor in alike.items()}
 
 
+def compares_copies(round: int) -> bool:
+    """Returns whether `compare_copies` looks at this round."""
+    return not round & (round - 1)
+
+
 def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
     """Raises a ConfigError if this site's copies of a tensor differ after local steps.
 
@@ -156,7 +161,7 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
         worker: this worker.
         copies: the tensors of which each rank of the site holds a copy, by name.
     """
-    if worker.site.size == 1 or not copies or worker.round & (worker.round - 1):
+    if worker.site.size == 1 or not copies or not compares_copies(worker.round):
         return
     own = {"held": [digest(p) for _, p in copies]}
     infos = yield from all_in_site(own, worker.site, worker.at_site)

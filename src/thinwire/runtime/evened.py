@@ -6,15 +6,17 @@ from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
+from isal.isal_zlib import crc32
 from torch import Tensor
 
-from thinwire.algorithm.evening import Gain, LocalSteps, Trained, evened
+from thinwire.algorithm.evening import Gain, LocalSteps, Team, Trained, evened
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.sample import PerTensor
 from thinwire.base import flat
 from thinwire.outer import RAMP, Evened, hidden_in, is_stack
 from thinwire.replica.site import local
 from thinwire.replica.worker import Worker
+from thinwire.transport.run import run_coroutine
 
 
 def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None:
@@ -65,6 +67,29 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
         worker.tracked.written()
 
 
+def plan_of(worker: Worker, round: int, steps: LocalSteps) -> int:
+    """Returns a checksum of all that decides which matrices are evened out, and in which order."""
+    each = [(id(p) in steps.written, steps.decays.get(id(p), 0.0)) for _, p in worker.named]
+    return crc32(repr((gains_of(worker, round), each, worker.device.type)).encode())
+
+
+def _team(worker: Worker, divided: bool) -> Team:
+    site, inside = worker.site, worker.members.inside
+    if site.size == 1 or not site.all_hold([p for _, p in worker.named]):
+        return Team()
+    engine = site.can_use_engine([worker.anchor])
+    # A card evens out a matrix sooner than frames would bring it.
+    pays = engine or worker.named[0][1].device.type != "cuda"
+    if not (divided and pays) or inside is None:
+        return Team(site.size)
+
+    def take_from(root: int, tensor: Tensor) -> None:
+        taken = site.take_from(root, tensor, engine, worker.members.site_run)
+        run_coroutine(taken, inside, worker.stats, inside)
+
+    return Team(site.size, site.rank, take_from)
+
+
 def update_of(
     worker: Worker,
     round: int,
@@ -72,6 +97,7 @@ def update_of(
     steps: LocalSteps,
     ends: Sequence[Tensor] = (),
     leads: bool = False,
+    divided: bool = False,
 ) -> Tensor | None:
     """Returns this rank's part of the evened update; None if that is anchor - parameters.
 
@@ -82,6 +108,7 @@ def update_of(
         steps: what has happened to them.
         ends: the values of all tensors after these steps, if the model no longer holds them.
         leads: as `evened` takes it.
+        divided: whether all ranks of this site make this call now, with the same `plan_of`.
     """
     gains, lead = gains_of(worker, round), worker.lead
     if gains is None and not lead.shares:
@@ -102,4 +129,4 @@ def update_of(
                 written=written,
             )
         )
-    return evened(trained, worker.device, leads)
+    return evened(trained, worker.device, leads, _team(worker, divided))

@@ -227,6 +227,10 @@ class Group(ABC):
         """Keeps workers from being warned of identical updates, which have another cause."""
         self._sent_first = True
 
+    def divides_evening(self, worker: Worker) -> bool:
+        """Returns whether all ranks of a site even out their update before a round can change."""
+        return worker.members.fixed
+
     def round_begins(self, round: Round) -> None:
         """Looks whether a first update comes from data: weight decay alone is the same for all."""
         members = round.worker.members

@@ -13,12 +13,17 @@ import time
 from collections import deque
 from collections.abc import Callable
 from statistics import median_low
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import torch
 
 from thinwire.algorithm.pacing import COSTLY, Cost, choose, delay, hurries, ladder, slowdown
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at, Stage, Stages, density_turn
+from thinwire.base.streams import has_streams, mark
+from thinwire.base.units import format_size
 from thinwire.compress import Compressor
+from thinwire.replica.site import local
 from thinwire.replica.summary import expected_bytes
 from thinwire.replica.worker import Worker
 
@@ -39,7 +44,7 @@ class Times(NamedTuple):
         size: the bytes of its update.
         next_size: the bytes of the next round's.
         settled_size: the bytes of an update once the density has stopped falling.
-        blocks: 1 if the program waits for late rounds by itself.
+        blocks: 1 if the program waits for late rounds by itself, or the device has no room for one.
         far: 1 if the line is long.
     """
 
@@ -80,6 +85,10 @@ class Pacer:
     def __init__(self, worker: Worker, now: Callable[[], float] = time.monotonic) -> None:
         self._worker, self._now = worker, now
         self._began: float | None = None
+        self._event: Any = None
+        # The events before and after each step that the device may not have finished.
+        self._queued: deque[tuple[Any, Any]] = deque(maxlen=32)
+        self._has_room = True
         self._steps: deque[float] = deque(maxlen=32)
         self._last: tuple[int, float, float] | None = None
         self._agreed: deque[Times] = deque(maxlen=16)
@@ -105,12 +114,51 @@ class Pacer:
 
     def step_begins(self) -> None:
         """Notes that the program has control again, and no longer waits for a round."""
-        self._began = self._now()
+        self._began, self._event = self._now(), self._mark()
 
     def step_ends(self) -> None:
         """Notes the end of a local step."""
-        if self._began is not None:
+        # The host only queues a step, so its clock says little of a device.
+        if self._event is not None and (ended := self._mark()) is not None:
+            self._queued.append((self._event, ended))
+            self._read_events()
+        elif self._began is not None:
             self._steps.append(self._now() - self._began)
+
+    def round_begins(self) -> None:
+        """Waits for the steps that are queued, which would else count as the round's time."""
+        if self._queued and self._stages:
+            self._queued[-1][1].synchronize()
+            self._read_events()
+
+    def _mark(self) -> Any:
+        device = next((p.device for _, p in self._worker.named), self._worker.device)
+        return mark(device, timed=True) if has_streams(device) else None
+
+    def _read_events(self) -> None:
+        while self._queued and all(event.query() for event in self._queued[0]):
+            began, ended = self._queued.popleft()
+            self._steps.append(began.elapsed_time(ended) / 1e3)
+
+    def _finds_room(self, round: int) -> bool:
+        """Returns whether the device has the memory for a late round; logs once if it has not."""
+        worker, device = self._worker, self._worker.device
+        # Once a round was late, the peak includes it.
+        tried = self._stages is None or any(stage.late for stage in self._stages.chosen)
+        if tried or not (self._has_room and has_streams(device)):
+            return self._has_room
+        usable = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+        free = usable - torch.cuda.max_memory_allocated(device)
+        # A copy of the parameters, then the update and its frames.
+        needed = sum(local(p).nbytes for _, p in worker.named) + 4 * worker.spans.d
+        if needed > free:
+            self._has_room = False
+            LOG.info(
+                "round %d: %s has %s free at its peak, and a late round needs about %s. So "
+                "H='auto' overlaps no rounds; a smaller batch would make room",
+                round, device, format_size(max(0, free)), format_size(needed),
+            )  # fmt: skip
+        return self._has_room
 
     @property
     def step_seconds(self) -> float:
@@ -132,7 +180,8 @@ class Pacer:
         # The median, so that an evaluation between two steps does not count.
         step, coding, waited = (max(1, int(1e6 * s)) for s in (self.step_seconds, *last[1:]))
         sizes = map(self._bytes_of, (last[0], round + 1, 1 << 30))
-        flags = not self.overlaps, getattr(self._worker.members.transport, "far", False)
+        overlaps = self.overlaps and self._finds_room(round)
+        flags = not overlaps, getattr(self._worker.members.transport, "far", False)
         return list(Times(step, coding, waited, -waited, *sizes, *map(int, flags)))
 
     def decide(self, noted: list[int], first: int, position: int) -> None:

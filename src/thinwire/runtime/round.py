@@ -13,6 +13,9 @@ since are added to its result, the new anchor A':
 They are part of the next pseudo-gradient, so nothing is lost. With `Evened`, a late round first
 evens out its update, since the worker continues from a share of that; see replica/lead.py.
 
+The ranks of a site first `meet`. If they are alike, they divide the evening. Beside an engine of
+their own, each also keeps only its rows of a late round, and they apply that round together.
+
 A round that fails leaves the worker's state as it was. A group may attempt it more than once.
 
 Source: Streaming DiLoCo (arXiv 2501.18512), with tau = late and alpha = 0.
@@ -35,10 +38,11 @@ from thinwire.algorithm.ledger import Entry, recorded
 from thinwire.algorithm.nonfinite import apply_policy, reset_nonfinite_state
 from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
 from thinwire.algorithm.stats import HeldBack, RoundReport
-from thinwire.base import flat
+from thinwire.base import flat, host
 from thinwire.base.flat import ALL, Difference
 from thinwire.base.host import Bytes
 from thinwire.base.schedules import Timed
+from thinwire.base.streams import Context, has_streams
 from thinwire.base.units import format_size
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
@@ -51,13 +55,14 @@ from thinwire.internals.torch import zero_each
 from thinwire.outer import Evened
 from thinwire.replica.drift import drift_beside
 from thinwire.replica.membership import Place
+from thinwire.replica.news import share_changes
 from thinwire.replica.shared_link import added, of_machine
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
 from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Stopwatch
-from thinwire.runtime.consistency import follow_changes
-from thinwire.runtime.evened import full_gains, update_of
+from thinwire.runtime.consistency import checksum_of, compares_copies, follow_changes
+from thinwire.runtime.evened import full_gains, plan_of, update_of
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
 from thinwire.wire.frame import WATCH_PART
@@ -116,6 +121,7 @@ class Round:
     Attributes:
         params: if it is late, copies of the parameters that it reads; at its end, its result.
         whole: if it is late, the result for each of `tensors`, without the local steps since.
+        in_rows: whether `begun` and `whole` have only this rank's rows.
         earlier: the late rounds that were still on their way when it began.
         taken: local steps since it began.
         took: the time from its start to its end.
@@ -146,6 +152,7 @@ class Round:
     shared: Tensor | None = None
     params: list[Tensor] = field(default_factory=list)
     whole: list[Tensor] = field(default_factory=list)
+    in_rows: bool = False
     earlier: list[Round] = field(default_factory=list)
     taken: int = 0
     took: Stopwatch = field(default_factory=Stopwatch)
@@ -165,11 +172,18 @@ class Round:
     work: Work[RoundReport | None] = field(init=False)
     _views_anchor: bool = field(default=False, init=False)
     _exact: list[int] = field(default_factory=list, init=False)
+    _divided: bool = field(default=False, init=False)
+    _sums: Named = field(default=(), init=False)
     _restored: bool = field(default=False, init=False)
 
     @staticmethod
-    def of(worker: Worker, number: int, local_steps: int, late: int, called: bool) -> Round:
-        """Begins a round: keeps copies of what it reads, if local steps continue meanwhile."""
+    def of(
+        worker: Worker, number: int, local_steps: int, late: int, called: bool, meets: bool = False
+    ) -> Round:
+        """Begins a round: keeps copies of what it reads, if local steps continue meanwhile.
+
+        With `meets`, the ranks of this site `meet` first if the round is late.
+        """
         round = Round(worker, number, local_steps, called, late, worker.learning_rate())
         named = worker.named[round.part.tensors]
         written, large, round.edited = worker.edits.take(named)
@@ -184,6 +198,8 @@ class Round:
                 shared.look_at_others(can_average=worker.members.fixed and worker.settings.in_step)
         elif late:
             round.shared = shared.read()
+        if late and meets:
+            worker.run_coroutine(round.meet())
         if late and round.steps is not None:
             with (
                 in_place.uninterrupted(),
@@ -191,16 +207,49 @@ class Round:
                 round.coding.running(),
                 worker.moving(named),
             ):
-                round.update = update_of(
-                    worker, number, round.part.tensors, round.steps, leads=True
-                )
+                round.update = round._evened(round.part.tensors, leads=True)
             worker.tracked.written()
-        if late:
+        if round.in_rows:
+            round.begun = [rows.to(worker.device, copy=True) for rows in worker.params]
+            round.params = list(round.begun)
+        elif late:
             tensors = round.tensors
             round.begun = [local(t).detach().to(worker.device, copy=True) for _, t in tensors]
             read = zip(round.trained, round.begun, strict=False)
             round.params = [worker.site.piece(p, own) for (_, p), own in read]
         return round
+
+    def meet(self) -> CommCoroutine[None]:
+        """Finds out whether this site's ranks can divide its work; no round may be on its way."""
+        worker, site, params = self.worker, self.worker.site, [p for _, p in self.worker.named]
+        assert self.steps is not None
+        plain = worker.change is None and not self.large
+        kept = all(getattr(worker.copies.of(p), "dtype", None) == local(p).dtype for p in params)
+        rows = kept and worker.members.fixed and not self.moves_buffers
+        engine = site.can_use_engine(params)
+        own = {"round": [self.left, plain, rows, engine, plan_of(worker, self.number, self.steps)]}
+        infos = yield from all_in_site(own, site, worker.at_site)
+        self._divided = plain and all(info == own for info in infos)
+        self.in_rows = self._divided and self.left > 0 and rows and engine
+        if self.in_rows and compares_copies(self.number):
+            sums = ((name, checksum_of([local(p)], worker.device)) for name, p in worker.named)
+            self._sums = [(name, host.ints([each])) for name, each in sums]
+
+    def _evened(self, tensors: slice, leads: bool = False) -> Tensor | None:
+        assert self.steps is not None
+        # Only once: not all ranks of a site need the update again in a further attempt.
+        divided, self._divided = self._divided, False
+        return update_of(self.worker, self.number, tensors, self.steps, self.begun, leads, divided)
+
+    def own_stream(self) -> Context | None:
+        """Returns the stream for a late round; None if it has to share that of the local steps."""
+        worker, state = self.worker, self.worker.state
+        # Other rounds make and free further tensors that local steps use meanwhile.
+        simple = worker.members.fixed and len(worker.parts) == 1 and worker.settings.ledger is None
+        if not (simple and has_streams(worker.device)) or self.moves_buffers:
+            return None
+        held = (self.update, state.anchor, *state.exchange_state.values(), *state.outer.values())
+        return worker.lock.second_stream(worker.device, (t for t in held if t is not None))
 
     # What it reads and writes.
 
@@ -276,7 +325,9 @@ class Round:
         return replace(ctx, round=self.number, key=self.worker.key(self.number))
 
     def copies(self) -> Named:
-        """Returns its parameters of which each rank of this site holds a copy."""
+        """Returns its parameters of which each rank of this site holds a copy, or checksums."""
+        if self.in_rows:
+            return self._sums
         now = self.begun or [local(p) for _, p in self.trained]
         pairs = zip(self.trained, now, strict=False)
         return [(name, held) for (name, p), held in pairs if not is_sharded(p)]
@@ -285,7 +336,7 @@ class Round:
         """Returns what local steps had changed in all parameters when the round began."""
         worker, update = self.worker, self.update
         if self.steps is not None and (update is None or len(worker.parts) > 1):
-            update = update_of(worker, self.number, ALL, self.steps, self.begun)
+            update = self._evened(ALL)
             if update is not None and self.update is not None:
                 update[self.part.entries] = self.update
         params = self.params if self.is_late else worker.params
@@ -382,7 +433,7 @@ class Round:
                 shared = yield from statistics.in_site(pending.shared, worker.at_site)
             worker.count_round(refused=False)
         except ModelChanged:
-            drift = worker.drift
+            drift, self._divided = worker.drift, False
             differ, exact = yield from follow_changes(worker, self.large, self.is_late)
             self.large, self.drift = [], self.drift if worker.drift is drift else b""
             if differ:
@@ -478,7 +529,7 @@ class Round:
     def _delta(self, began: RoundState) -> Difference:
         update = self.update
         if self.steps is not None and not self.is_late:
-            update = update_of(self.worker, self.number, self.part.tensors, self.steps)
+            update = self._evened(self.part.tensors)
         elif update is not None and any(other._restored for other in self.earlier):
             # When that round caught up, it put these local steps into the residual.
             update.zero_()
@@ -642,6 +693,10 @@ class Round:
         """Copies the part that each rank of this site has written to the site's other ranks."""
         site, at = self.worker.site, self.worker.at_site
         tensors = self.tensors
+        if self.in_rows:
+            self.whole = self.params
+            yield from share_changes(site, self._agreed_copies(), self.whole, at)
+            return
         yield from self.worker.share_residual(self.replaced)
         if not self.is_late:
             if site.size > 1:
@@ -660,6 +715,10 @@ class Round:
                 site.piece(t, own).copy_(piece)
             yield from site.broadcast_in_site([t for _, t in tensors], at, self.whole)
             self._keep_copies(self.whole)
+
+    def _agreed_copies(self) -> list[tuple[Tensor, Tensor]]:
+        of = self.worker.copies.of
+        return [(p, held) for _, p in self.trained if (held := of(p)) is not None]
 
     def _keep_copies(self, values: list[Tensor]) -> None:
         """Keeps these values of `tensors` as agreed, but not other fragments' local steps."""
@@ -687,6 +746,18 @@ class Round:
         worker.stats.count_link(added(infos))
         return report.of_all(infos)
 
+    def apply_in_site(self) -> CommCoroutine[None]:
+        """Like `apply`, for a round `in_rows`; all ranks of this site run it."""
+        worker, site, at = self.worker, self.worker.site, self.worker.at_site
+        yield from worker.share_residual()
+        # Changes alone would never mend a copy that a program has written to on one rank.
+        tensors, copies = zip(*self._agreed_copies(), strict=True)
+        yield from site.broadcast_in_site(tensors, at, copies)
+        with in_place.uninterrupted(), worker.moving():
+            self.apply()
+            yield from site.broadcast_in_site(tensors, at)
+            worker.tracked.written()
+
     def apply(self) -> None:
         """Adds the local steps since it began to the round's result, in the model."""
         if self.part is self.worker.parts[-1]:
@@ -701,7 +772,9 @@ class Round:
         with in_place.uninterrupted(), worker.lock, worker.moving(self.trained):
             for (_, p), came, begun in zip(self.tensors, self.whole, self.begun, strict=True):
                 if came is not begun:
-                    flat.carry(local(p), came, begun, mend)
+                    flat.carry(
+                        worker.site.piece(p) if self.in_rows else local(p), came, begun, mend
+                    )
             self._views_anchor = False
             self._written()
         # Later rounds still refer to this one, and must not keep its copies alive.

@@ -24,6 +24,7 @@ from thinwire.base.log import LOG
 from thinwire.base.schedules import Timed
 from thinwire.errors import ConfigError, TransportError
 from thinwire.exchange.consensus import Info
+from thinwire.outer import Evened
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import RoundClock
 from thinwire.runtime.evened import take_lead
@@ -330,6 +331,8 @@ class RoundRunner:
             if self.worker.ahead:
                 self.sync()
             return
+        if any(round.in_rows for round in self._on_way):
+            self.run_coroutine(self.worker.share_residual())
         # The results of late rounds are older than these weights.
         self._on_way.clear()
         self._position.steps += self.local
@@ -406,7 +409,9 @@ class RoundRunner:
     def _begin(self, late: int, called: bool = False) -> WorkCoroutine[None]:
         """Begins a round; if `late` is 0, also finishes and applies it."""
         self.worker.check_frozen(agreed=not self.worker.ahead)
-        round = Round.of(self.worker, self.begun, self.local, late, called)
+        self.pacer.round_begins()
+        meets = self._site_meets()
+        round = Round.of(self.worker, self.begun, self.local, late, called, meets)
         self.group.round_begins(round)
         if round.edited:
             # Only a round on time lets the next write reach the agreed model.
@@ -414,7 +419,7 @@ class RoundRunner:
             self.worker.name_edits()
         times, others = self.pacer.note(round.number), self.note and self.note(round.number)
         round.note, round.has_times = [*times, *(others or ())] or None, bool(times)
-        round.work = Work(self._communicate(round))
+        round.work = Work(self._communicate(round, meets and not late))
         self._position.reach(self.run_rounds, self.worker)
         self._position.count(self.local, called)
         self.local = 0
@@ -424,7 +429,7 @@ class RoundRunner:
             call()
         if round.is_late:
             self.clock.restart()
-            yield Begin(round.work)
+            yield Begin(round.work, round.own_stream())
             return
         try:
             self.on_wait(round.number)
@@ -435,6 +440,17 @@ class RoundRunner:
             self._drop(round)
             raise
         yield from self._apply_oldest()
+
+    def _site_meets(self) -> bool:
+        """Returns whether the ranks of this site `Round.meet`; all give the same answer."""
+        worker, settings = self.worker, self.worker.settings
+        if worker.members.inside is None or not isinstance(settings.outer, Evened):
+            return False
+        # Their messages would wait for the other rounds; and by the clock, steps may differ.
+        if self._on_way or len(worker.parts) > 1 or (settings.timed and settings.late):
+            return False
+        params = [p for _, p in worker.named]
+        return self.group.divides_evening(worker) and worker.site.all_hold(params)
 
     def _drop(self, failed: Round) -> None:
         """Forgets the rounds on their way after one has failed, for those after it fail, too.
@@ -447,8 +463,10 @@ class RoundRunner:
             self.local += failed.local_steps
             self._position.steps -= failed.local_steps
 
-    def _communicate(self, round: Round) -> CommCoroutine[RoundReport | None]:
+    def _communicate(self, round: Round, meets: bool) -> CommCoroutine[RoundReport | None]:
         with round.took.running():
+            if meets:
+                yield from round.meet()
             yield from self.group.run(round)
         return round.report
 
@@ -467,7 +485,13 @@ class RoundRunner:
         self._on_way.popleft()
         noted, times = round.noted or [], NUMBERS * round.has_times
         round.report, self.noted = report, noted[times:] or self.noted
-        round.apply()
+        if not round.in_rows:
+            round.apply()
+        elif worker.members.is_simulated:
+            yield from round.apply_in_site()
+        else:
+            # By itself: a coroutine that sends flushes at its end, when the next round has begun.
+            worker.run_coroutine(round.apply_in_site())
         usual = report is not None and not (report.skipped or report.dropped or round.disturbed)
         if usual and round.has_times:
             coding = round.coding.seconds
@@ -527,6 +551,7 @@ class RoundRunner:
                 "report": (report := round.work.wait()) and asdict(report),
                 "begun": [t.clone() if copies else t for t in round.begun],
                 "whole": [t.clone() if copies else t for t in round.whole],
+                **({"in_rows": True} if round.in_rows else {}),
             }
             for round in self._on_way
         ]
@@ -588,6 +613,7 @@ class RoundRunner:
             numbers = {name: saved[name] for name in SAVED}
             begun, whole = ([t.clone() for t in saved[name]] for name in ("begun", "whole"))
             round = Round(self.worker, saved["round"], begun=begun, whole=whole, **numbers)
+            round.in_rows = saved.get("in_rows", False)
             round.work = Work.ended(saved["report"] and RoundReport(**saved["report"]))
             self._on_way.append(round)
         return loaded

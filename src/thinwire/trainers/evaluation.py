@@ -106,7 +106,7 @@ class Evaluation:
 
     def has_scored(self, rounds: Attached) -> bool:
         """Returns whether the program has evaluated what these rounds train since the last step."""
-        return self._all[rounds].scored
+        return rounds in self._all and self._all[rounds].scored
 
     def mode_is_eval(self, module: nn.Module) -> None:
         """Begins an evaluation, since the program has called `eval()` of a module."""

@@ -22,6 +22,7 @@ from thinwire.exchange.consensus import HELLO_BOUND, Info, decide, mismatch, str
 from thinwire.internals.torch import ignored_by_ddp
 from thinwire.replica.connect import Ranks, transport_of
 from thinwire.replica.frozen import is_quantized
+from thinwire.replica.machines import here, numbered
 from thinwire.replica.membership import ON_SEAT
 from thinwire.replica.parameters import summed
 from thinwire.replica.site import Named, local
@@ -151,16 +152,17 @@ def share_start(
 def _share(
     named: Named, info: Info, lacks: Callable[[], object], rank: int, N: int
 ) -> CommCoroutine[tuple[str, list[Any]]]:
-    own = {"tensors": summed(named), **info}
+    own = {"tensors": summed(named), "machine": here(), **info}
     verdict = yield from decide(own, strict(_judge_start), Address(0, 0, rank), N, HELLO_BOUND)
     if "error" in verdict:
         raise ConfigError(verdict["error"])
     if verdict["loaded"] and not info["loaded"]:
         lacks()
     apart, root = [local(named[number][1]) for number in verdict["apart"]], verdict["root"]
-    if root == 0:
+    chain = verdict.get("chain", [*range(root, N), *range(root)])
+    if chain == list(range(N)):
         yield from adopt_all(apart, 0, rank, N)
-    elif trouble := (yield from send_tensors(apart, [*range(root, N), *range(root)], rank, 0)):
+    elif trouble := (yield from send_tensors(apart, chain, rank, 0)):
         raise trouble
     return str(verdict["name"]), verdict["told"]
 
@@ -176,8 +178,15 @@ def _judge_start(infos: list[Info]) -> Info:
     apart = [number for number, each in enumerate(sums) if len(set(each)) > 1]
     told = [info.get("told") for info in infos]
     root = max(range(len(infos)), key=lambda rank: infos[rank]["loaded"])
+    chain = [*range(root, len(infos)), *range(root)]
+    # Ranks of an earlier version name no machine, and expect that order.
+    if all("machine" in info for info in infos):
+        # Machine by machine, so that the weights cross each link once.
+        machines = numbered([info["machine"] for info in infos])
+        chain.sort(key=lambda rank: (machines[rank] != machines[root], machines[rank]))
     return {
         "apart": apart,
+        "chain": chain,
         "root": root,
         "loaded": infos[root]["loaded"],
         "name": os.urandom(8).hex(),

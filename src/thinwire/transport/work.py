@@ -14,11 +14,12 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from thinwire.base import host
+from thinwire.base.streams import Context
 from thinwire.transport.base import CommCoroutine, CommOp
 
 R = TypeVar("R")
@@ -96,9 +97,15 @@ def _nothing() -> CommCoroutine[Any]:
 
 @dataclass(frozen=True)
 class Begin:
-    """A request to run this beside the next local steps, after all work that began earlier."""
+    """A request to run this beside the next local steps, after all work that began earlier.
+
+    Args:
+        work: what to run.
+        stream: gives it a stream of its own on the device; None for those of the steps.
+    """
 
     work: Work[Any]
+    stream: Context | None = None
 
 
 @dataclass(frozen=True)
@@ -155,7 +162,7 @@ class WorkThread:
         self._drive, self._abort, self._clock = drive, abort, clock
         self.waited = 0.0
         self._lock = threading.Lock()
-        self._left: deque[tuple[Work[Any], Callable[[], AbstractContextManager[Any]]]] = deque()
+        self._left: deque[tuple[Work[Any], Context]] = deque()
         self._thread: threading.Thread | None = None
 
     def beside(self, coroutine: WorkCoroutine[R]) -> CommCoroutine[R]:
@@ -166,7 +173,7 @@ class WorkThread:
                 op = coroutine.send(answer)
                 answer = None
                 if isinstance(op, Begin):
-                    self._begin(op.work)
+                    self._begin(op.work, op.stream or host.streams())
                 elif isinstance(op, Await):
                     began = self._clock()
                     op.work.join()
@@ -200,9 +207,9 @@ class WorkThread:
             self._abort()
             thread.join(GLANCE)
 
-    def _begin(self, work: Work[Any]) -> None:
+    def _begin(self, work: Work[Any], streams: Context) -> None:
         with self._lock:
-            self._left.append((work, host.streams()))
+            self._left.append((work, streams))
             if self._thread is None:
                 # A daemon, since the interpreter waits for all other threads before `end` runs.
                 name = "thinwire-rounds"
@@ -218,7 +225,11 @@ class WorkThread:
                     atexit.unregister(self.end)
                     return
                 work, streams = self._left[0]
-            with streams():
-                work.run(self._drive)
+            work.run(partial(self._drive_on, streams))
             with self._lock:
                 self._left.popleft()
+
+    def _drive_on(self, streams: Context, coroutine: CommCoroutine[Any]) -> Any:
+        # The work counts as ended only after this block, whose end may wait for the device.
+        with streams():
+            return self._drive(coroutine)

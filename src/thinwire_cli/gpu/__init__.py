@@ -43,7 +43,7 @@ class Part:
     @property
     def target(self) -> str:
         """The function that its processes run."""
-        file = self.name if self.name in ("speed", "script") else "parts"
+        file = {"speed": "speed", "script": "script", "joined": "script"}.get(self.name, "parts")
         return f"thinwire_cli.gpu.{file}:{self.name}"
 
 
@@ -55,6 +55,8 @@ PARTS = (
     Part("mixed", "A rank on the device and one on the host", 60, 2),
     Part("nccl", "Two cards by NCCL", 60, 2),
     Part("script", "A script for DDP under thinwire run, over NCCL, and its resume", 180),
+    Part("joined", "The same script on two machines, with --join", 120),
+    Part("overlap", "Late rounds on their own stream; waits in a local step", 60, 2),
     Part("rounds", "Rounds of 100 million parameters, two workers on one card", 150, 2),
     Part("speed", "Speed, compared with a copy and with plain torch", 120),
     Part("long_vectors", "More than 2^31 entries", 90),

@@ -29,10 +29,14 @@ def train(folder: Path, kind: str) -> None:
     if kind == "cuda":
         device, engine = torch.device("cuda", rank % torch.cuda.device_count()), "nccl"
         torch.cuda.set_device(device)
+        # NCCL refuses two ranks on one card, unless it takes them for two hosts.
+        os.environ["NCCL_HOSTID"] = f"thinwire-{rank}"
     else:
         dist.Backend.register_backend(engine, dist.ProcessGroupGloo, devices=["cpu"])
     dist.init_process_group(engine, timeout=timedelta(minutes=2))
     torch.manual_seed(rank)
+    # With --join, each machine counts its ranks from 0.
+    own = 1000 * int(os.environ.get("THINWIRE_MACHINE", "0")) + rank
     raw = nn.Sequential(nn.Linear(32, 300), nn.BatchNorm1d(300), nn.ReLU(), nn.Linear(300, 4))
     ids = [device] if kind == "cuda" else None
     model: nn.Module = nn.parallel.DistributedDataParallel(raw.to(device), device_ids=ids)
@@ -55,11 +59,12 @@ def train(folder: Path, kind: str) -> None:
     for step in range(first, STEPS):
         model.train()
         optimizer.zero_grad()
-        loss_of(step * N + rank).backward()  # type: ignore[no-untyped-call]
+        loss_of(step * N + own).backward()  # type: ignore[no-untyped-call]
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         if step + 1 == SAVES_AT:
-            if rank == 0:
+            # With --join the wrapper is torch's own, whose forward pass needs all ranks.
+            if rank == 0 or "THINWIRE_MACHINE" in os.environ:
                 score()
             torch.save([model.state_dict(), optimizer.state_dict(), SAVES_AT], file)
             dist.barrier()

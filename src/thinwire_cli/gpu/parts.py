@@ -293,6 +293,28 @@ def rounds(rank: int, N: int, args: Args, emit: Emit) -> None:
                     emit("row", preset=name, round=label, ok=True, **times, **counts)
 
 
+def overlap(rank: int, N: int, args: Args, emit: Emit) -> None:
+    """Runs late rounds beside the steps, then with a wait after each step: the bits must agree."""
+    d, ends = SMALL if args["small"] else 10_000_000, []
+    with on(args) as device:
+        for waits in (False, True):
+            model, optimizer = _replica(device, d, {**tw.isoloco(H=3), "late": 2})
+            _gradients(model, rank)
+            for _ in range(8 if args["small"] else 32):
+                optimizer.step()
+                if waits:
+                    optimizer.runner.finish_begun()
+            optimizer.sync()
+            ends.append(optimizer.anchor.cpu())
+        optimizer.step()
+        # The profiler waits for the device by itself.
+        count = _counted(optimizer.step)["waits"] - _counted(lambda: None)["waits"]
+        optimizer.sync()
+    fault = "a local step waits for the device" * (count > 0)
+    fault = fault if torch.equal(*ends) else "the result depends on the order of the streams"
+    emit("row", waits=count, ok=not fault, fault=fault)
+
+
 def _two_rounds(
     rank: int, device: torch.device, d: int, settings: Any,
     measure: Callable[[Callable[[], Any]], dict[str, Any]],

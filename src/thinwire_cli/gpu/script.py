@@ -17,6 +17,9 @@ from thinwire.errors import ThinwireError
 from thinwire_cli.local_group import Emit
 
 SCRIPT = Path(__file__).with_name("ddp_script.py")
+PREFIX = (sys.executable, "-m", "thinwire_cli", "run")
+Launch = tuple[list[Any], dict[str, str]]
+"""A command, and its further environment variables."""
 LAYOUTS = {"two ranks": (2, 2), "two machines of two ranks": (4, 2)}
 """The number of ranks, and of those on each machine."""
 STAGES = "((0, 8, 0, 0), (2, 8, 8, 1), (4, 4, 0, 1))"
@@ -33,6 +36,33 @@ def script(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
             except ThinwireError as error:
                 fault = str(error)
         emit("row", layout=name, ok=not fault, fault=fault)
+
+
+def joined(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
+    """Runs the script on a machine of two ranks and on one of one, which share a folder."""
+    with tempfile.TemporaryDirectory(prefix="thinwire-join-") as folder:
+        try:
+            ends = _run_joined(Path(folder), args["device"])
+            (first, last), models = ends[0]["scores"], {each["digest"] for each in ends}
+            fault = "the machines end with different models" * (len(models) > 1)
+            fault = fault or f"the loss went from {first:.3g} to {last:.3g}" * (
+                not last < first / 2
+            )
+        except ThinwireError as error:
+            fault = str(error)
+    emit("row", layout="machines of two ranks and of one", ok=not fault, fault=fault)
+
+
+def _run_joined(folder: Path, device: str) -> list[dict[str, Any]]:
+    launches: list[Launch] = []
+    for machine, ranks in enumerate((2, 1)):
+        (own := folder / str(machine)).mkdir()
+        join = ["--H", "8", "--join", folder / "run", "--machine", f"{machine}/2", "--own-data"]
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", ranks]
+        torchrun += ["--master-addr", "127.0.0.1", "--master-port", _free_port()]
+        launches.append(([*PREFIX, *join, *torchrun, SCRIPT, own, device], {}))
+    _logs_of(launches, folder, "machine")
+    return [json.loads(file.read_text()) for file in sorted(folder.glob("*/end-*.json"))]
 
 
 def judge(whole: list[dict[str, Any]], resumed: list[dict[str, Any]], in_sites: bool) -> str:
@@ -52,21 +82,30 @@ def judge(whole: list[dict[str, Any]], resumed: list[dict[str, Any]], in_sites: 
 
 
 def _run(folder: Path, N: int, each: int, device: str) -> list[dict[str, Any]]:
-    """Returns what each rank has found, with its log.
+    """Returns what each rank has found, with its log."""
+    command, port = [*PREFIX, "--H", STAGES, sys.executable, SCRIPT, folder, device], _free_port()
+    texts = _logs_of([(command, _variables(r, N, each, port)) for r in range(N)], folder, "rank")
+    ends = (json.loads((folder / f"end-{rank}.json").read_text()) for rank in range(N))
+    return [{**end, "log": text} for end, text in zip(ends, texts, strict=True)]
 
-    Raises:
-        ThinwireError: a rank has failed; the others are ended.
-    """
+
+def _free_port() -> int:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    prefix = [sys.executable, "-m", "thinwire_cli", "run", "--H", STAGES]
-    command = [*prefix, sys.executable, SCRIPT, folder, device]
-    logs = [folder / f"log-{rank}" for rank in range(N)]
+        return int(free.getsockname()[1])
+
+
+def _logs_of(launches: list[Launch], folder: Path, kind: str) -> list[str]:
+    """Runs commands side by side, and returns what each has printed.
+
+    Raises:
+        ThinwireError: one has failed; the others are ended.
+    """
+    logs = [folder / f"log-{number}" for number in range(len(launches))]
     with ExitStack() as running:
         ranks = []
-        for rank, log in enumerate(logs):
-            environment = {**os.environ, **_variables(rank, N, each, port)}
+        for (command, own), log in zip(launches, logs, strict=True):
+            environment = {**os.environ, "OMP_NUM_THREADS": "1", "NCCL_SOCKET_IFNAME": "lo", **own}
             output = running.enter_context(log.open("wb"))
             process = subprocess.Popen(
                 list(map(str, command)), env=environment, stdout=output, stderr=output
@@ -79,9 +118,8 @@ def _run(folder: Path, N: int, each: int, device: str) -> list[dict[str, Any]]:
     for rank, code in enumerate(codes):
         if code:
             last = " ".join(texts[rank].strip().splitlines()[-2:])[:300]
-            raise ThinwireError(f"rank {rank} ended with {code}: {last}")
-    ends = (json.loads((folder / f"end-{rank}.json").read_text()) for rank in range(N))
-    return [{**end, "log": text} for end, text in zip(ends, texts, strict=True)]
+            raise ThinwireError(f"{kind} {rank} ended with {code}: {last}")
+    return texts
 
 
 def _variables(rank: int, N: int, each: int, port: int) -> dict[str, str]:
@@ -89,8 +127,5 @@ def _variables(rank: int, N: int, each: int, port: int) -> dict[str, str]:
     given = {
         "RANK": rank, "WORLD_SIZE": N, "LOCAL_RANK": rank % each, "LOCAL_WORLD_SIZE": each,
         "GROUP_RANK": rank // each, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port,
-        "OMP_NUM_THREADS": 1, "NCCL_SOCKET_IFNAME": "lo",
-        # NCCL refuses two ranks on one card, unless it takes them for two hosts.
-        "NCCL_HOSTID": f"thinwire-{rank}",
     }  # fmt: skip
     return {name: str(value) for name, value in given.items()}

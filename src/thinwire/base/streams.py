@@ -1,0 +1,85 @@
+"""The order of work on a CUDA device, between local steps and a round that runs beside them.
+
+On the stream of the steps, each wait of a round would also be for all steps that are queued.
+
+    steps   ...... begin .........[lock].......... apply ....
+                     v event        ^ event          ^ the host has waited
+    round            ......[lock: commit]........ end
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+Context = Callable[[], AbstractContextManager[Any]]
+_cuda: Any = torch.cuda
+
+
+def has_streams(device: torch.device) -> bool:
+    """Returns whether this is a CUDA device that is in use."""
+    return device.type == "cuda" and bool(_cuda.is_initialized())
+
+
+def mark(device: torch.device, timed: bool = False) -> Any:
+    """Returns an event that comes after all that this thread has queued on a device."""
+    event = _cuda.Event(enable_timing=timed)
+    event.record(_cuda.current_stream(device))
+    return event
+
+
+class StreamLock:
+    """A reentrant lock. Once there is a second stream, it orders the device's work, too."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._stream: Any = None
+        self._released: Any = None
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+        try:
+            if self._released is not None:
+                _cuda.current_stream(self._stream.device).wait_event(self._released)
+        except BaseException:
+            self._lock.release()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            if self._stream is not None:
+                self._released = mark(self._stream.device)
+        finally:
+            self._lock.release()
+
+    def second_stream(self, device: torch.device, freed: Iterable[Tensor]) -> Context:
+        """Returns a context for another thread, whose work follows what this one has queued so far.
+
+        Args:
+            device: the same in each call.
+            freed: tensors that the other thread may free. Torch would else give their memory to
+                this thread's stream, while the second one still reads it.
+        """
+        if self._stream is None:
+            # Before the steps: a round's kernels are short, and other workers wait for them.
+            self._stream = _cuda.Stream(device, priority=-1)
+        stream, begun = self._stream, mark(device)
+        for tensor in freed:
+            if tensor.device == device:
+                tensor.record_stream(stream)
+
+        @contextmanager
+        def beside() -> Iterator[None]:
+            with _cuda.stream(stream):
+                stream.wait_event(begun)
+                try:
+                    yield
+                finally:
+                    stream.synchronize()
+
+        return beside

@@ -1,0 +1,73 @@
+"""Tells a site's other ranks which entries a late round has changed, and their new values.
+
+Each rank must know the agreed model as soon as a round has ended; see copies.py. But a late round
+cannot use the site's engine, and whole rows would be the whole model through the host.
+
+A frame has the new values in the tensors' dtype, then one bit for each entry of the sender's rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from thinwire.base import flat, host
+from thinwire.exchange.all_gather import all_gather
+from thinwire.replica.site import Site, blocks_of, packed
+from thinwire.transport.base import CommCoroutine, at_site
+from thinwire.wire.body import as_tensor
+from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
+
+BITS = host.ints([1 << n for n in range(8)]).to(torch.uint8)
+
+
+def share_changes(
+    site: Site, copies: Sequence[tuple[Tensor, Tensor]], rows: Sequence[Tensor], at: Address
+) -> CommCoroutine[None]:
+    """Writes each rank's new rows into the copies of all ranks, which were equal before.
+
+    Cost: two waits for the device in each block.
+
+    Args:
+        site: each of its ranks holds all these tensors whole.
+        copies: each tensor, and its agreed values so far.
+        rows: this rank's new rows of each.
+        at: this rank's address in the site.
+    """
+    news = {id(p): new for (p, _), new in zip(copies, rows, strict=True)}
+    at = replace(at, part=BUFFER_PART)
+    for block in blocks_of(copies):
+        like = block[0][1]
+        each = [[site.rows(p, rank, held) for p, held in block] for rank in range(site.size)]
+        new = packed([news[id(p)] for p, _ in block], like.dtype, like.device)
+        body = _changes(packed(each[site.rank], like.dtype, like.device), new)
+        flat.write(new, each[site.rank])
+        most = HEADER + max(sum(t.nbytes + t.numel() for t in own) for own in each)
+        frame = seal(Kind.VECTOR, at, host.bytes_of(body))
+        frames = yield from at_site(all_gather(frame, site.rank, site.size, most, far=True))
+        for rank, (theirs, own) in enumerate(zip(frames, each, strict=True)):
+            _, told = unseal(theirs, replace(at, rank=rank), Kind.VECTOR)
+            if rank != site.rank and len(told):
+                old = packed(own, like.dtype, like.device)
+                # A copy, since the frame may not be aligned for the dtype.
+                _take(old, host.to_device(as_tensor(told).clone(), like.device))
+                flat.write(old, own)
+
+
+def _changes(old: Tensor, new: Tensor) -> Tensor:
+    """Returns the body of a frame as uint8; it is empty if nothing has changed."""
+    changed = (old != new) | (old.signbit() != new.signbit())
+    if not len(values := new.masked_select(changed)):
+        return host.empty(0, torch.uint8)
+    eights = torch.cat([changed, changed.new_zeros(-len(changed) % 8)]).view(-1, 8)
+    bits = (eights * host.constant(BITS, new.device)).sum(1, dtype=torch.uint8)
+    return torch.cat([values.view(torch.uint8), bits])
+
+
+def _take(old: Tensor, body: Tensor) -> None:
+    cut = len(body) - (len(old) + 7) // 8
+    changed = (body[cut:, None] & host.constant(BITS, old.device)).view(-1)[: len(old)] != 0
+    old.masked_scatter_(changed, body[:cut].view(old.dtype))

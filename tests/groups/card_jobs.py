@@ -1,0 +1,117 @@
+"""Machines whose ranks share tensors by their own engine, on the host and on the impostor."""
+
+from __future__ import annotations
+
+import copy
+import gc
+from collections import Counter
+from typing import Any
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import thinwire as tw
+from tests.groups import machine_jobs
+from tests.groups.loop_jobs import values
+from tests.groups.ways import Me, net
+from thinwire.algorithm import evening
+from thinwire.base import host
+
+SHAPES = [(48, 33), (33,), (48, 33), (48, 33), (), (40, 64), (3, 32, 32)]
+
+
+def replica(dtype: torch.dtype, **settings: Any) -> tuple[nn.Module, tw.LocalSGD]:
+    torch.manual_seed(0)
+    model = nn.ParameterList(torch.randn(shape).to(dtype) for shape in SHAPES)
+    inner = torch.optim.SGD(model.parameters(), lr=0.125)
+    return model, tw.LocalSGD(model, inner, **tw.isoloco(H=3), **settings)
+
+
+def gradients(model: nn.Module, worker: int, step: int) -> None:
+    torch.manual_seed(2 * step + worker)
+    for p in model.parameters():
+        p.grad = torch.randn_like(p) + p.detach()
+
+
+def both_models(model: nn.Module) -> dict[str, Any]:
+    return {"own": values(model.parameters()), "saved": values(model.state_dict().values())}
+
+
+def trains_and_resumes(me: Me, dtype: torch.dtype, late: int) -> dict[str, Any]:
+    def train(steps: range) -> None:
+        for step in steps:
+            gradients(model, me.rank, step)
+            optimizer.step()
+
+    model, optimizer = replica(dtype, **me.placed(late=late))
+    train(range(7))
+    saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+    model, optimizer = replica(dtype, **me.placed(late=late))
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    train(range(7, 16))
+    return both_models(model) | {"rows": [r.get("in_rows") for r in saved[1].get("on_way", ())]}
+
+
+def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500)) -> dict[str, Any]:
+    """Counts a settled round of a narrow GPT-2 with its local steps; bytes are for a parameter."""
+    from tests.runtime import impostor as fake
+
+    Far, broadcast, polar, evened = fake.Far, dist.broadcast, evening.orthogonalized, []
+    dist.broadcast = lambda tensor, *given: broadcast(fake.near(tensor), *given)
+    dist.get_backend_config = lambda group: "cuda:nccl"
+    evening.orthogonalized = lambda X: evened.append(X.numel()) or polar(X)
+    method = tw.isoloco(H=4)
+    method |= {"compressor": method["compressor"].settled, "outer": tw.Evened(plain=("0", "1"))}
+    settings, shapes = me.placed(**method, late=late), fake.language_model(*size)
+    with fake.impostor(interpreted=False), fake.with_streams() as card:
+        model = nn.ParameterList(nn.Parameter(Far(torch.zeros(shape))) for shape in shapes)
+        inner, d = torch.optim.SGD(model.parameters(), lr=0.1), sum(p.numel() for p in model)
+        torch.manual_seed(me.rank)
+        inner.register_step_post_hook(
+            lambda *_: [p.near.add_(torch.randn(p.shape)) for p in model] and None
+        )
+        optimizer = tw.LocalSGD(model, inner, **settings)
+        waits, held = [], 0
+        for step in range(19):
+            if step == 15:  # Round 3 is the first in which the ranks do not compare their copies.
+                Far.counts.clear()
+                evened.clear()
+            before, card.ms = card.streams[0].waits, card.ms + 250
+            optimizer.step()
+            waits.append(card.streams[0].waits - before)
+            if step % 4 == 0:
+                optimizer.anchor.sum()
+                optimizer.runner.finish_begun()
+            if step == 16:
+                gc.collect()
+                held = Far.held
+        found = Counter(Far.counts)
+    return {
+        "to_device": found["to_device"] / d,
+        "waits": found["waits"] + found["blocking"],
+        "step_waits": waits[-3:],
+        "step": optimizer.runner.pacer.step_seconds,
+        "held": held / d - 4,
+        "evened": sum(evened) / (12 * size[0] ** 2 * size[1]),
+        "races": card.races,
+        "streams": len(card.streams),
+    }
+
+
+def reads_in_forward_passes(me: Me) -> list[bool]:
+    """Returns whether a forward pass copies to the host: in usual steps, then after a load."""
+    model, optimizer = machine_jobs.wrapped(me, H=4)
+    machine_jobs.train(model, optimizer, range(2))
+    reads = []
+    for step in range(5):
+        if step == 4:
+            model.module.load_state_dict(net(1).state_dict())
+        with mock.patch.object(host, "to_cpu", wraps=host.to_cpu) as to_cpu:
+            loss = model(torch.randn(4, 16) + me.rank).sum()
+        reads.append(to_cpu.called)
+        loss.backward()
+        optimizer.step()
+    return reads

@@ -1,0 +1,58 @@
+"""What the default asks of a machine's cards: bytes, waits, memory, and the order of streams."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import thinwire as tw
+from tests.groups import card_jobs as jobs
+from tests.groups.contract import variant
+from tests.groups.ways import run_of
+from thinwire.trainers.start import _judge_start
+
+pytestmark = pytest.mark.network
+
+
+@pytest.mark.parametrize(
+    ("dtype", "late"), [(torch.float32, 0), (torch.float32, 3), (torch.bfloat16, 2)]
+)
+def test_ranks_that_divide_a_round_resume_to_the_bits_of_a_simulation(tmp_path, dtype, late):
+    seats = [tw.Seat(rank, 2, shard, 2) for rank in (0, 1) for shard in (0, 1)]
+    models, workers = zip(*(jobs.replica(dtype, group=s, late=late) for s in seats), strict=True)
+    cluster = tw.LockStep(workers)
+    for step in range(16):
+        for seat, model in zip(seats, models, strict=True):
+            jobs.gradients(model, seat.rank, step)
+        cluster.step()
+    with run_of(variant(2), tmp_path) as run:
+        found = run.values(jobs.trains_and_resumes, dtype=dtype, late=late)
+    assert [each.pop("rows") for each in found] == [[True] * bool(late)] * 2
+    same = found == [jobs.both_models(model) for model in models[::2]]
+    assert same
+
+
+@pytest.mark.parametrize(("late", "copied", "held"), [(0, 0.2, 13), (2, 0.5, 15.5)])
+def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, late, copied, held):
+    pytest.importorskip("triton", minversion="3.6")
+    with run_of(variant(2), tmp_path) as run:
+        found, _ = run.values(jobs.counts, late=late)
+    assert (found["races"], found["streams"]) == ([], 1 + bool(late))
+    assert (found["step_waits"], found["step"], found["evened"]) == ([0, 0, 0], 0.25, 0.5)
+    assert found["to_device"] < copied, found
+    assert found["waits"] <= 30, found
+    assert found["held"] < held, found
+
+
+def test_a_forward_pass_reads_the_weights_only_after_a_load(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        assert run.values(jobs.reads_in_forward_passes) == [[False] * 4 + [True]] * 2
+
+
+def test_first_weights_go_machine_by_machine_unless_a_rank_names_none() -> None:
+    infos = [{"tensors": [], "loaded": [], "machine": [name, ""]} for name in "abab"]
+    assert _judge_start(infos)["chain"] == [0, 2, 1, 3]
+    infos[3]["loaded"] = [1, 0]
+    assert _judge_start(infos)["chain"] == [3, 1, 0, 2]
+    del infos[0]["machine"]
+    assert _judge_start(infos)["chain"] == [3, 0, 1, 2]

@@ -1,0 +1,69 @@
+"""The order of streams, the room for a late round, and evening for state on the host."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import nullcontext
+
+import pytest
+import torch
+
+import thinwire as tw
+
+pytest.importorskip("triton", minversion="3.6")
+from tests.runtime.impostor import CUDA, Far, Impostor, with_streams
+from thinwire.algorithm.evening import Gain, Trained, evened
+from thinwire.base import host
+from thinwire.base.schedules import Stages
+from thinwire.base.streams import StreamLock
+from thinwire.runtime.pacer import Pacer, Times
+
+
+@pytest.mark.parametrize(
+    ("lacks", "races"), [("", []), ("event", ["add_"]), ("record", ["freed"]), ("lock", ["sum"])]
+)
+def test_each_step_that_orders_the_streams_is_needed(lacks: str, races: list[str]) -> None:
+    with with_streams() as card:
+        lock, anchor, update = StreamLock(), Far(torch.zeros(3)), Far(torch.ones(3))
+        beside = lock.second_stream(CUDA, [update] * (lacks != "record"))
+        if lacks == "event":
+            update.mul_(2)
+        with beside():
+            with lock:
+                anchor.add_(update)
+            del update
+            card.thread.stream = card.streams[0]
+            with nullcontext() if lacks == "lock" else lock:
+                anchor.sum()
+        assert card.races == races
+
+
+@pytest.mark.parametrize(("peak", "blocks"), [(1000, 0), (1500, 1)])
+def test_auto_overlaps_only_if_the_card_has_room(peak, blocks, monkeypatch, caplog) -> None:
+    model = torch.nn.Linear(9, 10)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    worker = tw.LocalSGD(model, inner, group=tw.Seat(0, 2), **tw.isoloco()).worker
+    worker.follow(Stages())
+    monkeypatch.setattr(type(worker.members), "is_simulated", False)
+    monkeypatch.setattr(worker, "device", CUDA)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (400, 9000))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 1600)
+    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda _: peak)
+    pacer = Pacer(worker)
+    with with_streams(), caplog.at_level(logging.INFO, "thinwire"):
+        for round in (1, 2):
+            pacer.step_begins()
+            pacer.step_ends()
+            pacer.round_ended(round - 1, 1.0, 1.0)
+            assert Times(*pacer.note(round)).blocks == blocks
+    assert caplog.text.count("overlaps no rounds") == blocks
+
+
+def test_state_on_the_host_is_evened_out_on_the_models_card() -> None:
+    end = torch.randn(32, 48, generator=torch.Generator().manual_seed(0))
+    near = evened([Trained(0 * end, end, Gain(2, 1))], host.CPU).float()
+    Far.counts.clear()
+    with Impostor():
+        far = evened([Trained(0 * end, Far(end), Gain(2, 1))], host.CPU).float()
+    assert Far.counts["to_device"] == end.nbytes
+    assert 0 < (far - near).norm() < 0.05 * near.norm()
