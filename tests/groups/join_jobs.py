@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import islice
@@ -121,6 +122,33 @@ def loop(me, sizes, inside="ddp", data="sampler", **options):
     script().end(60.0)
     found = {"seen": seen, "length": length, "scores": scores, "stages": stages and stages.chosen}
     return {"end": saved(model), "repeats": repeats, **found}
+
+
+def idioms(me, sizes, looks):
+    """A scaler that overflows on one machine, accumulation, a compiled model, and an EMA."""
+    machine, rank = enter(me, sizes, own_data=True)
+    model, scaler, found = wrapped("ddp"), torch.amp.GradScaler("cpu"), []
+    module, compiled = getattr(model, "module", model), torch.compile(model, backend="eager")
+    optimizer, plain = torch.optim.AdamW(model.parameters(), 0.01), net().eval()
+    for number in range(14):
+        optimizer.zero_grad()
+        for half, block in enumerate((getattr(model, "no_sync", nullcontext), nullcontext)):
+            rows = torch.arange(BATCH) + BATCH * (6 * number + 2 * me.rank + half)
+            with block():
+                loss = nn.functional.cross_entropy(compiled.train()(X[rows]), Y[rows])
+                scaler.scale(loss * (torch.inf if number == 5 * machine else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        if looks and rank == 0 and number in (6, 7, 9):
+            with torch.no_grad():
+                plain.load_state_dict(backup := copy.deepcopy(module.state_dict()))
+                found.append(torch.equal(module.eval()(X), plain(X)))
+                module.load_state_dict(net().state_dict())
+                found.append(torch.equal(module(X), net().eval()(X)))
+                found.append(saved(module) == saved(net()))
+                module.load_state_dict(backup)
+    script().end(60.0)
+    return {"end": saved(model), "found": found}
 
 
 def slow_line(me, sizes):

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
 import pytest
 import torch
 
@@ -10,7 +15,7 @@ from tests.groups.ways import Job, Run
 from thinwire.base.store import open_store
 from thinwire.bucket.layout import fingerprint
 from thinwire.bucket.notes import notes_in, weights_of
-from thinwire.bucket.reader import newest_model, settings_in
+from thinwire.bucket.reader import newest_model, progress, settings_in
 
 pytestmark = pytest.mark.network
 rare = pytest.mark.exhaustive
@@ -62,6 +67,36 @@ def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) ->
     assert len(first) == len(second) == (24 if data == "drawn" else 90)
     assert ends[0]["length"] == (None if data in ("stream", "drawn") else 90)
     assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
+
+
+def test_one_rank_scores_what_it_would_save_and_that_changes_nothing(tmp_path) -> None:
+    ends = []
+    for looks in (True, False):
+        (folder := tmp_path / str(looks)).mkdir()
+        ends += (run := Run("bucket", 3, folder)).values(jobs.idioms, sizes=(2, 1), looks=looks)
+    one_model(run, ends)
+    assert ends[0]["found"] == ends[2]["found"] == [True] * 9
+
+
+SCRIPT = """
+import torch
+model = torch.nn.Linear(16, 16)
+optimizer = torch.optim.AdamW(model.parameters())
+for x in torch.utils.data.DataLoader(torch.randn(160, 16), 4, shuffle=True):
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+"""
+
+
+def test_a_plain_command_runs_its_last_round_as_it_exits(tmp_path) -> None:
+    prefix = [sys.executable, "-m", "thinwire_cli", "run", "--H", "8", "--join", str(tmp_path)]
+    commands = [[*prefix, "--machine", f"{m}/2", sys.executable, "-c", SCRIPT] for m in (0, 1)]
+    with ThreadPoolExecutor() as pool:
+        for ended in pool.map(partial(subprocess.run, capture_output=True, timeout=240), commands):
+            assert ended.returncode == 0, ended.stderr
+    status = progress(open_store(tmp_path))
+    assert (status.listed, status.left) == (((0, 1),) * 3, (0, 1))
 
 
 def test_equal_batches_stop_the_first_round(machines) -> None:

@@ -35,7 +35,7 @@ LIVE = (
     "process.group", "ddp.ending", "ddp.in_step", "replica.miniature", "replica.probe",
     "base.command", "ddp.takeover", "ddp.startup.sitecustomize", "ddp.startup.thinwire_startup",
     "runtime.clock", "runtime.pacer", "runtime.progress",
-    "replica.machines",
+    "replica.machines", "machines.data", "machines.place", "machines.prefix",
     "kernels.meanwhile", "version",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from

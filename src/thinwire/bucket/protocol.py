@@ -547,12 +547,19 @@ class ListedRounds(Group):
 def check(worker: Worker) -> None:
     """Raises a ConfigError unless this worker's rounds can run over a store."""
     settings, exchange = worker.settings, over_a_bucket(worker.settings.exchange)
-    if not isinstance(exchange, Gather) or exchange != Gather(exchange.feedback, exchange.bound):
+    gathers = isinstance(exchange, Gather) and exchange == Gather(exchange.feedback, exchange.bound)
+    keeps = isinstance(getattr(exchange, "feedback", None), Feedback)
+    if settings.is_typed("exchange") and not (gathers and keeps):
+        raise ConfigError(
+            f"--preset {settings.preset} does not work over a bucket or a port, where a worker "
+            "must keep an update that comes too late. Leave it out, or give qsparse_local_sgd"
+        )
+    if not gathers:
         raise ConfigError(
             f"{exchange!r} does not work over a bucket, where each worker posts one object a round "
             "that all others read; use the default, exchange=Auto(), also in place of a preset's"
         )
-    if not isinstance(exchange.feedback, Feedback):
+    if not keeps:
         raise ConfigError(
             f"{exchange!r} over a bucket would lose what a worker learned if it comes too late for "
             "a round; use exchange=Auto(), whose error feedback sends it in the next one"

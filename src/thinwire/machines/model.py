@@ -30,7 +30,7 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     """
     params = params_of(optimizer)
     # A forward pass would not do: compiled code hides its calls, and Lightning calls no root.
-    modules = [m for m in objects_of(nn.Module, params[0]) if "training" in vars(m)]
+    modules = [m for m in objects_of(nn.Module, params[0]) if _is_built(m)]
     modules = [m for m in modules if not isinstance(m, Part | Mirror)]
     inside = {id(child) for m in modules for child in own_modules(m).values()}
     places = {id(p): place for place, p in enumerate(params)}
@@ -56,6 +56,14 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     loose = [p for n, p in enumerate(params) if n not in covered and isinstance(p, nn.Parameter)]
     loose = [p for p in loose if p.requires_grad and models and not wrappers]
     return [*models, nn.ParameterList(loose)] if loose else models
+
+
+def _is_built(module: nn.Module) -> bool:
+    """Returns False for a module whose constructor has failed before it called `nn.Module`'s."""
+    try:
+        return own_modules(module) is not None
+    except (ConfigError, RecursionError):
+        return False
 
 
 def is_container(optimizer: torch.optim.Optimizer) -> bool:
