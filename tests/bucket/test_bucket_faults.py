@@ -30,7 +30,7 @@ def test_a_calm_run_has_all_on_every_list_and_writes_little() -> None:
     assert (puts - start_and_end) / (N * world.rounds) <= 2
 
 
-@pytest.mark.in_ci("1", "9", "17", "37", "45", "53")
+@pytest.mark.in_ci("1", "9", "17", "25", "37", "45", "53")
 @pytest.mark.parametrize("at", each(range(CALLS), quick=25))
 def test_a_death_between_any_two_calls(at: int) -> None:
     for number, what in enumerate(("dies", "dies after")):
