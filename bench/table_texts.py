@@ -155,6 +155,93 @@ thinwire run trl sft --config sft.yaml --output_dir OUT HOSTS \\
 ```
 """
 
+JOIN = """
+# Two machines that share one port
+
+The machines are network namespaces on one host. No GPU and no rented machine was tried.
+
+## Three public scripts
+
+Each script ran across both machines in its **own** way, with all ports open and no fault. Then each
+machine ran it alone, **joined** by `thinwire run`. A firewall left one port open on machine 0, and
+none on machine 1. No script has an edit for thinwire. The link is unshaped; one seed.
+
+In the joined run, machine 1 was killed with SIGKILL after about a third of the steps. It returned
+by the same command, from the script's own checkpoint. These runs are shorter than a restart, so
+machine 0 trained alone for 20 to 50 steps, and was then paused until the other was back.
+
+{scripts}
+
+**Loss** is that of machine 0's last evaluation. nanoGPT and torchtitan draw the batches for it from
+their held-out text; torchtitan's depend on the number of ranks.
+
+**Bytes** are what machine 0's interface counted in the busier direction. Most of a joined run's are
+the start and the return. The last column has neither: it covers the first five rounds, which send
+the most. At that commit, the wait for the dead machine also made later rounds sparse sooner.
+
+TRL saved the same model on both machines, bit for bit. The other two scripts save before the run's
+last round, so the machine that was behind ends with a newer model: 2.884 for torchtitan.
+
+## The speed of an epoch
+
+An MLP of 0.15 M parameters sleeps until the passes of a step have taken 0.1 s. The line has a round
+trip of 50 ms. With so small a model, a round costs round trips and coding, but hardly bytes. The
+clock runs from the end of the first step to the end of the last round.
+
+{speed}
+
+Other work shared the cores, which slows the coding of rounds.
+
+## The commands
+
+For a script's own run, `HOSTS` is `--nnodes 2 --node_rank R --master_addr ADDRESS --master_port
+PORT`. For a joined run it names only a port on 127.0.0.1, and each machine has its own `OUT` and
+one of these prefixes. The part in brackets was added to return.
+
+```sh
+thinwire run --listen 0.0.0.0:7077 --join FOLDER --key run.key --machine 0/2 ...
+thinwire run --join ADDRESS:7077 --key run.key --machine 1/2 ...
+```
+
+All train on Tiny Shakespeare, from random weights. The edits for the CPU are alike for both runs.
+
+**karpathy/nanoGPT, 3adf61e1.** For the CPU: no `set_device`, no `cuda` device, no `device_ids`. It
+divides its accumulation among its ranks, so for equal batches `G` is 2 in its own run, else 1.
+
+```sh
+torchrun --nproc_per_node 1 HOSTS train.py config/train_shakespeare_char.py --out_dir=OUT \\
+  --device=cpu --backend=gloo --dtype=float32 --compile=False --n_layer=4 --n_head=4 --n_embd=128 \\
+  --block_size=64 --batch_size=6 --gradient_accumulation_steps=G --dropout=0.0 --max_iters=300 \\
+  --lr_decay_iters=300 --eval_interval=100 --eval_iters=30 --log_interval=1 \\
+  --always_save_checkpoint=True [--init_from=resume]
+```
+
+**TRL 1.20.0**, with transformers 5.27.1, trains a Llama of 2 layers and width 128, with
+torchtitan's test tokenizer. For the CPU: one line lets Accelerate 1.16.0 use FSDP there.
+`sft.yaml` names model
+and data, and sets FSDP of version 2, `use_cpu`, float32, `max_length: 64`, batches of 1, a learning
+rate of 0.001, one epoch of 640 passages, and a checkpoint every 40 steps.
+
+```sh
+trl sft --config sft.yaml --output_dir OUT --nproc_per_node 2 HOSTS \\
+  [--resume_from_checkpoint OUT/checkpoint-40]
+```
+
+**pytorch/torchtitan, v0.2.2**, which resumes by itself. For the CPU: no memory statistics, no
+`device_ids`, plain sums for Gloo, and the debug model cut to 2 layers, width 128 and 8 heads. To
+score equally many tokens, `V` is 4 in its own run, and 8 joined.
+
+```sh
+torchrun --nproc_per_node 2 HOSTS -m torchtitan.train --job.dump_folder OUT \\
+  --job.config_file torchtitan/models/llama3/train_configs/debug_model.toml \\
+  --training.dataset_path TRAIN --training.steps 150 --training.seq_len 64 \\
+  --training.local_batch_size 1 --training.mixed_precision_param float32 \\
+  --activation_checkpoint.mode none --debug.seed 0 --checkpoint.enable --checkpoint.interval 50 \\
+  --validation.enable --validation.dataset c4_test --validation.dataset_path HELD_OUT \\
+  --validation.seq_len 64 --validation.freq 150 --validation.steps V
+```
+"""
+
 TWO_HOSTS = """
 # GPT-2 on two hosts at 100 Mbit/s, with `qsparse_local_sgd`
 
@@ -343,6 +430,7 @@ TEXTS = {
     "real_size": REAL_SIZE,
     "gpu_model": GPU_MODEL,
     "scripts": SCRIPTS,
+    "join": JOIN,
     "two_hosts": TWO_HOSTS,
     "lines": LINES,
     "port": PORT,
