@@ -190,7 +190,7 @@ clock runs from the end of the first step to the end of the last round.
 
 {speed}
 
-Other work shared the cores, which slows the coding of rounds.
+Other work shared the cores, which slows the coding of rounds. A run under more load gave 1.70x.
 
 ## The commands
 
