@@ -72,7 +72,7 @@ def is_watched(me: Me, slow: int, stop: int = 6) -> None:
     else:
         loop.train(3)
         torch.save(loop.optimizer.state_dict(), saved)
-    loop.train(stop, pause=0.1 * (me.rank == slow))
+    loop.train(stop, pause=0.25 * (me.rank == slow))
     me.meet("trained")
     del loop
     gc.collect()

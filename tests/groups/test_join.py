@@ -125,7 +125,7 @@ def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines,
     ends = (run := machines(sizes)).values(jobs.returns, sizes=sizes)
     one_model(run, ends)
     assert ends[1]["rates"][:24:4] == ends[0]["rates"][15:39:4]
-    assert "machine 0 has finished the run at step 40" in run.logs[1]
+    assert "machine 0 has finished with a round at step 40" in run.logs[1]
 
 
 def test_a_long_wait_is_neither_a_slow_line_nor_a_timeout_inside_a_machine(machines) -> None:

@@ -204,6 +204,8 @@ class Rounds(PluggedIn):
         """
         worker = self.worker
         shared = worker.members.fixed and worker.settings.in_step and self.runner.loaded is None
+        # One rank must not drop what its site applies together. The next round takes the write.
+        shared = shared and not self.runner.applies_in_site
         if shared and self._agreed.model.trains_on_from_others():
             self.runner.drop_local_steps()
             worker.note_replaced()

@@ -182,7 +182,7 @@ class HubGroup(Group):
         if isinstance(options["outer"], Evened):
             raise ConfigError(
                 "isoloco lengthens updates for a mean of all workers, but a hub steps at each "
-                "update: leave out the preset, or use qsparse_local_sgd"
+                "update: leave out the preset"
             )
         sources = options["sources"]
         plain = () if sources["outer"] == "command line" else (Average(),)

@@ -88,7 +88,9 @@ def partition_of(p: Tensor) -> Tensor:
 
 def layout_of(p: Tensor) -> tuple[tuple[int, ...], dist.ProcessGroup]:
     """Returns the shape of a parameter of ZeRO-3, and the ranks that share it."""
-    return tuple(_need(p, "ds_shape")), _need(p, "ds_process_group") or dist.group.WORLD
+    group = _need(p, "ds_process_group") or dist.group.WORLD
+    assert group is not None
+    return tuple(_need(p, "ds_shape")), group
 
 
 def is_gathered(p: Tensor) -> bool:

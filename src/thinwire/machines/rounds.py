@@ -18,6 +18,7 @@ from torch import Tensor
 from thinwire.base import piecewise
 from thinwire.base.command import command_options
 from thinwire.base.log import LOG
+from thinwire.base.schedules import H_at
 from thinwire.bucket.notes import Front, Note
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.ddp.rounds import Rounds
@@ -99,8 +100,8 @@ class Joined(Rounds):
         ends, self.ended = news.get("ended") and not self.ended, bool(news.get("ended"))
         if ends and self.front and self.front.step > self.taken and self.worker.members.is_first:
             LOG.warning(
-                "%s: machine %d has finished the run at step %d, and this script is at step %d. "
-                "Up to that step it leaves the finished model as it is, so you may stop it",
+                "%s: machine %d has finished with a round at step %d, and this script is at step "
+                "%d. Up to there it leaves the finished model as it is, so you may stop it",
                 name, self.front.rank, self.front.step, self.taken,
             )  # fmt: skip
 
@@ -126,7 +127,9 @@ class Joined(Rounds):
             group, own = self._own_rates.pop()
             group["lr"] = own
         self.taken, self._to_compare = self.taken + 1, max(0, self._to_compare - 1)
-        if self.ended and self.front is not None and self.taken > self.front.step:
+        # That script may have taken some steps after its last round.
+        spare = H_at(self.H, self.round)
+        if self.ended and self.front is not None and self.taken >= self.front.step + spare:
             # This script trains for longer than the one that has finished.
             self.ended = self._notes.news["ended"] = False
         if not self.ended:

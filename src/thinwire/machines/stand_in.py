@@ -37,7 +37,7 @@ class StandIn(torch.optim.Optimizer):
     def __init__(self, real: torch.optim.Optimizer, groups: Sequence[Sequence[Tensor]]) -> None:
         super().__init__([{"params": list(params)} for params in groups], {})
         # In a function, since rounds search an optimizer's attributes for weights.
-        self._real_groups = lambda: real.param_groups
+        self._real_groups: Callable[[], list[dict[str, Any]]] = lambda: real.param_groups
         self.take_rates()
         seen = _measured(real)
         if any(seen.moves.values()):

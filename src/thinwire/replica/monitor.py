@@ -263,7 +263,7 @@ def _in_runs(places: NDArray[Any], values: Values) -> bytes:
     """
     firsts = np.flatnonzero(np.diff(places, prepend=-2) != 1)
     runs = np.array([len(firsts), *places[firsts], *np.diff(firsts, append=len(places))], "<i4")
-    return runs.tobytes() + values[places].astype("<f4").tobytes()
+    return b"".join((runs.tobytes(), values[places].astype("<f4").tobytes()))
 
 
 def _write_runs(body: host.Bytes, values: Values) -> None:

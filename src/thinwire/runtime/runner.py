@@ -142,7 +142,10 @@ class RoundRunner:
         if self._on_way and worker.settings.stages:
             # The program has not asked for overlap, and cannot know that a round is on its way.
             worker.tracked.look_again()
-            self._run(self._apply_oldest())
+            if self.applies_in_site:
+                self.compare_start()  # After a resume, this rank alone may know of the round.
+            if self._on_way:
+                self._run(self._apply_oldest())
             self.notice_changes()
             return
         try:
@@ -344,6 +347,11 @@ class RoundRunner:
     def is_exchanging(self) -> bool:
         """Whether a late round is still on the wire."""
         return any(not round.work.is_completed() for round in self._on_way)
+
+    @property
+    def applies_in_site(self) -> bool:
+        """Whether a round is on its way that all ranks of this site must apply together."""
+        return any(round.in_rows for round in self._on_way)
 
     def finish_begun(self) -> None:
         """Waits for the rounds on their way to end; later local steps apply them as usual."""

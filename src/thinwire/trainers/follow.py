@@ -62,7 +62,7 @@ class Follower:
                 "step, and ends with the run's model. To train further, ask for more steps, or "
                 "give follow=False", name, position, total,
             )  # fmt: skip
-        elif skipped:
+        elif skipped and self._rounds.worker.site.rank == 0:
             LOG.info("%s: skips from step %d to %d, where the run is", name, step, step + skipped)
         return skipped
 
