@@ -230,6 +230,12 @@ def returns(me, sizes, contained=False):
     return {"end": saved(model), "rates": rates}
 
 
+def comes_after_the_end(me):
+    enter(me, (2, 1), H=None)
+    step(model := net(), torch.optim.AdamW(model.parameters()), torch.arange(BATCH))
+    return {"end": saved(model), "stages": script().rounds[0].H.since(0)}
+
+
 def until(holds):
     end = time.monotonic() + 120
     while not holds():

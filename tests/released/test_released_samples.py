@@ -13,6 +13,7 @@ import torch
 
 import thinwire as tw
 from tests import forked
+from tests.groups import join_jobs, ways
 from tests.released.programs import (
     SIGNTOPK,
     Run,
@@ -54,9 +55,8 @@ def near(expected: list[float]) -> Any:
 
 def test_a_new_format_needs_a_new_sample() -> None:
     assert (state_dict.FORMAT, content.FORMAT, content.WITHOUT_FROZEN) == (1, 1, 2)
-    buckets = [
-        read(file.parent, file.name) for file in SAMPLES.glob("*/bucket-*plain/run/run.json")
-    ]
+    runs = [*SAMPLES.glob("*/bucket-*plain/run"), *SAMPLES.glob("*/machines/run")]
+    buckets = [read(run, "run.json") for run in runs]
     assert {run.get("format", 1) for run in buckets} == set(range(1, layout.FORMAT + 1))
 
 
@@ -109,6 +109,14 @@ def test_a_worker_that_joins_a_bucket_gets_its_statistics(sample: Path) -> None:
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     tw.LocalSGD(model, inner, group=group, **tw.sparseloco(H=2)).leave()
     assert model[1].running_mean.tolist() == [10 * 0.25] * 5
+
+
+@pytest.mark.network
+@samples("machines")
+def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path) -> None:
+    (found,) = ways.Run("bucket", 3, sample).values(join_jobs.comes_after_the_end, ranks=[2])
+    assert found["end"][::40] == near(read(sample)["model"])
+    assert found["stages"] == read(sample)["stages"]
 
 
 @samples("statistics-of-a-hub")
