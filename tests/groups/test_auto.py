@@ -48,8 +48,8 @@ def test_late_auto_lets_fragments_take_turns(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         first, second = run.values(jobs.chooses_lateness, late="auto", fragments=2)
     assert first == second
-    assert re.findall(r"late=(\d)", run.logs[0])[-1] == "1"
-    assert "late=8" in run.logs[0]
+    assert re.findall(r"beside the next (\d)", run.logs[0])[-1] == "1"
+    assert "beside the next 8" in run.logs[0]
 
 
 @layouts
