@@ -37,6 +37,7 @@ class Forwarder:
             while data := source.recv(1 << 16):
                 self.passed[way] += len(data)
                 target.sendall(self.change.get(way, bytes)(data))
+        with suppress(OSError):  # Also after a reset.
             target.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:

@@ -111,6 +111,9 @@ class Connection:
             self.close()
             raise
         self.trip = time.monotonic() - began
+        # The receiver waits on one lane at a time, and would not notice the end of another.
+        for each in self._calls if lanes > 1 else ():
+            each.add_callback(lambda: self.close("one of its connections has ended"))
 
     def _close_channels(self) -> None:
         for channel in self._channels:
