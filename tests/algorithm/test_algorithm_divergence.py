@@ -75,6 +75,7 @@ def test_the_ranks_of_a_site_hold_each_entry_of_the_sample_once() -> None:
     assert len((whole.index % 64).unique()) == 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("inner", "method", "way_out"),
     [
@@ -92,7 +93,7 @@ def test_any_method_names_the_tensor_and_the_way_out(inner, method, way_out, cap
     assert way_out in line
 
 
-@pytest.mark.quick("{}")
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [{}, {"shards": 2, "late": 2, "fragments": 2}], ids=str)
 def test_the_default_falls_back_on_all_ranks_and_recovers(layout, caplog, monkeypatch) -> None:
     # A fault that the brake cannot mend.
@@ -109,6 +110,7 @@ def test_the_default_falls_back_on_all_ranks_and_recovers(layout, caplog, monkey
     assert "still diverges" not in caplog.text
 
 
+@pytest.mark.slow
 def test_the_default_says_so_again_if_the_plain_mean_does_not_help(caplog) -> None:
     Cluster("too fast", **tw.isoloco(4)).train(200)
     assert "The plain mean has not helped. Resume from an earlier checkpoint" in caplog.text

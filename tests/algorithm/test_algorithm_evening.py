@@ -89,6 +89,7 @@ def test_stacked_experts_are_evened_out_as_separate_ones_are(rows) -> None:
     assert torch.equal(found.float(), (rows(expected) if rows else expected).flatten())
 
 
+@pytest.mark.slow
 def test_a_billion_parameters_take_few_launches_and_no_wait(monkeypatch) -> None:
     class Counted(TorchDispatchMode):
         launches = 0
@@ -133,6 +134,7 @@ def cluster_of(N: int, shards: int = 1, **settings):
     return workers, train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 2])
 def test_the_ranks_of_a_machine_even_out_whole_matrices(late) -> None:
     ends = [cluster_of(2, S, H=2, outer=tw.Evened(), late=late)[1](range(6)) for S in (1, 4)]

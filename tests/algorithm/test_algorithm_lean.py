@@ -83,6 +83,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci(
     "*-Feedback()-torch.float32", "*Sign()-*-torch.bfloat16", "*Sign()-Feedback()-torch.float16"
 )

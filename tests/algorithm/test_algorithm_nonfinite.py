@@ -30,6 +30,7 @@ def held(run: Run) -> list:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("1-nan-*", "0-inf-Gather*", "2--inf-Sharded*")
 @pytest.mark.parametrize(("exchange", "compressor"), EXCHANGES, ids=repr)
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])

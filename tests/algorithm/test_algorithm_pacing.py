@@ -54,6 +54,7 @@ def test_times_that_vary_by_a_tenth_change_nothing() -> None:
             assert choose(now, 100, line(other), ladder(808)) is now
 
 
+@pytest.mark.slow
 def test_a_line_that_keeps_changing_makes_a_short_schedule() -> None:
     stages = [START]
     for round in range(3, 5000):

@@ -100,6 +100,7 @@ def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
     assert torch.equal(cluster.held()[0], worker.anchor - worker.residual / 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(("shards", "late"), [(1, 0), (1, 1), (2, 0), (2, 2)])
 def test_the_lead_is_not_taken_for_something_learned(shards, late, dtype) -> None:
@@ -117,7 +118,7 @@ def test_the_lead_is_not_taken_for_something_learned(shards, late, dtype) -> Non
     torch.testing.assert_close(when_all_is_sent(), before, rtol=0, atol=1e-7)
 
 
-@pytest.mark.quick("*-13")
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [12, 13, 15])
 @pytest.mark.parametrize(
     "layout", [{}, {"late": 2}, {"shards": 2}, {"shards": 2, "late": 4, "fragments": 2}], ids=str

@@ -129,6 +129,7 @@ def in_lock_step(lr: tuple[float, ...] = (0.1,) * N, **more: Any) -> list[float]
     return list(workers[0].anchor.tolist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["folder", pytest.param("memory", marks=pytest.mark.slow), "like s3"]
 )
@@ -259,6 +260,7 @@ def test_status_and_export_read_a_run_from_outside(
     assert progress(open_store(where)).lives == {0: 1, 1: 1, 2: 1}
 
 
+@pytest.mark.slow
 def test_a_snapshot_gives_a_returning_worker_its_residual_back(tmp_path: Path) -> None:
     ended = together(tmp_path / "run", rounds=2)
     saved = ended[1].state_dict()
@@ -343,6 +345,7 @@ def test_workers_whose_frozen_weights_differ_are_refused(tmp_path: Path) -> None
         optimizer_of(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1.0, tw.DropAbove(2.0)])
 def test_a_worker_that_sends_too_much_is_held_back_as_over_a_process_group(
     limit, tmp_path: Path

@@ -30,6 +30,7 @@ def test_a_calm_run_has_all_on_every_list_and_writes_little() -> None:
     assert (puts - start_and_end) / (N * world.rounds) <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("1", "9", "17", "25", "37", "45", "53")
 @pytest.mark.parametrize("at", each(range(CALLS), quick=25))
 def test_a_death_between_any_two_calls(at: int) -> None:
@@ -41,6 +42,7 @@ def test_a_death_between_any_two_calls(at: int) -> None:
             world.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", each(range(0, CALLS, 3), quick=15))
 def test_a_creation_whose_answer_is_lost(at: int) -> None:
     for victim in range(N):

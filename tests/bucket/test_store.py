@@ -106,6 +106,7 @@ def _fail_second_put(error: Exception) -> None:
     LikeS3.trouble = staticmethod(trouble)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["likes3://"], indirect=True)
 @pytest.mark.parametrize("answer", [None, (503, "SlowDown"), (400, "IncompleteBody"), (502, "?")])
 @pytest.mark.parametrize("honours", [True, False])

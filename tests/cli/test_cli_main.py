@@ -103,6 +103,7 @@ def test_an_unknown_command_is_answered_with_the_choices_in_one_line(run):
     assert err.count("\n") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

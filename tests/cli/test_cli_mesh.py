@@ -45,6 +45,7 @@ def test_ranks_that_make_no_mesh_are_counted(places: str) -> None:
         mesh_of([(name, 0) for name in places])
 
 
+@pytest.mark.slow
 def test_who_is_not_reached_is_named(monkeypatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
     monkeypatch.setattr(mesh, "PATIENCE", timedelta(seconds=1))

@@ -60,6 +60,7 @@ def page(tmp_path_factory) -> Path:
     return folder / "r.html"
 
 
+@pytest.mark.slow
 def test_seeds_of_one_method_are_one_series_and_settings_tell_namesakes_apart(page: Path) -> None:
     runs, _ = read_runs([page.parent])
     (series,) = tasks_of(runs).values()
@@ -155,6 +156,7 @@ def test_a_phone_reads_the_page_without_an_error(page: Path, tmp_path: Path) -> 
     assert int(said["figures"]) > 100
 
 
+@pytest.mark.slow
 def test_a_picture_is_a_png(page: Path, tmp_path: Path) -> None:
     assert report(page.parent, "-o", tmp_path / "r.png") == 0
     assert (tmp_path / "r.png").read_bytes()[:8] == b"\x89PNG\r\n\x1a\n"
@@ -170,6 +172,7 @@ def test_runs_of_two_tasks_are_drawn_apart_and_said(page: Path, tmp_path: Path, 
     assert text.count("<section>") == 2
 
 
+@pytest.mark.slow
 def test_what_is_readable_is_drawn_beside_what_is_not(page: Path, tmp_path: Path, capsys) -> None:
     (tmp_path / "empty.jsonl").write_text("")
     assert report(page.parent, tmp_path, "-o", tmp_path / "r.html") == 0
@@ -212,6 +215,7 @@ def cells(page: str) -> list[str]:
 NAN, INF = float("nan"), float("inf")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("losses", "cell", "said"),
     [
@@ -314,6 +318,7 @@ class Seen(HTMLParser):
         self.texts.append(data)
 
 
+@pytest.mark.slow
 def test_hundreds_of_methods_have_letters_and_take_no_longer_each() -> None:
     def calls(n: int) -> int:
         runs = [

@@ -19,6 +19,7 @@ def run(arguments, capsys):
     return stop.value.code or 0, said.out, said.err
 
 
+@pytest.mark.slow
 def test_it_trains_for_real_and_draws_who_computes(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     said = "--workers 4 --rounds 5 --H 2 --spread 0.3 --json r.json --picture p.png"
@@ -106,6 +107,7 @@ def test_late_rounds_leave_machines_less_time_to_wait(more, tmp_path, capsys, mo
     assert used[0] < used[2]
 
 
+@pytest.mark.slow
 def test_coding_takes_time_too_where_asked(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     took = []
@@ -139,6 +141,7 @@ def test_workers_of_several_ranks_learn_the_same_and_share_a_line(tmp_path, caps
     assert two["frames"] == sizes["frames"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

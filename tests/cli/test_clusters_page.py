@@ -67,6 +67,7 @@ def test_slurm_requeues_a_failed_job_up_to_a_limit(tmp_path, status, restarts, p
     assert options.shutdown_timeout < int(re.findall(r"--signal=TERM@(\d+)", script)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "alone", "printed"),
     [

@@ -56,6 +56,7 @@ def run_all(setting: Setting, N: int, kinds=KINDS) -> int:
     return count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_no_fault_at_any_yield_of_a_small_group_does_harm(N: int) -> None:
     assert survives("gather", N) >= 40 * N
@@ -167,6 +168,7 @@ def test_taking_up_a_round_before_all_are_done_would_be_noticed(monkeypatch) -> 
     assert breaks(SETTINGS["gather"], 3, [("errs", None)])
 
 
+@pytest.mark.slow
 def test_an_update_counted_twice_would_be_noticed(monkeypatch) -> None:
     monkeypatch.setattr(AttemptLog, "move", lambda self, to, residual, books: AttemptLog(to))
     assert breaks(SETTINGS["gather"], 3, [("errs", None)])

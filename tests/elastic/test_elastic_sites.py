@@ -79,6 +79,7 @@ def test_a_site_without_one_of_its_ranks_ends_and_returns_whole() -> None:
     assert names == [("s0", "s1", "s2"), ("s0", "s1"), ("s0", "s1", "s2")]
 
 
+@pytest.mark.slow
 def test_a_rank_that_took_up_a_round_alone_would_be_noticed(monkeypatch) -> None:
     faults = [f for f in every_fault(GATHER, 3) if f.what == "errs" and f.sends is None]
     monkeypatch.setattr(Worker, "fail_together", lambda _, coroutine: coroutine)

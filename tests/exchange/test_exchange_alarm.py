@@ -45,6 +45,7 @@ def test_a_nan_ends_every_rank_of_a_ring_within_half_of_it(exchange, C, N, bad_r
         assert all(bool(x.isfinite().all()) for x in anchors[rank])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "C"),
     [

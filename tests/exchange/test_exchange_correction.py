@@ -59,6 +59,7 @@ def compact(W: np.ndarray) -> list[np.ndarray]:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", GRAPHS, ids=repr)
 def test_mixing_before_with_a_half_is_extra(graph: tw.Topology) -> None:
     W = graph.mixing(N)

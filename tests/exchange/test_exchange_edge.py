@@ -90,6 +90,7 @@ def test_the_mean_anchor_moves_by_exactly_the_mean_delta(graph, C) -> None:
         near(total(one.moved) / N, expected, 2e-6 * max(1.0, float(expected.abs().max())))
 
 
+@pytest.mark.slow
 @graphs
 def test_what_is_kept_is_two_vectors_for_each_worker_ever_met(graph) -> None:
     ever: list[set[int]] = [set() for _ in range(N)]
@@ -122,6 +123,7 @@ def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:
                     assert bool(direction.isfinite().all())
 
 
+@pytest.mark.slow
 def test_workers_with_different_data_draw_together_on_random_matchings() -> None:
     best = (CURVES * GOALS).sum(0) / CURVES.sum(0)
     start = torch.from_numpy(START).float()

@@ -37,7 +37,7 @@ def with_one_fault(exchange, C: Compressor, N: int, rank: int, number: int, faul
     return ends
 
 
-@pytest.mark.quick("*-two-phase")
+@pytest.mark.slow
 @forms
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_ring_that_hears_a_broken_frame_ends_on_all_ranks(form: str, fault: str) -> None:
@@ -57,6 +57,7 @@ def test_a_ring_that_hears_a_broken_frame_ends_on_all_ranks(form: str, fault: st
             assert all(isinstance(end.error, tw.FrameError) for end in ends), number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_marsit_ring_that_hears_a_broken_frame_ends_on_all_ranks(fault: str) -> None:
     N = 4
@@ -219,6 +220,7 @@ GRAPHS = (tw.RingGraph(), tw.Hypercube(), tw.Complete(), tw.Star(),
           tw.Graph(tuple((i, i + 1) for i in range(7))))  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("exchange", "C"), GOSSIPS, ids=repr)
 @pytest.mark.parametrize("graph", GRAPHS, ids=repr)
 def test_a_nan_is_known_to_all_within_the_graphs_diameter(exchange, C, graph) -> None:
@@ -250,6 +252,7 @@ def test_a_neighbour_of_two_bad_workers_names_one_of_them_at_least() -> None:
         assert ends[rank].error.found[0] in [(0, "w"), (2, "b")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("exchange", "C"), GOSSIPS, ids=repr)
 @pytest.mark.parametrize(
     "fault", [f for f in FAULTS if f not in ("empty", "an unreadable refusal")]

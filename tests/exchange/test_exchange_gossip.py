@@ -131,6 +131,7 @@ def alike(mine: list[np.ndarray], theirs: list[np.ndarray], scale: float) -> Non
         assert worst <= scale * max(1, np.abs(b).max()), (t, worst)
 
 
+@pytest.mark.slow
 @graphs
 @pytest.mark.parametrize("after", [True, False])
 def test_one_vector_is_dcd_with_all_its_replicas(graph: tw.Topology, after: bool) -> None:
@@ -177,6 +178,7 @@ def fed(seen: list[Seen]) -> Op:
     return Q
 
 
+@pytest.mark.slow
 def test_a_message_of_something_else_is_noticed() -> None:
     for exchange, C in ((tw.Gossip(), UNBIASED), (tw.Choco(gamma=0.3), TopK(density=0.1))):
         seen = library(exchange, C)
@@ -192,6 +194,7 @@ def path(seen: list[Seen]) -> list[np.ndarray]:
     return [np.array([x.double().numpy() for x in one.moved]) for one in seen]
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("*bucket=32*-after-RingGraph()", "*bits=5*-before-Star()")
 @graphs
 @pytest.mark.parametrize("mixing", ["after", "before"])
@@ -201,6 +204,7 @@ def test_gossip_is_dcd_fed_with_its_own_messages(graph, mixing, C) -> None:
     alike(path(seen), dcd(graph.mixing(N), fed(seen), mixing == "after"), 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("TopK(density=0.1)-RingGraph()", "Sign()-Star()")
 @graphs
 @pytest.mark.parametrize("C", [TopK(density=0.1), Sign(), TopK(k=9) >> Sign()], ids=repr)
@@ -217,6 +221,7 @@ def test_deep_squeeze_is_the_textbooks_fed_with_its_own_messages(graph, C) -> No
     alike(path(seen), deep_squeeze(graph.mixing(N), fed(seen), 0.3), 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mixing", ["after", "before"])
 @pytest.mark.parametrize("graph", [*GRAPHS, tw.RandomMatching(), tw.OnePeerExponential()], ids=repr)
 def test_d_psgd_mixes_whole_models_by_w(graph: tw.Topology, mixing: str) -> None:
@@ -256,6 +261,7 @@ DIFFERENCES = (
 differences = pytest.mark.parametrize(("exchange", "C"), DIFFERENCES, ids=repr)
 
 
+@pytest.mark.slow
 @differences
 def test_the_p_of_all_workers_sum_to_zero_after_every_round(exchange, C) -> None:
     apart = 0.0
@@ -267,6 +273,7 @@ def test_the_p_of_all_workers_sum_to_zero_after_every_round(exchange, C) -> None
     assert apart > 0.1
 
 
+@pytest.mark.slow
 @differences
 def test_p_is_ones_own_replica_less_the_mix_of_the_replicas(exchange, C) -> None:
     W, hat = exchange.topology.mixing(N), np.tile(START, (N, 1))
@@ -276,6 +283,7 @@ def test_p_is_ones_own_replica_less_the_mix_of_the_replicas(exchange, C) -> None
         alike([p], [hat - W @ hat], 1e-5)
 
 
+@pytest.mark.slow
 @differences
 @pytest.mark.parametrize("lost", [[(2, 5, 0)], [(2, 5, 0), (3, 5, 1), (3, 0, 0)]], ids=repr)
 def test_p_is_right_again_after_messages_were_lost(exchange, C, lost) -> None:
@@ -291,6 +299,7 @@ def test_p_is_right_again_after_messages_were_lost(exchange, C, lost) -> None:
     assert max(off[6:]) < 1e-4, off
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "C"),
     [
@@ -317,6 +326,7 @@ def test_the_mean_anchor_of_gossip_moves_by_the_mean_of_what_was_said() -> None:
             near(total(seen.moved) / N, (total(seen.anchors) - said) / N, 3e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "C"),
     [
@@ -344,6 +354,7 @@ def test_each_neighbour_hears_the_same_frame_and_nobody_else(exchange, C) -> Non
             assert heard == sorted(speakers, key=lambda j: (rank - j) % N)
 
 
+@pytest.mark.slow
 def test_the_memory_is_as_many_vectors_as_the_docstring_says() -> None:
     for graph in (tw.RingGraph(), tw.Complete()):
         for exchange, names in (
@@ -365,6 +376,7 @@ def test_one_worker_alone_moves_by_what_it_says() -> None:
         assert seen.ends[0].posted == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 8, 13])
 @pytest.mark.parametrize("d", [0, 1, 7])
 def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:
@@ -381,6 +393,7 @@ def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:
 # The consensus step and the trigger.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "C", [TopK(density=0.1), Sign(), TopK(k=9) >> Sign(), Identity()], ids=repr
 )

@@ -86,6 +86,7 @@ def test_where_all_agree_the_sign_is_exact() -> None:
         assert torch.equal(ends[0].value[0] >= 0, u[0] >= 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", WORKERS)
 def test_every_kth_round_is_the_exact_mean_and_the_residual_starts_anew(N: int) -> None:
     K, d = 3, 50
@@ -100,6 +101,7 @@ def test_every_kth_round_is_the_exact_mean_and_the_residual_starts_anew(N: int) 
                 same_bits(exchange_state["residual"], v - seen.directions[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", WORKERS[1:])
 def test_it_sends_one_bit_an_entry_a_hop_and_one_number(N: int) -> None:
     for d in (0, 7, 1000):
@@ -124,6 +126,7 @@ def test_finished_bits_travel_unchanged(N: int) -> None:
     assert len(set(frames)) == N * N
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round", [0, 1])
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 def test_a_value_that_is_not_finite_is_named_on_all_ranks(round: int, bad: float) -> None:

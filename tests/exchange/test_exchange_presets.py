@@ -55,7 +55,7 @@ class Cluster:
         return self
 
 
-@pytest.mark.quick("qsparse_local_sgd")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
     preset = tw.topk_sgd(k=4) if name == "topk_sgd" else tw.PRESETS[name]()
@@ -67,7 +67,7 @@ def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
     assert all(shell.round >= least for shell in cluster.shells)
 
 
-@pytest.mark.quick("qsparse_local_sgd", "qprsgd_gossip")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_replicas_agree_in_bits_or_are_each_workers_own(name: str) -> None:
     cluster = Cluster(tw.PRESETS[name]()).run(6)
@@ -78,12 +78,14 @@ def test_replicas_agree_in_bits_or_are_each_workers_own(name: str) -> None:
             same_bits(shell.anchor, cluster.shells[0].anchor)
 
 
+@pytest.mark.slow
 def test_the_server_and_the_ring_of_exact_values_train_alike() -> None:
     vanilla = Cluster(tw.vanilla()).run()
     ring = Cluster({**tw.vanilla(), "exchange": tw.Ring("ring")}).run()
     near(ring.shells[0].anchor, vanilla.shells[0].anchor, 1e-5)
 
 
+@pytest.mark.slow
 def test_eight_bits_on_a_ring_train_as_local_sgd_does() -> None:
     exact = Cluster(tw.local_sgd(H=5)).run()
     for form in ("ring", "two-phase"):
@@ -92,6 +94,7 @@ def test_eight_bits_on_a_ring_train_as_local_sgd_does() -> None:
         near(coded.shells[0].anchor, exact.shells[0].anchor, 0.02)
 
 
+@pytest.mark.slow
 def test_gossip_on_a_complete_graph_trains_as_local_sgd_does() -> None:
     exact = Cluster(tw.local_sgd(H=5)).run()
     coded = Cluster(tw.qprsgd_gossip(topology=tw.Complete())).run()
@@ -108,6 +111,7 @@ def test_marsit_with_every_round_a_full_one_is_vanilla() -> None:
     near(always.shells[0].anchor, vanilla.shells[0].anchor, 1e-5)
 
 
+@pytest.mark.slow
 def test_squarm_says_nothing_once_there_is_too_little_to_say() -> None:
     cluster = Cluster(tw.squarm_sgd(trigger=1e-2)).run(40)
     assert all(shell.stats.sent["SAID"] > 0 for shell in cluster.shells)

@@ -67,6 +67,7 @@ FED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("1-Sign()-*", "2-Identity()-*", "3-QSGD*", "5-TopK(density=0.2) >> Sign()-*")
 @forms
 @pytest.mark.parametrize(("C", "N"), FED)
@@ -116,6 +117,7 @@ def test_the_exact_ring_is_the_dense_mean(form: str) -> None:
                 near(end.value[0], total(u) / N, 2e-6, (N, d))
 
 
+@pytest.mark.slow
 @operators
 def test_whole_messages_that_go_round_give_the_bits_of_gather(C: Compressor) -> None:
     for N in WORKERS:
@@ -158,6 +160,7 @@ def parts(frames: list[bytes]) -> Counter[tuple[int, int]]:
                    for f in frames)  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pipeline", [1 << 20, 33])
 def test_a_finished_segments_codes_travel_unchanged(pipeline: int) -> None:
     for N in WORKERS[1:]:
@@ -176,6 +179,7 @@ def test_a_finished_segments_codes_travel_unchanged(pipeline: int) -> None:
         assert len(parts(list(copies))) == len(copies)
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("QSGD*-33-3", "Identity()-1048576-2", "Levels*-33-5", "QSGD*-33-1")
 @pytest.mark.parametrize("N", WORKERS)
 @pytest.mark.parametrize("pipeline", [1 << 20, 33])
@@ -213,6 +217,7 @@ def test_two_phase_sends_what_its_formula_says(N: int, pipeline: int) -> None:
             assert len({frame for _, frame in end.posted}) == (N * per if N > 1 else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", WORKERS)
 @pytest.mark.parametrize("C", [UNBIASED, TopK(density=0.1) >> Sign()], ids=repr)
 def test_the_gathering_form_sends_every_message_but_its_right_neighbours(N, C) -> None:

@@ -64,6 +64,7 @@ def drawn_means(form: str, C: Compressor, N: int = 3) -> tuple[Tensor, Tensor]:
 RESCALED = [C for C in UNBIASED if isinstance(C, RandK)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "C"),
     [
@@ -86,6 +87,7 @@ def test_what_would_be_rescaled_at_every_hop_is_refused_or_gathered(C: Compresso
             tw.Ring(form).check(C, Spans.of(100))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["ring", "two-phase", "gather"])
 def test_the_mean_test_notices_a_bias(form: str) -> None:
     drawn, u = drawn_means(form, UNBIASED[0])

@@ -30,6 +30,7 @@ OPERATORS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", [2, 8])  # The laws of exchanges have other sizes, on a smaller model.
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 def test_replicas_are_bit_identical_and_the_books_balance(C: tw.Compressor, N: int) -> None:
@@ -68,6 +69,7 @@ def test_the_way_back_is_denser_and_leaves_exact_tensors_exact() -> None:
     near(end.direction[-99:], total(u)[-99:] / 5, 1e-6, "b")
 
 
+@pytest.mark.slow
 def test_the_busiest_link_does_not_grow_with_the_workers() -> None:
     d, busiest = 200_000, {}
     for N in (2, 4, 5, 16):
@@ -106,6 +108,7 @@ def test_the_default_gathers_where_a_denser_way_back_could_diverge() -> None:
         tw.Sharded().check(C, spans)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("N", "name"), [(4, "Gather"), (5, "Sharded")])
 def test_the_log_names_the_choice_once(N: int, name: str, caplog) -> None:
     with caplog.at_level(logging.INFO, "thinwire"):
@@ -116,6 +119,7 @@ def test_the_log_names_the_choice_once(N: int, name: str, caplog) -> None:
     assert workers[0].compressor == DEFAULT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [{"late": 1}, {"fragments": 2, "late": 1}, {"residual": "bfloat16"}, {"buffers": "average"}],
@@ -167,6 +171,7 @@ def test_a_run_that_was_saved_with_the_server_resumes_with_the_default(N: int, c
         old[0].load_state_dict(new[0].state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", [2, 5])
 def test_rows_that_no_step_has_touched_stay_as_they_are(N: int) -> None:
     models = [torch.nn.Embedding.from_pretrained(torch.ones(50, 8), False) for _ in range(N)]

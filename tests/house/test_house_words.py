@@ -152,7 +152,7 @@ LONGER = [
 ]
 
 
-@pytest.mark.quick("README.md")
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["README.md", "docs/tuning.md", *LONGER])
 def test_a_pages_python_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     blocks = python_blocks((ROOT / page).read_text(encoding="utf-8"))

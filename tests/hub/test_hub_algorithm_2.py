@@ -130,6 +130,7 @@ def traced(exchange: tw.Exchange, H) -> Run:
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("RandomGaps()-3")
 @pytest.mark.parametrize("root", [0, 3])
 @pytest.mark.parametrize("H", [tw.RandomGaps(8), tw.RandomGaps(3), ((0, 1), (5, 4))], ids=repr)
@@ -144,6 +145,7 @@ def test_dividing_by_who_spoke_would_be_noticed() -> None:
         check_follows(run, divide_by=lambda spoke: max(1, len(spoke)))
 
 
+@pytest.mark.slow
 def test_at_gap_one_it_is_the_server_to_the_last_bit() -> None:
     for outer in (tw.Average(), tw.Nesterov()):
         run = Run(tw.Asynchronous(outer=outer), 1)
@@ -202,6 +204,7 @@ def test_random_gaps_are_refused_where_all_must_speak_at_once() -> None:
         tw.RandomGaps(0)
 
 
+@pytest.mark.slow
 def test_sync_calls_all_workers_and_leaves_them_with_one_model() -> None:
     nets = [torch.nn.Linear(4, 3) for _ in range(3)]
     preset = tw.qsparse_async(H=tw.RandomGaps(5), compressor=tw.TopK(k=2))

@@ -106,6 +106,7 @@ def test_appending_goes_on_after_a_cut(tmp_path: Path) -> None:
         assert recovered(tmp_path)[1] == [*RECORDS, b"more", b"later"]
 
 
+@pytest.mark.slow
 def test_every_altered_byte_of_the_last_record_cuts_it_and_zeros_are_no_record(
     tmp_path: Path,
 ) -> None:

@@ -19,6 +19,7 @@ from thinwire.hub.state import MOST_MEMBERS, decode, encode
 ABOUT = {"settings": {}, "tensors": [], "run": 3}
 
 
+@pytest.mark.slow
 def test_numbers_end_where_frames_and_journal_do() -> None:
     hub = core(tw.Hub())
     for n in range(MOST_MEMBERS):

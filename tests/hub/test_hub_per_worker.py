@@ -42,6 +42,7 @@ def test_an_answer_says_the_largest_of_what_its_worker_is_owed() -> None:
         same_bits(workers[who].state.anchor, torch.from_numpy(held[who]))
 
 
+@pytest.mark.slow
 def test_an_answer_is_as_long_after_a_hundred_updates_as_after_one() -> None:
     hub = core(tw.Hub(downlink=tw.PerWorker(SIGNTOPK)))
     slow, fast = Worker(hub, "slow"), Worker(hub, "fast")
@@ -56,6 +57,7 @@ def test_an_answer_is_as_long_after_a_hundred_updates_as_after_one() -> None:
     assert not torch.equal(slow.state.anchor, first_model())
 
 
+@pytest.mark.slow
 def test_what_is_owed_comes_in_the_end() -> None:
     hub = core(EXCHANGE)
     one, other = Worker(hub, "one"), Worker(hub, "other")

@@ -105,6 +105,7 @@ def test_a_wrong_file_of_settings_is_named_in_a_few_words(
     assert len(str(refused.value)) < 500 + len(str(file))
 
 
+@pytest.mark.slow
 def test_settings_with_a_wrong_value_anywhere_are_refused_in_a_few_words() -> None:
     """Any part of them, replaced by values of all types, seeded."""
     draw = random.Random(0)

@@ -28,6 +28,7 @@ def clock(monkeypatch) -> list[float]:
     return now
 
 
+@pytest.mark.slow
 def test_a_worker_that_wakes_has_all_its_patience(clock) -> None:
     waits = Backoff(HubEndpoint("hub:1", patience=10.0))
     waits.after(Ended())

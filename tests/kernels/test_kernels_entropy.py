@@ -51,6 +51,7 @@ def there_and_back(codes: torch.Tensor, width: int, *tables: Kernels) -> torch.T
     return data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [1, 2, 3, 4, 8, 9, 16])
 @pytest.mark.parametrize("n", [0, 1, 7, 300, 4095, 4097, 9000])
 def test_codes_come_back_and_both_tables_write_the_same(n: int, width: int) -> None:
@@ -160,6 +161,7 @@ def test_any_bytes_are_decoded_alike_or_refused_alike(
     agree(octets(rest), case)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.data(), CASES, st.integers(0, 50))
 def test_altered_streams_are_decoded_alike_or_refused_alike(

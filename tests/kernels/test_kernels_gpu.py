@@ -85,6 +85,7 @@ def test_operations_agree(comparison, v: torch.Tensor, starts: torch.Tensor, gpu
     comparison(Compared(gpu, DEVICE, brief=True), v, starts)
 
 
+@pytest.mark.slow
 def test_sums_agree_over_the_edge_of_a_chunk(gpu: Kernels) -> None:
     n = 65536 + 300
     v = vector("wide", n)
@@ -92,6 +93,7 @@ def test_sums_agree_over_the_edge_of_a_chunk(gpu: Kernels) -> None:
     agree(gpu.norms(there(v), starts, "l1"), reference.norms(v, starts, "l1"))
 
 
+@pytest.mark.slow
 def test_small_groups_are_summed_in_batches(gpu: Kernels, monkeypatch: pytest.MonkeyPatch) -> None:
     from thinwire.kernels.gpu import vectors
 
@@ -147,6 +149,7 @@ def test_infinities_and_nans_are_the_largest_magnitudes(gpu: Kernels) -> None:
     assert gpu.topk(there(v), starts, counts).tolist() == [3, 50, 99]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("levels", [1, 32767])
 def test_rounding_agrees_at_the_ends_of_the_widths(levels: int, gpu: Kernels) -> None:
     v, starts = vector("normal", 4400), torch.tensor([0, 100, 4400])
@@ -169,6 +172,7 @@ def test_decoding_agrees_for_any_scales_a_frame_may_hold(gpu: Kernels) -> None:
     agree(gpu.decode(there(packed), *coded), reference.decode(packed, *coded))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", range(1, 17))
 def test_packing_agrees(width: int, gpu: Kernels) -> None:
     for n in (0, 5, 4099):
@@ -269,6 +273,7 @@ SECTIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=[pytest.mark.slow] if n == "pieces" else []) for n in SECTIONS]
 )
@@ -302,6 +307,7 @@ def test_a_piece_longer_than_its_gaps_can_be_is_left_to_the_host() -> None:
     assert index.decode_index(data, *cut)[2] == "a gap runs past a group of 900"
 
 
+@pytest.mark.slow
 def test_broken_index_sections_are_refused_in_the_words_of_the_host(gpu: Kernels) -> None:
     draws = torch.Generator().manual_seed(1)
     cut = torch.tensor([6, 3]), torch.tensor([0, 200, 260]), None
@@ -447,12 +453,14 @@ def kept_alike(gpu: Kernels, v: torch.Tensor, starts: torch.Tensor, counts: torc
     agree(mine[:k], defined[:k])
 
 
+@pytest.mark.slow
 @fewer_cases
 def test_masks_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
     for counts in (some_counts(starts, 3), starts.diff()):
         kept_alike(gpu, v, starts, counts)
 
 
+@pytest.mark.slow
 def test_masks_of_long_groups_give_ties_to_the_lower_index(gpu: Kernels) -> None:
     v = (reference.words(8500, KEY) % 5 - 2).float()
     v[[5, 4096]] = torch.tensor([torch.nan, -torch.inf])
@@ -497,6 +505,7 @@ def test_entries_are_added_alike(name: str, n: int, first: int, gpu: Kernels) ->
         agree(mine, defined)
 
 
+@pytest.mark.slow
 @update_cases
 @pytest.mark.parametrize("sent", [0, 1, 2, None])
 def test_rounds_end_alike(name: str, n: int, first: int, sent: int | None, gpu: Kernels) -> None:

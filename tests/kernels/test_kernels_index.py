@@ -255,6 +255,7 @@ def test_indices_that_do_not_ascend_are_not_encoded(table: Kernels) -> None:
 TAGS = st.sampled_from([0, 1, 2, 3, 4, 4 | 2 << 3, 3 | 1 << 3, 3 | 5 << 3, 3 | 31 << 3, 9, 255])
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(
     st.lists(st.tuples(TAGS, st.binary(max_size=6)), max_size=4),

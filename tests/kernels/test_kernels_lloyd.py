@@ -10,6 +10,7 @@ from tests.kernels.kernel_cases import CASES, same
 from thinwire.kernels import Kernels, cpu, reference
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("v", "starts"), CASES)
 def test_two_levels_agree(v: torch.Tensor, starts: torch.Tensor) -> None:
     mine, defined = cpu.two_levels(v, starts), reference.two_levels(v, starts)
@@ -45,6 +46,7 @@ def least(v: torch.Tensor) -> float:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.in_ci("reference-*", "cpu-*", "gpu-0")
 def test_no_other_pair_is_much_better_on_smooth_values(table: Kernels, seed: int) -> None:
@@ -64,6 +66,7 @@ def test_a_pair_is_never_worse_than_one_magnitude(table: Kernels) -> None:
             assert lost(v, table) <= one * (1 + 1e-5) + 1e-90
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("v", "levels", "codes"),
     [

@@ -239,6 +239,7 @@ def test_quantize_levels_covers_the_smallest_steps(table: Kernels) -> None:
     assert table.unpack(packed, 4, 2).tolist() == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_fit_leaves_a_residual_orthogonal_to_the_codes(table: Kernels) -> None:
     v = noise(5000)
     codes = (noise(5000, 9) * 4).clamp(-15, 15).to(torch.int32)
@@ -293,6 +294,7 @@ def packed_by_hand(codes: list[int], width: int) -> list[int]:
     return out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", range(1, 17))
 def test_pack_lays_out_planes_of_blocks(table: Kernels, width: int) -> None:
     codes = (torch.arange(5001, dtype=torch.int32) * 40503) & ((1 << width) - 1)

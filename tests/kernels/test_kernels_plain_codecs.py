@@ -49,6 +49,7 @@ def test_places_that_do_not_ascend_are_refused() -> None:
             plain_codecs.encode_index(host.ints(index), host.ints([2]), host.ints([0, 9]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 1000, 1 << 16])
 @pytest.mark.parametrize("width", [1, 4, 9])
 def test_codes_are_read_as_the_definition_reads_them(width: int, n: int) -> None:

@@ -134,7 +134,7 @@ def test_threads_refuse_as_one_does() -> None:
     assert refused > 60, "most altered streams are refused"
 
 
-@pytest.mark.quick("30")
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [26, 30, 34, 400_000])
 def test_segments_of_codes_are_refused_alike(where: int) -> None:
     n = conventions.SEGMENT + 5000

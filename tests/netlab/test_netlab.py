@@ -191,6 +191,7 @@ def test_what_broke_first_is_raised_and_what_is_left_said_beside_it(module, caps
         raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

@@ -164,6 +164,7 @@ def made_by(line: str) -> dict:
     return eval(f"dict({line})" if line.startswith("H=") else line, {"tw": tw})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", LAN, ids=lambda j: f"{j.workers}, {j.link.say()}, {len(j.coding)}")
 def test_the_code_to_paste_has_the_H_that_is_recommended(job) -> None:
     best, H, _ = advice(job, costs(job))
@@ -193,6 +194,7 @@ def test_every_options_code_makes_its_preset() -> None:
         assert made["H"] == (5 if option.chooses_H else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -336,6 +338,7 @@ def test_evening_costs_a_share_of_the_local_steps_and_memory_but_no_byte() -> No
     assert few.peak > plain.peak + 2 * JOB.params
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "schedule"), [(1e9, (8, 4, 0, 0)), (1e4, (3, 8, 8, 1))], ids=["fast", "slow"]
 )

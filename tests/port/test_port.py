@@ -143,6 +143,7 @@ def test_a_view_does_not_grow_with_the_rounds() -> None:
     assert (len(view.names("lists")), "lists/7" in view, "lists/07" in view) == (2000, True, False)
 
 
+@pytest.mark.slow
 def test_a_create_whose_answer_is_lost_without_a_reset_is_still_its_own(
     served: Served, line: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

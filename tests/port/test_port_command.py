@@ -63,6 +63,7 @@ def roster_of(machine: int, N: int = 2, key: str | None = None, at: str = "run")
     return made
 
 
+@pytest.mark.slow
 def test_the_printed_command_joins_and_the_listener_serves_until_it_ends(
     machines: Machines,
 ) -> None:
@@ -108,6 +109,7 @@ def test_each_signal_reaches_the_command_once_and_ends_no_run(machines: Machines
     assert not Path("run/machines/ended").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code"), [("sh -c 'exit 7'", 7), ("sh -c 'kill $$'", -15), ("./missing.py", 2)]
 )
@@ -117,6 +119,7 @@ def test_the_exit_code_is_the_commands(machines: Machines, command: str, code: i
     assert ("write `python ./missing.py`" in run.stderr.read()) == (code == 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill", ["kill", "killpg"])
 def test_no_rank_outlives_a_killed_parent_and_its_number_is_free_again(
     machines: Machines, kill: str
@@ -176,6 +179,7 @@ def test_a_port_that_cannot_be_reached_is_waited_for(caplog: pytest.LogCaptureFi
     assert caplog.text.count("waiting up to 0.3 s") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "why"),
     [

@@ -114,7 +114,7 @@ def prune(model) -> None:
     model[0].weight.data[:, 1::2] = 0
 
 
-@pytest.mark.quick("default")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["default", "late", "sites"])
 def test_a_large_write_is_in_the_next_round_as_it_was_written(method) -> None:
     pair = Pair("AdamW", **METHODS[method])
@@ -136,6 +136,7 @@ def test_a_write_to_one_entry_is_neither_lengthened_nor_spread() -> None:
     assert (pair.train(3) - before).abs().max() < 1e-4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["default", "sites"])
 def test_a_mask_after_each_step_holds_exactly_and_resumes(method) -> None:
     pair, again = (Pair("AdamW", **METHODS[method]) for _ in range(2))

@@ -41,6 +41,7 @@ def arguments(method) -> dict:
     return dict(zip(("compressor", "exchange", "outer"), method, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=repr)
 @pytest.mark.parametrize("dtype", HALVES)
 def test_replicas_of_half_precision_are_identical(dtype, method) -> None:
@@ -54,6 +55,7 @@ def test_replicas_of_half_precision_are_identical(dtype, method) -> None:
         close(vector(run.nets[0]).float(), vector(net(dtype=dtype)).float(), 1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=repr)
 @pytest.mark.parametrize("dtype", HALVES)
 def test_without_a_gradient_nothing_is_said_and_nothing_is_owed(dtype, method) -> None:
@@ -189,6 +191,7 @@ def trained_on_noise(method, start: nn.Module) -> torch.Tensor:
     return run.shells[0].anchor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", DEFAULTS, ids=repr)
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
 def test_the_default_dtype_changes_no_bit(dtype, method) -> None:

@@ -61,6 +61,7 @@ def all_equal(run: Run) -> Tensor:
     return held(run.nets[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=repr)
 @pytest.mark.parametrize("N", [2, 5])
 def test_a_round_gives_all_ranks_the_mean_and_leaves_the_weights_as_they_were(exchange, N) -> None:
@@ -144,6 +145,7 @@ def waits_of_a_round(run: Run) -> list[int]:
     return waits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", EXCHANGES[:4], ids=repr)
 @pytest.mark.parametrize(("N", "more"), [(2, 0), (4, 0), (5, 1)])
 def test_up_to_four_ranks_wait_no_more_often_and_more_ranks_once(exchange, N, more) -> None:

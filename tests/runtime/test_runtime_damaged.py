@@ -33,6 +33,7 @@ class Decides(Group):
         yield from take_written(worker, last or self.decision == "finite", worker.members.together)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("decision", "shards", "found"),
     [

@@ -35,6 +35,7 @@ def test_an_unbiased_compressor_gets_no_residual(compressor) -> None:
     assert optimizer.residual is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", [1, 2, 3, 4, 5, 8])
 def test_uncompressed_rounds_have_a_masters_bits_and_no_more_bytes(N: int) -> None:
     run, master = (

@@ -307,6 +307,7 @@ LIMITS = {
 """The first three are bytes a parameter. Codes of all entries take 0.25, and a mask 0.125."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", [2, pytest.param(5, marks=pytest.mark.slow)])
 def test_the_default_stays_on_the_device_and_only_what_is_sent_crosses(N: int) -> None:
     shapes = language_model(width=96, layers=2, words=1000)
@@ -460,6 +461,7 @@ def test_what_a_device_finds_broken_is_told_in_the_words_of_the_host() -> None:
             assert read(bytes(broken), CUDA) == read(bytes(broken), host.CPU)
 
 
+@pytest.mark.slow
 def test_codes_of_a_device_go_as_they_are_packed_where_the_line_is_fast() -> None:
     C, v = tw.QSGD(bits=4), torch.randn(4000).pow(5)
     near = C.compress(v, tw.Key(0))

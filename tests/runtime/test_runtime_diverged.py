@@ -20,6 +20,7 @@ def flip(vector: torch.Tensor, at: int) -> None:
     vector.view(torch.int32)[at] ^= 1 << 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange", [tw.Gather(), tw.Sharded(), tw.Server(), tw.Ring("ring", tw.Feedback())], ids=repr
 )

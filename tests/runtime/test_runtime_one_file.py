@@ -124,7 +124,7 @@ def test_checkpoints_of_different_runs_are_refused_before_a_step(steps: int, wor
     same_bits(vector(run.nets[0]), before)
 
 
-@pytest.mark.quick("qsparse_local_sgd-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("older", [None, STEPS - 1, 4])
 @pytest.mark.parametrize("winner", [0, 2])
 @pytest.mark.parametrize("name", ["qsparse_local_sgd", "diloco", "late", "downlink"])
@@ -166,6 +166,7 @@ def test_an_older_state_is_refused_if_no_rank_has_loaded_the_newest_model() -> N
         run.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["choco_sgd", "qsparse_async"])
 def test_workers_with_models_of_their_own_restart_from_one_that_has_loaded(name: str) -> None:
     before = Run(3, adam, **METHODS[name]).steps(STEPS)
@@ -223,6 +224,7 @@ class Sites(Run):
             backward(model, number // self.S, self.done)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", [(0, 1, 2, 3), (0, 1), (0, 1, 3)], ids=str)
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1), (2, 2)])
 def test_a_state_loads_into_sites_of_another_size(old: int, new: int, who, caplog) -> None:

@@ -69,6 +69,7 @@ def finite_and_equal(run: Run) -> None:
             assert all(bool(v.isfinite().all()) for v in p.values() if isinstance(v, torch.Tensor))
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("(2,)-*", "*-default", "*-sharded")
 @pytest.mark.parametrize("name", SKIPPING)
 @pytest.mark.parametrize("culprits", [(0,), (2,), (0, 1), (0, 1, 2)], ids=str)
@@ -100,6 +101,7 @@ def sums(run: Run) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     return owed, run.shells[0].anchor.double(), down
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("(2,)-*", "*-default", "*-sharded")
 @pytest.mark.parametrize("name", SITTING_OUT)
 @pytest.mark.parametrize("culprits", [(0,), (2,), (1, 3)], ids=str)

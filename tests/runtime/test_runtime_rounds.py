@@ -123,6 +123,7 @@ def test_sync_of_one_worker_alone_runs_a_round() -> None:
 ROUND = tw.Ring("gather", tw.Feedback())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", [tw.Server(), tw.Server(root=2), tw.Gather(), ROUND], ids=repr)
 @pytest.mark.parametrize("together", [all_gather.RING_ABOVE, 0])
 def test_reports_count_every_byte_and_what_leaves_arrives(exchange, together, monkeypatch) -> None:

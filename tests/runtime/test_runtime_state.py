@@ -105,7 +105,7 @@ def test_every_preset_resumes_in_the_same_bits_from_any_step(inner, name, outer)
     resumes(maker(inner, **{**PRESETS[name], "outer": outer}))
 
 
-@pytest.mark.quick("Auto(feedback=Feedback())", "Sharded(feedback=Feedback())")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -122,6 +122,7 @@ def test_memory_draws_and_schedules_resume_in_the_same_bits(arguments) -> None:
     resumes(maker(adam, **arguments))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_a_model_that_rounds_the_anchor_resumes_in_the_same_bits(dtype) -> None:
     resumes(
@@ -136,6 +137,7 @@ def test_a_model_that_rounds_the_anchor_resumes_in_the_same_bits(dtype) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.RMSprop])
 def test_other_inner_optimizers_resume_in_the_same_bits(inner) -> None:
     resumes(maker(lambda p: inner(p, lr=0.01), **PRESETS["qsparse_local_sgd"]))

@@ -40,6 +40,7 @@ def sites(preset, shards=S):
     return workers, closures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PRESETS)
 def test_sizes_and_training_are_the_frames_of_a_real_run(name: str) -> None:
     preset = PRESETS[name]

@@ -202,7 +202,7 @@ TRAINED = [
 ]  # fmt: skip
 
 
-@pytest.mark.quick("Auto(feedback=Feedback())")
+@pytest.mark.slow
 @pytest.mark.parametrize("preset", TRAINED, ids=lambda p: repr(p["exchange"]))
 def test_training_in_virtual_time_ends_in_the_bits_of_lock_step(preset) -> None:
     N, rounds = 5, 4
@@ -248,6 +248,7 @@ def stopped(go) -> tuple[str, str]:
     return re.findall(r"frame from rank (\d+), round (\d+)", str(refused.value))[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("preset", "drop"), STOPPED)
 def test_sizes_stop_at_the_frame_at_which_the_round_stops(preset, drop) -> None:
     # With this seed a ring loses a frame in its first lap, where who made it also sends it.

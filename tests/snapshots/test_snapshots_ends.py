@@ -267,6 +267,7 @@ def test_another_number_of_workers_resumes_in_the_middle_of_a_round(tmp_path) ->
     same.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", [1, 2, 3, 5])
 def test_byte_counts_go_on_whatever_the_number_of_workers(N: int) -> None:
     folder = in_memory()

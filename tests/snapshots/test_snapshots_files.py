@@ -50,6 +50,7 @@ def test_nothing_is_removed_before_as_many_complete_sets_are_there(tmp_path: Pat
     again.close()
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("0-cut", "1-flipped", "1-empty")
 @pytest.mark.parametrize("altered", ["cut", "flipped", "empty"])
 @pytest.mark.parametrize("rank", [0, 1])

@@ -71,7 +71,7 @@ def batches(data: tw.ResumableLoader, draws: tw.Draws, stops: list) -> list[list
     return seen
 
 
-@pytest.mark.quick("shuffled")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOADERS)
 def test_from_any_step_the_rest_is_the_same(name: str) -> None:
     torch.manual_seed(3)

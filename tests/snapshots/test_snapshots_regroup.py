@@ -73,6 +73,7 @@ def test_where_replicas_agree_the_mean_residual_is_kept(name, counts) -> None:
     after.close()
 
 
+@pytest.mark.slow
 @pytest.mark.in_ci("*-(4, 2)", "gossip-(3, 5)")
 @pytest.mark.parametrize("counts", [(4, 2), (3, 5)], ids=str)
 @pytest.mark.parametrize("name", OWN)

@@ -71,7 +71,7 @@ def test_every_preset_and_outer_resumes_in_the_same_bits_from_any_snapshot(name,
     assert applied == set(range(1, STEPS))
 
 
-@pytest.mark.quick("{'late': 2, 'fragments': 2}")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overlap",
     [{"late": 2}, {"fragments": 2, "residual": "bfloat16"}, {"late": 2, "fragments": 2}],

@@ -173,6 +173,7 @@ def test_matching_gap_is_that_of_the_mean_over_all_matchings(N):
     assert RandomMatching().spectral_gap(N) == pytest.approx(1 - math.sqrt(max(rho2, 0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("N", [4, 5])
 def test_all_pairs_are_equally_likely(N):
     rounds = 6000

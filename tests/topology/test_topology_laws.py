@@ -20,6 +20,7 @@ def test_the_cases_reach_every_size_and_every_topology():
     assert len({type(t).__name__ for t, _ in CASES}) == 9
 
 
+@pytest.mark.slow
 @over_cases
 def test_mixing_is_doubly_stochastic_and_nonnegative(topology, N):
     for round in ROUNDS:
@@ -39,6 +40,7 @@ def test_an_undirected_mixing_is_symmetric_to_the_bit(topology, N):
             assert np.array_equal(W, W.T)
 
 
+@pytest.mark.slow
 @over_cases
 def test_a_row_is_the_row_of_the_mixing_matrix_and_names_the_neighbours(topology, N):
     for round in ROUNDS:
@@ -78,6 +80,7 @@ def test_check_passes_where_the_topology_fits(topology, N):
     topology.check(N, symmetric=not topology.directed)
 
 
+@pytest.mark.slow
 @over_cases
 def test_fixed_says_whether_the_rounds_differ(topology, N):
     differ = any(
@@ -90,6 +93,7 @@ def test_fixed_says_whether_the_rounds_differ(topology, N):
         assert topology.period(N) == 1
 
 
+@pytest.mark.slow
 @over_cases
 def test_the_mixing_repeats_after_a_period(topology, N):
     p = topology.period(N)

@@ -138,6 +138,7 @@ def test_random_bytes_are_no_payload_or_a_sound_one(C: Compressor, body: bytes) 
     check_payload(body, C)
 
 
+@pytest.mark.slow
 @fuzzed
 @given(data=st.data(), C=operators, seed=st.integers(0, 9))
 def test_altered_messages_are_refused_or_sound(data, C: Compressor, seed: int) -> None:
@@ -236,6 +237,7 @@ def test_random_bytes_are_no_reply_or_a_finite_one(C, downlink, form: int, rest:
     check_reply(Kind.REPLY, bytes([form]) + rest, C, downlink)
 
 
+@pytest.mark.slow
 @fuzzed
 @given(data=st.data(), C=operators, seed=st.integers(0, 9))
 def test_an_altered_reply_is_refused_or_finite(data, C: Compressor, seed: int) -> None:
@@ -261,6 +263,7 @@ reasons = st.one_of(
 )
 
 
+@pytest.mark.slow
 @fuzzed
 @given(reason=reasons)
 @example({"nonfinite": [[float("inf"), "w"]]})
@@ -321,6 +324,7 @@ def test_any_bytes_are_a_verdict_or_refused(body: bytes) -> None:
     check_verdict(body)
 
 
+@pytest.mark.slow
 @fuzzed
 @given(said=anything)
 @example([])
