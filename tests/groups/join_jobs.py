@@ -19,7 +19,9 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 import thinwire as tw
 from tests.optimizers import noise
 from thinwire.base.command import VARIABLE
+from thinwire.bucket import protocol
 from thinwire.ddp import prefix
+from thinwire.machines.place import sizes_of_machines
 from thinwire.machines.script import script
 
 ROWS, BATCH = 1440, 8
@@ -124,12 +126,13 @@ def loop(me, sizes, inside="ddp", data="sampler", **options):
     return {"end": saved(model), "repeats": repeats, **found}
 
 
-def idioms(me, sizes, looks):
+def idioms(me, sizes, looks, first):
     """A scaler that overflows on one machine, accumulation, a compiled model, and an EMA."""
     machine, rank = enter(me, sizes, own_data=True)
     model, scaler, found = wrapped("ddp"), torch.amp.GradScaler("cpu"), []
     module, compiled = getattr(model, "module", model), torch.compile(model, backend="eager")
     optimizer, plain = torch.optim.AdamW(model.parameters(), 0.01), net().eval()
+    let_come_first(me, machine == first)
     for number in range(14):
         optimizer.zero_grad()
         for half, block in enumerate((getattr(model, "no_sync", nullcontext), nullcontext)):
@@ -149,6 +152,20 @@ def idioms(me, sizes, looks):
                 module.load_state_dict(backup)
     script().end(60.0)
     return {"end": saved(model), "found": found}
+
+
+def let_come_first(me, is_first):
+    """Holds the other machines back until one has stored its model, or waits for another's."""
+    waits, await_run = me.folder / "waits", protocol.await_run
+
+    def noted(*args):
+        if not (me.folder / "run/run.json").exists():
+            waits.touch()
+        return await_run(*args)
+
+    protocol.await_run = noted
+    sizes_of_machines()
+    until(lambda: is_first or waits.exists() or (me.folder / "run/state/0").exists())
 
 
 def slow_line(me, sizes):

@@ -71,9 +71,11 @@ def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) ->
 
 def test_one_rank_scores_what_it_would_save_and_that_changes_nothing(tmp_path) -> None:
     ends = []
-    for looks in (True, False):
+    # Nor does it matter which machine takes its first step first.
+    for looks, first in ((True, 0), (False, 1)):
         (folder := tmp_path / str(looks)).mkdir()
-        ends += (run := Run("bucket", 3, folder)).values(jobs.idioms, sizes=(2, 1), looks=looks)
+        run = Run("bucket", 3, folder)
+        ends += run.values(jobs.idioms, sizes=(2, 1), looks=looks, first=first)
     one_model(run, ends)
     assert ends[0]["found"] == ends[2]["found"] == [True] * 9
 

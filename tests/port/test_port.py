@@ -109,6 +109,7 @@ def test_a_frame_comes_once_without_a_request_and_ends_a_pause(
 ) -> None:
     far, near, frame = served.client(port=line.port), served.client(), os.urandom(20_000)
     far.create("rounds/0/1", frame)
+    assert far.names("rounds/0") == ["1"]  # So its own frame ends the first pause, not the second.
     driver, began = Driver(far, 1), time.monotonic()
     driver.drive(asking(Pause(0.01)))
     line.change["up"] = lambda _: b""
@@ -148,15 +149,20 @@ def test_a_create_whose_answer_is_lost_without_a_reset_is_still_its_own(
     served: Served, line: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     served.client().create("lists/1", b"same")
-    store = served.client(port=line.port)
+    store, wait = served.client(port=line.port), connection.Connection._wait
+
+    def gives_up_once_it_has_arrived(*args: Any) -> Any:
+        until((served.folder / name).exists)
+        patch.setattr(connection, "SILENCE", 0.1)
+        return wait(*args)
+
     for name, own in (("lists/0", True), ("lists/1", False)):
         store.names("")
         with monkeypatch.context() as patch:
-            patch.setattr(connection, "SILENCE", 1.0)
+            patch.setattr(connection.Connection, "_wait", gives_up_once_it_has_arrived)
             patch.setitem(line.change, "down", lambda _: b"")
-            with pytest.raises(ConnectionError, match="silent for 1 s"):
+            with pytest.raises(ConnectionError, match=r"silent for 0\.1 s"):
                 store.create(name, b"same")
-        until((served.folder / name).exists)
         assert store.create(name, b"same") == own
 
 

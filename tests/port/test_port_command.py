@@ -27,7 +27,7 @@ from thinwire_cli.join.options import Joining, check, joining_of
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
 QUICK = (
     "import sys; sys.modules['torch'] = None; from thinwire_cli import main; "
-    "from thinwire_cli.join import roster; roster.BEAT, roster.DEAD = 0.1, 1.5; main()"
+    "from thinwire_cli.join import roster; roster.BEAT, roster.DEAD = 0.1, 20; main()"
 )
 """The command with quick heartbeats, where an import of torch fails."""
 SLURM = {
@@ -50,7 +50,7 @@ class Machines(ExitStack):
 @pytest.fixture(autouse=True)
 def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machines]:
     monkeypatch.chdir(tmp_path)
-    for name, seconds in (("BEAT", 0.1), ("DEAD", 1.5), ("PATIENCE", 0.3)):
+    for name, seconds in (("BEAT", 0.1), ("DEAD", 20), ("PATIENCE", 0.3)):
         monkeypatch.setattr(roster, name, seconds)
     make_key_file(Path("key"))
     with Machines() as machines:
@@ -122,7 +122,7 @@ def test_the_exit_code_is_the_commands(machines: Machines, command: str, code: i
 @pytest.mark.slow
 @pytest.mark.parametrize("kill", ["kill", "killpg"])
 def test_no_rank_outlives_a_killed_parent_and_its_number_is_free_again(
-    machines: Machines, kill: str
+    machines: Machines, kill: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = "setsid sh -c 'echo $$; exec sleep 60' & wait"
     run = machines.start("--join run --machine 1/2", "sh", "-c", script)
@@ -132,7 +132,10 @@ def test_no_rank_outlives_a_killed_parent_and_its_number_is_free_again(
     assert rank.exists()
     getattr(os, kill)(run.pid, signal.SIGKILL)
     until(lambda: not rank.exists())
+    run.wait()
+    monkeypatch.setattr(roster, "DEAD", 0.2)
     with roster_of(1).entered():
+        monkeypatch.setattr(roster, "DEAD", 20)
         assert roster_of(0).others() == [1]
     assert roster_of(0).others() == []
 

@@ -9,7 +9,6 @@ from typing import Any
 from thinwire.base.backoff import doubling
 from thinwire.bucket.calls import (
     LAG,
-    LONGEST,
     SHORTEST,
     Bind,
     Create,
@@ -149,7 +148,7 @@ def compare(run: Run, own: Run, place: str) -> None:
 
 def await_run(place: str, patience: float) -> StoreCoroutine[Run | None]:
     """Returns the run that some worker creates; None if there is none after so many seconds."""
-    began, pauses = (yield Pause(0)), doubling(SHORTEST, LONGEST)
+    began, pauses = (yield Pause(0)), doubling(SHORTEST, 1.0)
     while (run := (yield from find_run(place))) is None:
         if (yield Pause(next(pauses))) - began > patience:
             break

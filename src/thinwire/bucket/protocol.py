@@ -197,7 +197,10 @@ class ListedRounds(Group):
         worker.run_coroutine(join_site(worker))
         if isinstance(worker.settings.exchange, Auto) and self.rank == 0 and self.notes is None:
             LOG.info("the exchange is Gather: in a bucket each worker reads the updates of all")
-        if (run := (yield from run_or_nothing(self._terms.place))) is not None:
+        run = yield from run_or_nothing(self._terms.place)
+        if run is None and (turn := self._head_start()):
+            run = yield from await_run(self._terms.place, turn)
+        if run is not None:
             worker.resume_as(run["settings"])
         own = proposal(worker, self.N, self.notes is not None)
         run = yield from self._open(own, run)
@@ -287,6 +290,15 @@ class ListedRounds(Group):
 
     # The start of a run.
 
+    def _head_start(self) -> float:
+        """Returns the seconds for which a machine leaves it to those before it to begin the run.
+
+        Machines join after a forward pass, so their statistics differ even if their weights do not.
+        The run begins with those of machine 0, whichever machine is the quickest.
+        """
+        follows = self.notes is not None and self.rank > 0
+        return (self.wait or USUAL_WAIT) + GRACE * self.rank if follows else 0.0
+
     def _open(self, own: Run, run: Run | None) -> StoreCoroutine[Run]:
         """Returns the run that was found in the store, after creating it if there was none."""
         place, patience = self._terms.place, self._terms.patience
@@ -325,7 +337,8 @@ class ListedRounds(Group):
                     "runs has stored a state. If none runs, put a state back, or start a new run "
                     "in another folder"
                 )
-            may = not begun and terms.closes and (created or waited > GRACE * (1 + self.rank))
+            turn = self._head_start() or GRACE * (1 + self.rank)
+            may = not begun and terms.closes and (created or waited > turn)
             if may and (yield from self._states.store(worker)):
                 return None
             yield Pause(next(pauses))

@@ -211,7 +211,7 @@ class Roster:
                 why, lasting = store.explain(error), lasts(error)
             if lasting or not (store.restarts or self._reached):
                 raise ConfigError(f"{store} cannot be used: {why}. Check its name and your rights")
-            if time.monotonic() - began >= patience:
+            if warned and time.monotonic() - began >= patience:
                 advice = "the address, that the listener still runs, and that its port is open"
                 raise ConfigError(
                     f"{store} cannot be reached ({why}). Check "
