@@ -72,6 +72,17 @@ with cpu._in_turn(Path(sys.argv[1])):
     assert same.communicate(timeout=60)[0] == b"compiles\n"
 
 
+def compiler_beside(parent: int) -> str | None:
+    for child in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
+        # Imports start short-lived programs, too.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            command, maps = (Path("/proc", child, f).read_bytes() for f in ("cmdline", "maps"))
+            # Until it runs Python, the parent is inside `Popen`, and has no handle to it.
+            if b"compile_others" in command and b"libtorch" in maps:
+                return child
+    return None
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the children of a process from /proc")
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
 @pytest.mark.slow
@@ -80,16 +91,9 @@ def test_the_process_that_compiles_beside_ends_with_the_first(tmp_path: Path, en
         [sys.executable, "-c", "from thinwire.kernels import cpu; cpu.warm()"],
         env={**os.environ, "NUMBA_CACHE_DIR": str(tmp_path)}, stderr=subprocess.PIPE,
     )  # fmt: skip
-    children = Path(f"/proc/{warming.pid}/task/{warming.pid}/children")
-    until = time.monotonic() + 60
-    while not children.read_text() and time.monotonic() < until:
-        time.sleep(0.05)
-    (beside,) = map(int, children.read_text().split())
-    # Not before it runs Python: until then the first is inside `Popen`, and has no handle to it.
-    while time.monotonic() < until and not (
-        b"compile_others" in Path(f"/proc/{beside}/cmdline").read_bytes()
-        and "libtorch" in Path(f"/proc/{beside}/maps").read_text()
-    ):
+    until = time.monotonic() + 120
+    while not (beside := compiler_beside(warming.pid)):
+        assert time.monotonic() < until
         time.sleep(0.05)
     while warming.poll() is None and time.monotonic() < until:
         # Python passes over one that comes amid a callback of the compiler's. Another must not
