@@ -9,12 +9,14 @@ import pytest
 import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import FlopCounterMode
 
 import thinwire as tw
 from tests.algorithm.test_algorithm_isotropic import matrix
 from thinwire.algorithm import evening
 from thinwire.algorithm.evening import Gain, Trained, evened
 from thinwire.base.flat import Spans
+from thinwire.kernels import polar
 from thinwire.outer import hidden_in
 
 
@@ -38,6 +40,34 @@ def test_a_hidden_matrix_gets_even_singular_values_and_its_norm_times_the_gain(s
     assert float(found.norm() / M.norm()) == pytest.approx(3, rel=0.01)
     U, _, V = torch.linalg.svd(M, full_matrices=False)
     assert torch.cosine_similarity(found.flatten(), (U @ V).flatten(), dim=0) > 0.97
+
+
+@pytest.mark.parametrize("turn", [torch.clone, torch.t])
+def test_a_large_matrix_is_evened_out_in_bands_along_its_short_side(turn) -> None:
+    M = matrix(301, 400) * torch.linspace(1, 9, 301)[:, None]
+    found = turn(sent({"w": turn(M).contiguous()})["w"])
+    for band, given in zip(found.tensor_split(3), M.tensor_split(3), strict=True):
+        assert (band - sent({"w": given})["w"]).norm() < 0.01 * band.norm()
+
+
+def test_the_work_for_an_entry_does_not_grow_with_the_width() -> None:
+    with FlopCounterMode(display=False) as counter:
+        sent({"w": torch.ones(512, 512)})
+    assert 0 < counter.get_total_flops() < 3000 * 512**2
+
+
+def test_float16_has_the_range_for_the_longest_band() -> None:
+    X = nn.functional.normalize(matrix(32, 4096)[None], dim=(1, 2))
+    exact = polar.orthogonalized(X)
+    assert (polar.orthogonalized(X.half()) - exact).norm() < 0.02 * exact.norm()
+
+
+@pytest.mark.parametrize(("card", "dtype"), [((7, 5), torch.float16), ((8, 0), torch.bfloat16)])
+def test_a_card_multiplies_in_the_dtype_of_its_tensor_cores(monkeypatch, card, dtype) -> None:
+    monkeypatch.setattr(torch.version, "cuda", "12.8")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: card)
+    assert polar._fast_dtype(torch.device("cuda")) == dtype
 
 
 def test_vectors_embeddings_and_narrow_matrices_are_only_scaled() -> None:

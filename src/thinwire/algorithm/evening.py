@@ -4,8 +4,9 @@
     start - end = w start + learned           w: what decoupled weight decay has taken
     update      = w start + gain even(learned)
 
-`even` gives all singular values of a hidden matrix one size, and keeps its Frobenius norm. Only the
-compressed result reaches other workers, so nothing here has to be bit-identical between devices.
+`even` cuts a hidden matrix into bands of rows. It gives all singular values of a band one size, and
+keeps its Frobenius norm. Only the compressed result reaches other workers, so nothing here has to
+be bit-identical between devices.
 """
 
 from __future__ import annotations
@@ -25,6 +26,9 @@ from thinwire.outer import tiles_of
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 """Entries that are computed together: a device needs few, large launches."""
+BAND = 128
+"""The most rows that are evened out together. The work for an entry grows with them, and more do
+not lower the loss (bench/results/evening.md)."""
 
 
 class LocalSteps(NamedTuple):
@@ -179,8 +183,8 @@ def evened(
                 t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True
             ):
                 start = piece.start()
-                learned, still = _learned(start, piece.end.to(device).float(), t.decay)
-                place.copy_(_lengthened(piece, start, learned, still, leads))
+                learned, moved = _learned(start, piece.end.to(device), t.decay)
+                place.copy_(_lengthened(piece, start, learned, moved, leads))
         if t.rows is not None:
             own.copy_(t.rows(whole))
     _even_all(matrices, device, leads, team)
@@ -196,13 +200,13 @@ def _even_all(places: dict[Trained, Tensor], device: torch.device, leads: bool, 
         turn = batches[first : first + size]
         own = [_stacked(batch, device, evens=True) for batch in turn[rank : rank + 1]]
         for owner, batch in enumerate(turn):
-            start, learned, still = own.pop() if owner == rank else _stacked(batch, device)
+            start, learned, moved = own.pop() if owner == rank else _stacked(batch, device)
             if team.take_from:
                 team.take_from(owner, learned)
             for n, t in enumerate(batch):
-                whole = _lengthened(t, start[n], learned[n], still[n], leads)
+                whole = _lengthened(t, start[n], learned[n], moved[n], leads)
                 places[t].copy_(whole if t.rows is None else t.rows(whole))
-            del start, learned, still, whole
+            del start, learned, moved, whole
 
 
 def _stacked(
@@ -210,14 +214,34 @@ def _stacked(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Returns the start of these matrices and what `_learned` does, each (b, r, c)."""
     rows = len(batch[0].end)
-    start = torch.stack([t.start().reshape(rows, -1) for t in batch])
-    ends = (t.end.to(device).float().reshape(rows, -1) for t in batch)
-    learned, still = _learned(start, torch.stack(list(ends)), batch[0].decay)
+
+    def stack(tensors: list[Tensor]) -> Tensor:
+        matrices = [t.reshape(rows, -1) for t in tensors]
+        return matrices[0][None] if len(batch) == 1 else torch.stack(matrices)
+
+    start = stack([t.start() for t in batch])
+    learned, moved = _learned(start, stack([t.end.to(device) for t in batch]), batch[0].decay)
+    learned = learned.contiguous()  # Other ranks may receive it.
     # State on the host goes through the model's card, which needs room for one tile only.
     card = batch[0].end.device if batch[0].end.device.type == "cuda" else device
-    for tile, unmoved in zip(tiles_of(learned), tiles_of(still), strict=True) if evens else ():
-        _even(tile, unmoved, [t.gain.evenness for t in batch], card)
-    return start, learned, still
+    for tile, mask in zip(_bands(learned), _bands(moved), strict=True) if evens else ():
+        _even(tile, mask, [t.gain.evenness for t in batch], card)
+    return start, learned, moved
+
+
+def _bands(matrices: Tensor) -> Iterator[Tensor]:
+    """Yields views of (b, r, c) matrices: for each tile its equal bands, (b, bands, rows, columns).
+
+    Example:
+        >>> [tuple(each.shape) for each in _bands(torch.empty(1, 500, 301))]
+        [(1, 1, 101, 500), (1, 2, 100, 500)]
+    """
+    for tile in tiles_of(matrices):
+        count = -(-tile.shape[1] // BAND)
+        rows, longer = divmod(tile.shape[1], count)
+        if cut := longer * (rows + 1):
+            yield tile[:, :cut].unflatten(1, (longer, rows + 1))
+        yield tile[:, cut:].unflatten(1, (count - longer, rows))
 
 
 def _at_once(device: torch.device) -> int:
@@ -235,33 +259,43 @@ def _batches(matrices: list[Trained], device: torch.device, ranks: int) -> Itera
 
 
 def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
-    """Returns start - end without weight decay, and the entries that no step has moved."""
-    # These stay as they are: a program may hold them at zero, and an optimizer does not decay a
-    # tensor that has no gradient.
-    moved = start - end
-    still = moved == 0
-    return moved.sub_(start, alpha=decay).masked_fill_(still, 0) if decay else moved, still
+    """Returns start - end without weight decay, and a mask of the entries that steps have moved."""
+    # The others stay as they are: a program may hold them at zero, and an optimizer does not decay
+    # a tensor that has no gradient.
+    learned = start - end.float()
+    if learned.device.type == "cpu":
+        # A CPU makes and applies a mask of numbers five times as fast as one of bools.
+        moved = torch.ne(learned, 0, out=torch.empty_like(learned)).view(torch.int32).clamp_(max=1)
+    else:
+        moved = learned != 0
+    return _only(learned.sub_(start, alpha=decay), moved) if decay else learned, moved
 
 
-def _even(learned: Tensor, still: Tensor, evenness: list[float], card: torch.device) -> None:
-    """Evens out (b, r, c) matrices in place, each as far as its evenness says."""
+def _only(values: Tensor, mask: Tensor) -> Tensor:
+    """Sets the float32 values outside a mask to zero, in place, even those that are not finite."""
+    values.view(torch.int32).mul_(mask)
+    return values
+
+
+def _even(learned: Tensor, moved: Tensor, evenness: list[float], card: torch.device) -> None:
+    """Evens out the bands of b matrices in place, each matrix as far as its evenness says."""
     size = _norms(learned)
-    X = orthogonalized((learned / size).to(card)).to(learned.device).masked_fill_(still, 0)
-    X.mul_(size.div_(_norms(X)))
+    X = orthogonalized((learned / size).flatten(0, 1).to(card))
+    X = _only(X.to(learned.device).view(learned.shape), moved)
+    # A factor that is not finite would spread to the entries that must stay.
+    X.mul_(size.div_(_norms(X)).nan_to_num_(1.0, 1.0))
     for n, share in enumerate(evenness):
         if share < 1:
             X[n].lerp_(learned[n], 1 - share)
     learned.copy_(X)
 
 
-def _lengthened(t: Trained, start: Tensor, learned: Tensor, still: Tensor, leads: bool) -> Tensor:
+def _lengthened(t: Trained, start: Tensor, learned: Tensor, moved: Tensor, leads: bool) -> Tensor:
     """Returns decay start + gain learned, in the tensor's shape; overwrites `learned`."""
     update = learned.mul_(host.float_(t.gain.factor))
     if t.decay:
         # A gain under 1 shortens the decay, too, which would else pull the optimum towards zero.
-        update.add_(start, alpha=t.decay * min(1.0, t.gain.factor))
-    if t.decay or t.gain.evenness:
-        update.masked_fill_(still, 0)
+        _only(update.add_(start, alpha=t.decay * min(1.0, t.gain.factor)), moved)
     if leads and not t.written:
         ahead = start.sub(update, alpha=t.gain.lead).view(t.end.shape)
         flat.once_each(t.end).copy_(flat.once_each(ahead, like=t.end))
@@ -269,5 +303,5 @@ def _lengthened(t: Trained, start: Tensor, learned: Tensor, still: Tensor, leads
 
 
 def _norms(X: Tensor) -> Tensor:
-    norms: Tensor = torch.linalg.vector_norm(X, dim=(1, 2), keepdim=True)
+    norms: Tensor = torch.linalg.vector_norm(X, dim=(-2, -1), keepdim=True)
     return norms.clamp_(min=1e-30)

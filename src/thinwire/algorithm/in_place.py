@@ -15,9 +15,10 @@ from torch import Tensor
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.flat import Difference, Spans
+from thinwire.compress.pending import Pending
 from thinwire.exchange import RoundContext
 from thinwire.exchange.outcome import Outcome, Tile
-from thinwire.outer import Average, Nesterov, Outer, OuterState
+from thinwire.outer import Average, Evened, Nesterov, Outer, OuterState
 
 
 def apply(
@@ -39,11 +40,16 @@ def apply(
         share: a factor on the direction that the outer step gets.
     """
     u, ctx = outcome.u, outcome.ctx
-    fused = _kernel(outer, held, ctx.device) if share == 1 and params and u.is_plain else None
+    # Kernels cannot read an evened update, so they then write only anchor and parameters.
+    apart = params is not None and params.evened is not None and ctx.device == host.CPU
+    written = Pending(Difference(anchor, params.tensors)) if params and apart else u
+    fused = _kernel(outer, held, ctx.device) if share == 1 and params and written.is_plain else None
     means = _WholeTensors(ctx) if outer.shapes else None
-    for tile in outcome.tiles(summed=fused is None):
+    for tile in outcome.tiles(summed=apart or fused is None):
         if fused is not None and tile.result.is_plain:
-            fused(u.piece(tile.low, tile.high).for_kernels(), tile)
+            if apart:
+                tile.update_residual(u)
+            fused(written.piece(tile.low, tile.high).for_kernels(), tile)
             continue
         # The residual first, since u is computed from the old anchor.
         tile.update_residual(u)
@@ -72,6 +78,8 @@ def _kernel(
     table = kernels.active(device)
     if type(outer) is Average:
         return lambda u, t: table.apply_updates(u, t.sent, t.updates, t.result.count, outer.lr)
+    if type(outer) is Evened:
+        return lambda u, t: table.apply_updates(u, t.sent, t.updates, t.result.count, 1.0)
     if type(outer) is Nesterov and device == host.CPU:
         b, lr, mu = held["momentum"], outer.lr, outer.momentum
         return lambda u, t: table.apply_with_momentum(

@@ -89,7 +89,8 @@ class Pending:
         if m is None:
             return host.like(moved).copy_(moved) if isinstance(self.delta, Tensor) else moved
         kept = m if self.decay == 1 else m * host.float_(self.decay)
-        return torch.add(moved, kept, out=host.like(m))
+        is_new = isinstance(self.delta, Difference)
+        return torch.add(moved, kept, out=moved if is_new else host.like(m))
 
     def first_nonfinite(self, spans: Spans) -> int:
         """Returns the first of these tensors in which u holds a NaN or an infinity, or -1."""

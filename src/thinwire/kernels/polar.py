@@ -29,7 +29,7 @@ EXPONENT, ONE = 0x7F800000, 0x3F800000
 def orthogonalized(X: Tensor) -> Tensor:
     """Returns matrices with the same singular vectors, and singular values near 1.
 
-    Cost: 15 batched products, in bfloat16 on a device; 5 (4 r + 2 r^2 / c) operations an entry.
+    Cost: 15 batched products, in 16 bits on a device; 5 (4 r + 2 r^2 / c) operations an entry.
 
     Args:
         X: (b, r, c) float32, each of norm 1 at most; it is fastest for r <= c.
@@ -40,12 +40,19 @@ def orthogonalized(X: Tensor) -> Tensor:
         True
     """
     # Most processors would emulate bfloat16, ten times as slowly.
-    X = X if X.device.type == "cpu" else X.bfloat16()
+    X = X if X.device.type == "cpu" else X.to(_fast_dtype(X.device))
     with torch.autocast(X.device.type, enabled=False):
         for a, b, c in STEPS:
             A = X @ X.mT
             X = torch.baddbmm(X, torch.baddbmm(A, A, A, beta=b, alpha=c), X, beta=a)
     return X.float()
+
+
+def _fast_dtype(device: torch.device) -> torch.dtype:
+    """Returns the 16-bit dtype of a device's tensor cores; before Ampere they lack bfloat16."""
+    nvidia = device.type == "cuda" and torch.version.cuda is not None and torch.cuda.device_count()
+    old = nvidia and torch.cuda.get_device_capability(device) < (8, 0)
+    return torch.float16 if old else torch.bfloat16
 
 
 def flatten_spectrum(M: Tensor) -> None:

@@ -105,13 +105,17 @@ class Writes:
         self._between.clear()
 
     def _samples(self, named: Named, norms: bool = True) -> Samples:
-        held = [(id(p), local(p)) for _, p in named]
-        held = [(t, own) for t, own in held if type(own) in (Tensor, nn.Parameter) and own.numel()]
-        memory = [(t, own.data_ptr()) for t, own in held]
+        plain = Tensor, nn.Parameter
+        # This runs three times in a step, so it asks little of each tensor.
+        held = [(id(p), p if type(p) in plain else local(p)) for _, p in named]
+        memory = [(t, own.data_ptr()) for t, own in held if type(own) in plain]
         if memory != self._memory:
             alike: defaultdict[object, tuple[list[int], list[Tensor]]]
             alike = defaultdict(lambda: ([], []))
-            for t, own in held:
+            for t, p in held:
+                if type(p) not in plain or not p.numel():
+                    continue
+                own = local(p)
                 tensors, views = alike[own.device, own.dtype]
                 tensors.append(t)
                 views.append(own.detach())
@@ -167,6 +171,13 @@ def _distances(before: Samples, after: Samples) -> dict[int, float]:
     """Returns by how much the watched entries of each tensor differ at most, or its size."""
     found: dict[int, float] = {}
     for old, new in comparable(before, after):
+        if (
+            old.entries.device == host.CPU
+            and new.rms is None
+            and torch.equal(old.entries, new.entries)
+        ):
+            found |= dict.fromkeys(old.tensors, 0.0)  # As in nearly every step.
+            continue
         # A value that is not finite is for the round to find.
         apart = (new.entries - old.entries).abs().nan_to_num(0.0, 0.0).amax(1)
         if old.rms is not None and new.rms is not None:
