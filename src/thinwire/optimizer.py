@@ -182,9 +182,10 @@ class LocalSGD(torch.optim.Optimizer):
         fragments: into how many parts the model is split. Each round exchanges one part, H /
             fragments steps after the last, and needs that much less bandwidth, time and memory.
         outer_on: "cpu" keeps the anchor, the residual and the outer step's state in the host's
-            memory instead of the model's device.
+            memory, and "model" on the model's device. If it is left out, a GPU's free memory
+            decides; see docs/memory.md.
         residual: "bfloat16" halves the residual's memory; each entry is rounded up or down at
-            random.
+            random. If it is left out, a GPU that is short of memory takes "bfloat16".
 
     Raises:
         ConfigError: settings disagree with each other, with an option of `thinwire run`, or with
@@ -341,20 +342,20 @@ class LocalSGD(torch.optim.Optimizer):
         the worker's own vector, `worker.anchor`.
         """
         with self.worker.lock:  # A late round may be overwriting it.
-            return self.worker.anchor.clone()
+            return self.worker.anchor.to(self.worker.card, copy=True)
 
     @property
     def agreed(self) -> Tensor:
         """A copy of this rank's part of the agreed model: a master's own, else the anchor."""
         with self.worker.lock:
-            return self.worker.agreed.clone()
+            return self.worker.agreed.to(self.worker.card, copy=True)
 
     @property
     def residual(self) -> Tensor | None:
         """A copy of what this worker has not sent yet, (d,) float32; None without feedback."""
         with self.worker.lock:
             held = self.worker.state.exchange_state.get("residual")
-            return None if held is None else held.to(torch.float32, copy=True)
+            return None if held is None else held.to(self.worker.card, copy=True).float()
 
     @property
     def sources(self) -> dict[str, str]:

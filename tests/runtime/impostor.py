@@ -60,6 +60,9 @@ class Far(torch.Tensor):
         )
         far.near = near.detach()
         storage = near.untyped_storage()
+        new = 0 if Far.storages[storage.data_ptr()] else storage.nbytes()
+        if Far.card and Far.held + new > Far.card.limit:
+            raise torch.cuda.OutOfMemoryError(f"{new} bytes beside {Far.held} of {Far.card.limit}")
         finalize(far, Far.let_go, storage.data_ptr(), storage.nbytes())
         if not Far.storages[storage.data_ptr()]:
             Far.held += storage.nbytes()
@@ -223,7 +226,7 @@ def impostor(interpreted: bool = True) -> Iterator[list[tuple[int, ...]]]:
 @contextmanager
 def with_streams() -> Iterator[Card]:
     """Gives the impostor streams and events."""
-    card = Card(CUDA, Impostor)
+    card = Card(CUDA, Impostor, Far)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Far, "card", card)
         patch.setattr(streams, "_cuda", card)

@@ -69,15 +69,28 @@ class Card:
     Attributes:
         races: the operations that a real card might run in the wrong order.
         ms: its time, which a test advances.
+        limit: its bytes of memory.
     """
 
-    def __init__(self, device: torch.device, mode: Callable[[], Any]) -> None:
+    def __init__(self, device: torch.device, mode: Callable[[], Any], tensors: Any) -> None:
+        self.limit, self._tensors = 1 << 40, tensors
         self.device, self._mode, self.thread = device, mode, threading.local()
         self.done, self.ms, self.races, self._lock = Counter(), 0.0, [], threading.RLock()
         self.streams, self._memory = [Stream(self)], {}
 
     def is_initialized(self) -> bool:
         return True
+
+    def mem_get_info(self, device: Any) -> tuple[int, int]:
+        return self.limit - self._tensors.held, self.limit
+
+    def memory_allocated(self, device: Any) -> int:
+        return self._tensors.held
+
+    memory_reserved = memory_allocated
+
+    def max_memory_allocated(self, device: Any) -> int:
+        return self._tensors.peak
 
     def current_stream(self, device: Any = None) -> Stream:
         return getattr(self.thread, "stream", self.streams[0])

@@ -46,11 +46,10 @@ def test_auto_overlaps_only_if_the_card_has_room(peak, blocks, monkeypatch, capl
     worker.follow(Stages())
     monkeypatch.setattr(type(worker.members), "is_simulated", False)
     monkeypatch.setattr(worker, "device", CUDA)
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (400, 9000))
-    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 1600)
-    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda _: peak)
+    monkeypatch.setattr(Far, "peak", peak)
     pacer = Pacer(worker)
-    with with_streams(), caplog.at_level(logging.INFO, "thinwire"):
+    with with_streams() as card, caplog.at_level(logging.INFO, "thinwire"):
+        card.limit = 2000
         for round in (1, 2):
             pacer.step_begins()
             pacer.step_ends()

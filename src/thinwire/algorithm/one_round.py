@@ -29,6 +29,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
 from thinwire.algorithm import in_place
@@ -57,6 +58,14 @@ class RoundState:
     exchange_state: ExchangeState
     outer: OuterState
     round: int
+
+    def to(self, device: torch.device) -> RoundState:
+        """Returns it with its vectors of floats on a device; numbers and flags stay on the host."""
+        held, outer = (
+            {n: t.to(device) if t.dim() == 1 and t.is_floating_point() else t for n, t in e.items()}
+            for e in (self.exchange_state, self.outer)
+        )
+        return RoundState(self.anchor.to(device), held, outer, self.round)
 
 
 def exchange_updates(

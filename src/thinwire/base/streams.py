@@ -12,7 +12,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,6 +24,23 @@ _cuda: Any = torch.cuda
 def has_streams(device: torch.device) -> bool:
     """Returns whether this is a CUDA device that is in use."""
     return device.type == "cuda" and bool(_cuda.is_initialized())
+
+
+class Memory(NamedTuple):
+    """Bytes of a device: what torch may have in all, what tensors took at most, and take now."""
+
+    usable: int
+    peak: int
+    used: int
+
+
+def memory_of(device: torch.device) -> Memory:
+    """Returns the memory of a CUDA device, without a wait for it."""
+    free, total = _cuda.mem_get_info(device)
+    # Older versions of torch cannot tell the share that a script has allowed itself.
+    share = getattr(_cuda, "get_per_process_memory_fraction", lambda _: 1.0)(device)
+    usable = min(free + _cuda.memory_reserved(device), int(share * total))
+    return Memory(usable, _cuda.max_memory_allocated(device), _cuda.memory_allocated(device))
 
 
 def mark(device: torch.device, timed: bool = False) -> Any:

@@ -102,6 +102,10 @@ class SharedBuffers:
         """Takes the model's present values as the agreed ones."""
         self._agreed = self.read()
 
+    def move(self, device: torch.device) -> None:
+        """Follows the rounds to another device."""
+        self._device, self._agreed = device, self._agreed.to(device)
+
     def follow_assigned(self) -> None:
         """Puts the shared tensors back where the model has assigned new ones, with their values."""
         now = (

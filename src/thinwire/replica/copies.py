@@ -54,6 +54,11 @@ class AgreedCopies:
                 own = local(tensor).detach()
                 flat.once_each(own).copy_(flat.once_each(held, like=own))
 
+    def move(self, device: torch.device) -> None:
+        """Keeps the copies on this device from now on."""
+        self._device = device
+        self._held = {t: (tensor, held.to(device)) for t, (tensor, held) in self._held.items()}
+
     def retain(self, tensors: Sequence[Tensor]) -> None:
         """Forgets all tensors but these."""
         self._held = {id(t): self._held[id(t)] for t in tensors if id(t) in self._held}

@@ -72,9 +72,11 @@ class Drift:
     Args:
         named: the tensors that the rounds move.
         site: this rank's.
+        on_host: whether the card lacks that memory.
     """
 
-    def __init__(self, named: Named, site: Site) -> None:
+    def __init__(self, named: Named, site: Site, on_host: bool = False) -> None:
+        self.on_host = on_host
         self._params, self._site = [p for _, p in named], site
         self._known = self._coming = Known()
         self._sum: Tensor | None = None
@@ -83,6 +85,13 @@ class Drift:
     def is_of(self, named: Named) -> bool:
         """Returns whether it was made for these tensors."""
         return [id(p) for _, p in named] == list(map(id, self._params))
+
+    def move(self, on_host: bool) -> None:
+        """Keeps the shifts and their sum on the host from now on, or beside the parameters."""
+        self.on_host = on_host
+        both = [self._at_home(each) for each in dict.fromkeys((self._known, self._coming))]
+        self._known, self._coming = both[0], both[-1]
+        self._sum = None if self._sum is None else self._sum.to(self._device)
 
     @torch.no_grad()
     def correct(self) -> None:
@@ -133,7 +142,10 @@ class Drift:
             return False
         if len(counts) > 1 or ASKS in counts:
             # Also if some rank has lost its shift in a resume: the others no longer sum to zero.
-            zeros = [torch.zeros_like(local(p), dtype=torch.float32) for p in self._params]
+            zeros = [
+                torch.zeros(local(p).shape, dtype=torch.float32, device=self._home(p))
+                for p in self._params
+            ]
             self._coming = Known(1, zeros)
             return ASKS in counts
         change, shifts = ctx.zeros(), [KEPT * shift for shift in known.shifts]
@@ -174,12 +186,16 @@ class Drift:
 
     def _at_home(self, known: Known) -> Known:
         pairs = zip(known.shifts, self._params, strict=False)
-        shifts = [shift.to(p.device) for shift, p in pairs]
+        shifts = [shift.to(self._home(p)) for shift, p in pairs]
         return replace(known, shifts=shifts, signs=list(map(host.to_cpu, known.signs)))
 
     @property
     def _device(self) -> torch.device:
-        return self._params[0].device
+        """Where the sum is. That of a sample stays on the card, so that no step waits."""
+        return self._home(self._params[0]) if self._known.shifts else self._params[0].device
+
+    def _home(self, p: Tensor) -> torch.device:
+        return host.CPU if self.on_host else p.device
 
     def _pieces(self) -> list[Tensor]:
         return [self._site.piece(p) for p in self._params]

@@ -18,6 +18,7 @@ from torch import Tensor
 from thinwire.base import host, piecewise
 from thinwire.replica.held import Pairs, are_weights, held_by, like
 from thinwire.replica.probe import Behaviour, kinds_of, names_in, probe
+from thinwire.replica.room import Room
 from thinwire.replica.site import Named, local
 from thinwire.replica.writes import spread
 
@@ -40,6 +41,7 @@ class InnerWatch:
         wrappers: by their identity, the program's objects that step it, and may keep weights, too.
         decayed: by the identity of each parameter, the share of it that weight decay has taken
             since its last round.
+        room: tells whether that copy fits on the card.
     """
 
     def __init__(self, inner: torch.optim.Optimizer, simulated: bool) -> None:
@@ -50,6 +52,7 @@ class InnerWatch:
         self._keeps_none_at, self._moving = -1, False
         self._probed = 0, Behaviour()
         self._undoing: Undoing | None = None
+        self.room = Room()
 
     @property
     def behaviour(self) -> Behaviour:
@@ -127,7 +130,8 @@ class InnerWatch:
             return
         moved = {id(p) for _, p in named} if (kept := self.kept()) else ()
         kept = [(p, held) for p, held in kept if id(p) in moved]
-        before = {id(p): local(p).detach().to(held.device, copy=True) for p, held in kept}
+        there = None if self.room.holds([p for p, _ in kept]) else host.CPU
+        before = {id(p): local(p).detach().to(there or held.device, copy=True) for p, held in kept}
         self._moving = True
         try:
             yield

@@ -45,6 +45,10 @@ class Lead:
             move_ahead(local(p), residual, share)
         self.shares[id(p)] = 0.0 if residual is None else share
 
+    def move(self, device: torch.device) -> None:
+        """Follows the residual to another device."""
+        self._wholes = {t: whole.to(device) for t, whole in self._wholes.items()}
+
     def drop(self, tensors: Sequence[Tensor]) -> None:
         """Notes that a round has replaced these tensors by its result."""
         for p in tensors:

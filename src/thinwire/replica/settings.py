@@ -117,6 +117,10 @@ class Settings:
         """Returns whether the command line has decided a setting."""
         return self.sources.get(name) == "command line"
 
+    def is_open(self, name: str) -> bool:
+        """Returns whether nobody has decided a setting, so that the worker may choose it."""
+        return self.sources.get(name) == "default"
+
     def changed(self, source: Source, **values: Any) -> Settings:
         """Returns these settings with other values, which `source` has decided."""
         new = {name: source for name, value in values.items() if value != getattr(self, name)}

@@ -134,6 +134,9 @@ class Statistics(SharedBuffers):
         self.shares = bool(self.sizes)
         self.begin()
 
+    def move(self, device: torch.device) -> None:
+        """Does nothing: agreed statistics are always on the host."""
+
     def _take(self, layers: list[Layer]) -> None:
         self._layers, self.sizes = layers, [layer.size for layer in layers]
         names = [name for layer in layers for name in layer.names.values()]

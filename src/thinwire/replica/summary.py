@@ -200,7 +200,7 @@ class Summary:
     def look(self, run: Summarized) -> None:
         """Judges the run as if it ended here."""
         if run.residual is not None and self._start is not None:
-            now, left = sampled(run.anchor), sampled(run.residual)
+            now, left = sampled(run.anchor).to(self._start.device), sampled(run.residual)
             C, rounds = run.settings.compressor, run.stats.rounds
             self._problem = too_much_unsent(self._start, now, left, C, rounds)
 

@@ -49,6 +49,7 @@ from thinwire.replica.parameters import (
     named_parameters,
     summed,
 )
+from thinwire.replica.room import Room
 from thinwire.replica.settings import OWNER, Settings, Source
 from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Named, Site, fail_together, local, real_shape
@@ -89,6 +90,9 @@ class Worker:
         whole_spans: the same of the whole tensors, and `convolutions` the numbers of kernels.
         parts: the fragments of the model that take turns; one if each round moves all of it.
         state: the anchor, and what exchange and outer step keep.
+        room: the memory that the script leaves free; see runtime/placement.py.
+        device: where `state` is, and `card` where it is if there is room.
+        is_narrowed: whether the residual is in bfloat16 for lack of room.
         ahead: whether the model holds local steps that no round has sent, or a late one will bring.
         change: what the program has changed in the model since the last round.
         lr: the learning rate when the last round began.
@@ -143,18 +147,37 @@ class Worker:
             settings.compressor.check([name for name, _ in named])
         self.tracked = TrackedModel(given, self.inner, site)
         self.lead, self.monitor, self.drift = Lead(site), Monitor(), Drift((), site)
+        self.room = Room(() if members.is_simulated else [local(p) for _, p in named])
+        self.drift.move(on_host=self.room.is_open)
+        self.inner_watch.room, self.is_narrowed = self.room, False
         self.lay_out(self.tracked.named)
         on_device = settings.exchange.on_device and settings.outer_on == "model"
         # If the device cannot run its kernels, this shows now and not in the first round.
-        self.device = usable(flat.common_device(self.params) if on_device else host.CPU)
-        kernels.active(self.device)
+        self.card = usable(flat.common_device(self.params) if on_device else host.CPU)
+        kernels.active(self.card)
+        self.device = host.CPU if self.room.is_open and settings.is_open("outer_on") else self.card
         if isinstance(members.transport, DistributedTransport):
-            members.transport.work_on(self.device)
+            members.transport.work_on(self.card)
         self.shared = shared_buffers(given, buffers, site, settings, self.device)
         self.copies = AgreedCopies(site, self.device)
         self.copies.keep(self.moved)
         self.lr = self.learning_rate()
         self.restart(flat.read(self.params, device=self.device))
+
+    def move(self, device: torch.device, narrow: bool) -> None:
+        """Moves all that rounds keep to a device; `narrow` cuts the residual to bfloat16."""
+        with self.lock:
+            self.device, self.is_narrowed = device, narrow
+            self.state = self._narrowed(self.state).to(device)
+            if self.change is not None:
+                self.change = replace(self.change, start=self.change.start.to(device))
+            for each in (self.shared, self.copies, self.lead):
+                each.move(device)
+
+    def _narrowed(self, state: RoundState) -> RoundState:
+        if not self.is_narrowed or "residual" not in (held := state.exchange_state):
+            return state
+        return replace(state, exchange_state={**held, "residual": held["residual"].bfloat16()})
 
     def configure(self, source: Source, **changed: Any) -> None:
         """Changes settings during a run, as `source` has decided.
@@ -290,7 +313,7 @@ class Worker:
         self.tracked.take(named)
         self.monitor.lay_out(spans)
         if not self.drift.is_of(named):
-            self.drift = Drift(named, self.site)
+            self.drift = Drift(named, self.site, self.drift.on_host)
         self.parts: tuple[Fragment, ...] = whole_model(spans)
         if settings.state_in_parts:
             self.parts = fragments_of(spans, whole.sizes, settings.fragments)
@@ -330,7 +353,7 @@ class Worker:
 
     def take_change(self, change: Change) -> None:
         """Makes the rounds continue with the tensors that the program trains now."""
-        state = carried(self.state, self.named, change)
+        state = self._narrowed(carried(self.state, self.named, change))
         self.frozen_watch.note_trained()
         if change is not self.change:
             self._keep_start(change)
@@ -590,6 +613,7 @@ class Worker:
     def stepped(self) -> None:
         """Notes a local step, which no round has sent yet."""
         self.ahead = True
+        self.room.step_ends()
         if self.members.is_first and self.members.has_peers:
             self.unsent.stepped()
 
@@ -612,7 +636,7 @@ class Worker:
             lr: the learning rate when the last round began; None keeps it.
             ahead: whether the model holds local steps; None keeps that.
         """
-        self.state = state
+        self.state = self._narrowed(state)
         self.lr = self.lr if lr is None else lr
         self.ahead = self.ahead if ahead is None else ahead
 
@@ -623,10 +647,7 @@ class Worker:
 
     @property
     def anchor(self) -> Tensor:
-        """The parameters all workers hold since the last round, (d,) float32; do not write.
-
-        It lives on the parameters' CUDA device where they share one, and else on the CPU.
-        """
+        """The parameters all workers hold since the last round, (d,) float32; do not write."""
         return self.state.anchor
 
     @property

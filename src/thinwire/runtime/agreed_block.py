@@ -92,8 +92,8 @@ class Block:
         if not (worker.ahead or apart) or all(id(p) in kept for _, p in worker.named):
             return
         agreed = runner.run_coroutine(agreed_by_all(worker)) if apart else worker.agreed
-        # If the host keeps the anchor, the device has no room for a second model.
-        there = host.CPU if worker.settings.outer_on == "cpu" else None
+        fits = worker.settings.outer_on != "cpu" and worker.room.holds(self._model.tensors())
+        there = None if fits else host.CPU
         own = [t.detach().to(there or t.device, copy=True) for t in self._model.tensors()]
         changed = self._model.program_wrote
         worker.write_agreed()

@@ -90,7 +90,11 @@ class Loads:
             "buffers": [b for _, b in self._own_buffers()],
         }
         names = {"buffer_names": [name for name, _ in self._own_buffers()]}
-        kept = Tensor.clone if copies else Tensor.detach
+        kept = (
+            worker.room.copier(parts, vars(worker.state), worker.inner.state)
+            if copies
+            else Tensor.detach
+        )
         taken = {part: [kept(t.detach()) for t in each] for part, each in parts.items()}
         return {LEARNED: {**taken, **names}}
 
@@ -165,9 +169,10 @@ class Loads:
             self._own = None if self._own_is_lost else Own(went_back=True)
         if self._own is not None and self._own.inner is None:
             moved = {*self._model.layout, *map(id, self._worker.shared.whole)}
+            kept = self._worker.room.copier(self._worker.named)
             for p in (*own_parameters(module).values(), *own_buffers(module).values()):
                 if p is not None and id(p) in moved and id(p) not in self._own.held:
-                    self._own.held[id(p)] = local(p).detach().clone()
+                    self._own.held[id(p)] = kept(local(p).detach())
 
     def model_loaded(self, module: nn.Module) -> None:
         """Restores this worker's own tensors, if the agreed ones were loaded over them."""
@@ -207,7 +212,7 @@ class Loads:
     def _are_agreed(self, tensors: Iterable[Tensor]) -> bool:
         """Returns whether these tensors hold the agreed values, as far as rounds move them."""
         pairs = ((self._reads.of(tensor), tensor) for tensor in tensors)
-        return all(a is None or torch.equal(local(a), local(t).detach()) for a, t in pairs)
+        return all(a is None or local(a).equal(local(t).detach().to(a.device)) for a, t in pairs)
 
     def inner_loaded(self, inner: torch.optim.Optimizer) -> None:
         """Restores this worker's own moments, if another rank's were loaded over them."""

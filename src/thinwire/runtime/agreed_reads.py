@@ -5,10 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from thinwire.base import host
 from thinwire.internals.torch import (
     version_of,
 )
-from thinwire.replica.site import held_as, local
+from thinwire.replica.site import held_as, is_sharded, local
 from thinwire.runtime.agreed_block import Block
 from thinwire.runtime.agreed_writes import SinceStep
 from thinwire.runtime.runner import RoundRunner
@@ -22,6 +23,10 @@ LOST_WRITE = (
     "the program has written to a tensor of state_dict(). Between two rounds that is a copy of the "
     "agreed model, so the write has not reached the model. Write to the parameter itself, under "
     "torch.no_grad(), or call load_state_dict()"
+)
+NO_ROOM = (
+    "state_dict() copies the agreed model, and the GPU has no room for all of it. Some of the "
+    "tensors are on the host: saving and loading them works as usual"
 )
 NO_OVERLAP = (
     "state_dict() is read after every step, and waits each time for the late round on its way: so "
@@ -119,8 +124,17 @@ class Reads:
             return (
                 agreed if agreed is None or self._block.aside is None else tensor.detach().clone()
             )
-        if self._block.aside is not None:
-            return tensor.detach().clone()
-        held = torch.empty_like(local(tensor).detach())
-        values = self._worker.agreed[entries].view(held.shape) if whole is None else whole
+        own = values = local(tensor).detach()
+        if self._block.aside is None:
+            values = self._worker.agreed[entries].view(own.shape) if whole is None else whole
+        try:
+            if values is own:
+                return tensor.detach().clone()
+            held = torch.empty_like(own)
+        except torch.cuda.OutOfMemoryError:
+            # No sooner, since a script may compute with these tensors on its card.
+            if is_sharded(tensor):
+                raise
+            self._model.warn(NO_ROOM, of_all=False)
+            held = torch.empty(own.shape, dtype=own.dtype, device=host.CPU)
         return held_as(tensor, held.copy_(values))

@@ -19,6 +19,7 @@ from thinwire.base.flat import Spans
 from thinwire.errors import ConfigError
 from thinwire.exchange.chain import adopt, average
 from thinwire.exchange.consensus import (
+    DIGEST,
     HELLO_BOUND,
     SHORT,
     Held,
@@ -26,10 +27,10 @@ from thinwire.exchange.consensus import (
     checked_verdict,
     compare,
     decide,
-    digest,
     digests,
 )
 from thinwire.internals import warn_once
+from thinwire.kernels.selfcheck import usable
 from thinwire.replica.changes import Change, compare_changes
 from thinwire.replica.membership import Place
 from thinwire.replica.parameters import Part
@@ -155,7 +156,7 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
 
     Each rank sends only its own rows, so what the others have learned about them would be lost.
     In a site that thinwire has formed it warns instead: DDP, too, lets ranks drift apart.
-    Cost: a hash of these tensors, at round 0 and the powers of two.
+    Cost: a checksum of these tensors on their own device, at round 0 and the powers of two.
 
     Args:
         worker: this worker.
@@ -163,7 +164,7 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
     """
     if worker.site.size == 1 or not copies or not compares_copies(worker.round):
         return
-    own = {"held": [digest(p) for _, p in copies]}
+    own = {"held": [fingerprint(p) for _, p in copies]}
     infos = yield from all_in_site(own, worker.site, worker.at_site)
     for (name, _), *hashes in zip(copies, *(info["held"] for info in infos), strict=True):
         if len(set(hashes)) > 1 and worker.site.formed:
@@ -177,6 +178,16 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
                 "DistributedDataParallel(model, process_group=mesh['gpus'].get_group()), or "
                 "leave out site=, so that each rank is a worker of its own"
             )
+
+
+def fingerprint(tensor: Tensor) -> str:
+    """Returns a checksum of all bits of a tensor, which is computed where the tensor is."""
+    total, device = 0, usable(flat.common_device([tensor]))
+    for piece in piecewise.pieces(tensor, flat.PIECE) if tensor.numel() else ():
+        own = piece.to(device).contiguous().as_strided((piece.numel(),), (1,))
+        words = own.view(torch.float32) if own.element_size() >= 4 else own.float()
+        total = crc32(digests(words, Spans.of(len(words))).encode(), total)
+    return f"{total:0{DIGEST}x}"
 
 
 def checksum_of(tensors: Sequence[Tensor], device: torch.device) -> int:

@@ -15,12 +15,10 @@ from collections.abc import Callable
 from statistics import median_low
 from typing import Any, NamedTuple
 
-import torch
-
 from thinwire.algorithm.pacing import COSTLY, Cost, choose, delay, hurries, ladder, slowdown
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at, Stage, Stages, density_turn
-from thinwire.base.streams import has_streams, mark
+from thinwire.base.streams import has_streams, mark, memory_of
 from thinwire.base.units import format_size
 from thinwire.compress import Compressor
 from thinwire.replica.site import local
@@ -147,8 +145,9 @@ class Pacer:
         tried = self._stages is None or any(stage.late for stage in self._stages.chosen)
         if tried or not (self._has_room and has_streams(device)):
             return self._has_room
-        usable = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
-        free = usable - torch.cuda.max_memory_allocated(device)
+        # The script may need more by now than in the steps that runtime/placement.py has seen.
+        usable, peak, _ = memory_of(device)
+        free = usable - peak
         # A copy of the parameters, then the update and its frames.
         needed = sum(local(p).nbytes for _, p in worker.named) + 4 * worker.spans.d
         if needed > free:
@@ -180,7 +179,7 @@ class Pacer:
         # The median, so that an evaluation between two steps does not count.
         step, coding, waited = (max(1, int(1e6 * s)) for s in (self.step_seconds, *last[1:]))
         sizes = map(self._bytes_of, (last[0], round + 1, 1 << 30))
-        overlaps = self.overlaps and self._finds_room(round)
+        overlaps = self.overlaps and self._worker.room.overlaps and self._finds_room(round)
         flags = not overlaps, getattr(self._worker.members.transport, "far", False)
         return list(Times(step, coding, waited, -waited, *sizes, *map(int, flags)))
 

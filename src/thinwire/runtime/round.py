@@ -61,7 +61,7 @@ from thinwire.replica.site import Named, all_in_site, is_sharded, local
 from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Stopwatch
-from thinwire.runtime.consistency import checksum_of, compares_copies, follow_changes
+from thinwire.runtime.consistency import compares_copies, fingerprint, follow_changes
 from thinwire.runtime.evened import full_gains, plan_of, update_of
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
@@ -232,7 +232,7 @@ class Round:
         self._divided = plain and all(info == own for info in infos)
         self.in_rows = self._divided and self.left > 0 and rows and engine
         if self.in_rows and compares_copies(self.number):
-            sums = ((name, checksum_of([local(p)], worker.device)) for name, p in worker.named)
+            sums = ((name, int(fingerprint(local(p)), 16)) for name, p in worker.named)
             self._sums = [(name, host.ints([each])) for name, each in sums]
 
     def _evened(self, tensors: slice, leads: bool = False) -> Tensor | None:

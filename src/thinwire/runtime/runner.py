@@ -31,6 +31,7 @@ from thinwire.runtime.evened import take_lead
 from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.group import Group
 from thinwire.runtime.pacer import NUMBERS, Pacer
+from thinwire.runtime.placement import place
 from thinwire.runtime.position import Position, steps_of
 from thinwire.runtime.progress import Progress
 from thinwire.runtime.resume import MARK, Loaded, compare_loaded, keep_what_fits
@@ -418,6 +419,9 @@ class RoundRunner:
         """Begins a round; if `late` is 0, also finishes and applies it."""
         self.worker.check_frozen(agreed=not self.worker.ahead)
         self.pacer.round_begins()
+        if self.worker.room.is_open:
+            # Not counted, so that a resumed run has the counts of one that never stopped.
+            self.worker.members.run_coroutine(place(self.worker), Stats())
         meets = self._site_meets()
         round = Round.of(self.worker, self.begun, self.local, late, called, meets)
         self.group.round_begins(round)
@@ -552,13 +556,14 @@ class RoundRunner:
             saved["position"] = [counted.rounds, counted.steps, counted.pace]
         if not (self.worker.settings.state_in_parts or self._on_way):
             return saved
+        kept = self.worker.room.copier(saved, [(r.begun, r.whole) for r in self._on_way])
         on_way = [
             {
                 **{name: getattr(round, name) for name in SAVED},
                 "round": round.number,
                 "report": (report := round.work.wait()) and asdict(report),
-                "begun": [t.clone() if copies else t for t in round.begun],
-                "whole": [t.clone() if copies else t for t in round.whole],
+                "begun": [kept(t) if copies else t for t in round.begun],
+                "whole": [kept(t) if copies else t for t in round.whole],
                 **({"in_rows": True} if round.in_rows else {}),
             }
             for round in self._on_way
@@ -619,7 +624,9 @@ class RoundRunner:
         own = loaded.kind == "own" and worker.members.fixed
         for saved in state_dict.get("on_way", ()) if own else ():
             numbers = {name: saved[name] for name in SAVED}
-            begun, whole = ([t.clone() for t in saved[name]] for name in ("begun", "whole"))
+            begun, whole = (
+                [t.to(worker.device, copy=True) for t in saved[name]] for name in ("begun", "whole")
+            )
             round = Round(self.worker, saved["round"], begun=begun, whole=whole, **numbers)
             round.in_rows = saved.get("in_rows", False)
             round.work = Work.ended(saved["report"] and RoundReport(**saved["report"]))

@@ -22,6 +22,7 @@ from thinwire.replica.earlier import mismatch_with_saved, newer_defaults
 from thinwire.replica.edits import EDITS
 from thinwire.replica.monitor import MONITOR
 from thinwire.replica.parameters import unwrapped
+from thinwire.replica.room import copied
 from thinwire.replica.site import is_sharded, local
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import checksum_of
@@ -62,19 +63,23 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         local: local steps since the last round began.
         copies: False returns the worker's own tensors, which its next step or round overwrites.
     """
-    kept = Tensor.clone if copies else Tensor.detach
     worker.unsent.state_saved()
     inner, state = worker.inner, worker.state
+    kept = worker.room.copier(worker.named, vars(state), inner.state) if copies else Tensor.detach
+    held = dict(state.exchange_state)
+    if worker.is_narrowed:
+        # As the settings say, so that it loads on any card.
+        held["residual"] = held["residual"].to(host.CPU).float()
     names = list(worker.spans.names)
     leads = [worker.lead.shares.get(id(p)) for _, p in worker.named]
     decayed = [float(worker.inner_watch.decayed.get(id(p), 0.0)) for _, p in worker.named]
     saved: dict[str, Any] = {
         "format": FORMAT,
         "inner_class": type(inner).__name__,
-        "inner": copy.deepcopy(inner.state_dict()) if copies else inner.state_dict(),
+        "inner": copied(inner.state_dict(), kept) if copies else inner.state_dict(),
         "anchor": kept(state.anchor),
         # The exchange's state: the residual, and what else it keeps.
-        "mem": {name: kept(tensor) for name, tensor in state.exchange_state.items()},
+        "mem": {name: kept(tensor) for name, tensor in held.items()},
         "outer": {name: kept(tensor) for name, tensor in state.outer.items()},
         "round": state.round,
         "settings": worker.agreed_settings,

@@ -1,0 +1,161 @@
+"""Chooses from a card's free memory where a worker's state lives, and whether rounds may overlap.
+
+A script's first steps show what it needs itself, so until the first round the state waits on the
+host. Then the worker takes the first of `PLANS` that fits. Workers may choose differently, since a
+frame has the same effect on every device. The ranks of a site choose alike: a card rounds an evened
+update in another way than the host does, and their copies must stay equal.
+
+No saved state shows the choice, so a run may resume on other cards.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import prod
+from typing import NamedTuple
+
+from thinwire.algorithm.evening import BATCH
+from thinwire.base import host
+from thinwire.base.log import LOG
+from thinwire.base.units import format_size
+from thinwire.outer import Evened, hidden_in, is_stack
+from thinwire.replica.room import Bytes, bytes_on_cards
+from thinwire.replica.site import all_in_site, local
+from thinwire.replica.worker import Worker
+from thinwire.transport import CommCoroutine
+
+
+class Plan(NamedTuple):
+    """Whether the state is on the card, its residual is cut to bfloat16, and rounds may overlap."""
+
+    on_card: bool
+    narrow: bool
+    overlaps: bool
+
+
+PLANS = (
+    Plan(on_card=True, narrow=False, overlaps=True),
+    Plan(on_card=True, narrow=True, overlaps=True),
+    Plan(on_card=True, narrow=False, overlaps=False),
+    Plan(on_card=True, narrow=True, overlaps=False),
+    Plan(on_card=False, narrow=False, overlaps=True),
+)
+"""The best comes first. On the host a late round needs no more of the card than one on time."""
+
+
+def place(worker: Worker) -> CommCoroutine[None]:
+    """Chooses a plan, follows it and logs it; all ranks of a site run it, before a round."""
+    room, free, allowed = worker.room, _free(worker), _allowed(worker)
+    fits = [plan for plan in allowed if free.hold(needs(worker, plan))] or allowed[-1:]
+    own = {"fits": [PLANS.index(p) for p in fits], "free": free.at_peak, "steps": room.steps}
+    infos = yield from all_in_site(own, worker.site, worker.at_site)
+    if not all(info["steps"] for info in infos):
+        return  # As in a `sync()` before the first step. The next round chooses.
+    common = (p for p in fits if all(PLANS.index(p) in info["fits"] for info in infos))
+    plan = next(common, fits[-1])
+    taken, drift = needs(worker, plan).at_peak, _drift_bytes(worker)
+    drift_fits = taken + drift <= free.at_peak
+    taken += drift * drift_fits
+    wanted = max(needs(worker, allowed[0]))
+    room.divide(taken, max(0, free.at_peak - taken), plan.overlaps)
+    worker.move(worker.card if plan.on_card else host.CPU, plan.narrow)
+    worker.drift.move(on_host=bool(drift) and not drift_fits)
+    if worker.site.rank == 0 and (worker.members.speaks_for_machine or plan != allowed[0]):
+        LOG.info(
+            "rank %d: the steps leave %s of GPU memory, and rounds would use up to %s. %s",
+            worker.members.rank, format_size(min(info["free"] for info in infos)),
+            format_size(wanted + drift), _described(worker, plan),
+        )  # fmt: skip
+
+
+def needs(worker: Worker, plan: Plan) -> Bytes:
+    """Returns the most that a plan adds to what the worker has on its card now."""
+    if not plan.on_card:
+        return Bytes(0, 0)
+    settings, state, d = worker.settings, worker.state, worker.spans.d
+    held = [local(p) for _, p in worker.named]
+    model = sum(t.nbytes for t in held)
+    copies = [c for p in worker.moved if (c := worker.copies.of(p)) is not None]
+    vectors = [state.anchor, *state.exchange_state.values(), *state.outer.values(), *copies]
+    evens = isinstance(settings.outer, Evened)
+    kept = sum(t.nbytes for t in vectors) - bytes_on_cards(vectors) - 2 * d * plan.narrow
+    # The lead in a site; and what `model.state_dict()` returns, which many scripts keep.
+    kept += 2 * evens * sum(t.numel() for t in copies) + model
+    # A worker that may catch up copies all fragments.
+    turns = 1 if worker.members.catches_up else len(worker.parts)
+    part = d if turns == 1 else max(each.spans.d for each in worker.parts)
+    frames = 3 if settings.compressor.settled.sparsifier.drops else 8
+    round = part * (2 * evens + (frames if _works_in_place(worker) else 20))
+    round += d * (5 * worker.corrects_drift + 32 * (settings.ledger is not None))
+    evening = _evening_bytes(worker)
+    if not (plan.overlaps and settings.overlaps):
+        return Bytes(kept, kept + round + evening)
+    # The model as it was; in a site that cannot use its engine, the whole result, too.
+    in_rows = worker.members.fixed and evens and turns == 1 and worker.site.can_use_engine(held)
+    late = model + 4 * sum(t.numel() for t in copies) * (not in_rows)
+    return Bytes(kept + round + late, kept + round + max(late, evening))
+
+
+def _free(worker: Worker) -> Bytes:
+    free = worker.room.free()
+    if worker.room.steps > 1 or worker.round:
+        return free
+    # The first step makes the optimizer's state and the gradients only after its peak.
+    unseen = bytes_on_cards([worker.inner.state, [p for _, p in worker.named]])
+    return free._replace(at_peak=max(0, free.at_peak - unseen))
+
+
+def _allowed(worker: Worker) -> list[Plan]:
+    """Returns the plans that change nothing which the user has set."""
+    settings, fixed = worker.settings, worker.members.fixed
+    if worker.card == host.CPU:
+        return [PLANS[-1]]
+    # A bucket's site keeps its true residual on the first rank's host.
+    own = "residual" in worker.state.exchange_state and (fixed or worker.site.size == 1)
+    narrows = own and settings.is_open("residual") and _works_in_place(worker)
+    # Workers that come and go follow the schedule of the others.
+    stages = settings.auto_stages
+    waits = fixed and stages is not None and not any(stage.late for stage in stages.chosen)
+    return [
+        plan
+        for plan in PLANS
+        if (plan.on_card or settings.is_open("outer_on"))
+        and (narrows or not plan.narrow)
+        and (waits or plan.overlaps)
+    ]
+
+
+def _works_in_place(worker: Worker) -> bool:
+    settings = worker.settings
+    return settings.exchange.in_place and settings.outer.by_pieces and settings.ledger is None
+
+
+def _evening_bytes(worker: Worker) -> int:
+    """Returns seven float32 copies of the largest batch of the evening."""
+    if not isinstance(outer := worker.settings.outer, Evened):
+        return 0
+    spans, kernels, most = worker.whole_spans, worker.convolutions, BATCH["cuda"]
+    # Matrices of one shape go together, and none is cut. Other tensors go in pieces.
+    batches = [min(n * prod(shape), most) for shape, n in Counter(spans.shapes).items()]
+    for t, hidden in enumerate(hidden_in(outer, spans, kernels)):
+        shape = spans.shapes[t]
+        batches.append(hidden * prod(shape[-2:] if is_stack(shape, t in kernels) else shape))
+    return 28 * max(batches) + 2 * max(spans.sizes) * (worker.site.size > 1)
+
+
+def _drift_bytes(worker: Worker) -> int:
+    """Returns what `Drift` may come to need: the old shifts, the new ones, and a sum."""
+    entries = sum(local(p).numel() for _, p in worker.named)
+    return (8 * entries + 4 * worker.spans.d) * worker.corrects_drift
+
+
+def _described(worker: Worker, plan: Plan) -> str:
+    residual = worker.state.exchange_state.get("residual")
+    dtype = "" if residual is None else str(residual.dtype).removeprefix("torch.")
+    what = f"The anchor and a {dtype} residual are" if dtype else "The anchor is"
+    parts = [f"{what} on {'the GPU' if plan.on_card else 'the host, where rounds are slower'}"]
+    if worker.settings.overlaps:
+        parts.append("rounds may overlap" if plan.overlaps else "no round overlaps")
+    if worker.drift.on_host:
+        parts.append("a correction for different data would go through the host in each step")
+    return "; ".join(parts)

@@ -1,0 +1,120 @@
+"""Scripts on a simulated card whose memory has a limit. All sizes are bytes for a parameter."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils._pytree import tree_map_only
+
+import thinwire as tw
+from tests.groups import join_jobs
+from tests.groups.ways import Me
+from thinwire.base import piecewise
+from thinwire.machines.script import script
+from thinwire.replica.drift import ASKS, Known
+from thinwire.replica.worker import Worker
+
+SHAPES = [(96 + n, 128) for n in range(8)]
+D = sum(rows * columns for rows, columns in SHAPES)
+ACTIVATIONS = 8
+
+
+def net(put: Any = lambda tensor: tensor) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.ParameterList(nn.Parameter(put(torch.randn(shape))) for shape in SHAPES)
+
+
+class Script:
+    """Has a model, its gradients and an optimizer, and in each step its activations."""
+
+    def __init__(self, fake: Any, seed: int) -> None:
+        self.fake, self.seed, self.model = fake, seed, net(fake.Far)
+        self.inner = torch.optim.SGD(self.model.parameters(), lr=0.125)
+        for p in self.model:
+            p.grad = torch.zeros_like(p)
+
+    def train(self, optimizer: Any, steps: range) -> None:
+        for step in steps:
+            self.forward()
+            draws = torch.Generator().manual_seed(2 * step + self.seed)
+            for p in self.model:
+                p.grad.near.copy_(torch.randn(p.shape, generator=draws))
+            optimizer.step()
+
+    def forward(self) -> None:
+        self.fake.Far(torch.empty(ACTIVATIONS * D, dtype=torch.uint8))
+
+    def stored(self, state: Any) -> Any:
+        return tree_map_only(torch.Tensor, lambda t: self.fake.near(t).clone(), state)
+
+    def found(self, worker: Worker) -> dict[str, Any]:
+        dtype = str(worker.state.exchange_state["residual"].dtype).removeprefix("torch.")
+        return {
+            "end": [piecewise.checksum(p.near) for p in self.model],
+            "chosen": f"{worker.anchor.device.type} {dtype}"
+            + " waits" * (not worker.room.overlaps),
+            "peak": self.fake.Far.peak / D - 8 - ACTIVATIONS,
+            "races": self.fake.Far.card.races,
+        }
+
+
+@contextmanager
+def card_with(free: float) -> Iterator[Any]:
+    """A card that has so much left at the peak of a `Script`'s step."""
+    from tests.runtime import impostor as fake
+
+    gc.collect()
+    fake.Far.peak, broadcast = fake.Far.held, dist.broadcast
+    with (
+        patch.object(dist, "broadcast", lambda t, *a, **k: broadcast(fake.near(t), *a, **k)),
+        patch.object(dist, "get_backend_config", lambda group: "cuda:nccl"),
+        fake.as_large_models(),
+        fake.impostor(interpreted=False),
+        fake.with_streams() as card,
+    ):
+        card.limit = fake.Far.held + int((8 + ACTIVATIONS + free) * D)
+        yield fake
+
+
+def trains(
+    me: Me, free: Sequence[float], resumes: bool = False, drifts: bool = False, **settings: Any
+) -> dict[str, Any]:
+    """Trains, and in the middle scores and saves; or resumes from there."""
+    settings, file = me.placed(**me.method() | settings), me.folder / f"saved-{me.process}"
+    with card_with(free[me.process]) as fake:
+        own = Script(fake, me.rank)
+        optimizer = tw.LocalSGD(own.model, own.inner, **settings)
+        if drifts:
+            Worker.corrects_drift = True
+            optimizer.worker.drift._known = Known(ASKS)
+        if resumes:
+            for each, state in zip((own.model, optimizer), torch.load(file), strict=True):
+                each.load_state_dict(state)
+        else:
+            me.meet("start")
+            own.train(optimizer, range(5))
+            with optimizer.agreed_model():
+                own.forward()
+            torch.save(own.stored([own.model.state_dict(), optimizer.state_dict()]), file)
+        own.train(optimizer, range(5, 9))
+        optimizer.finish()
+        shifts = {shift.device.type for shift in optimizer.worker.drift._known.shifts}
+        return own.found(optimizer.worker) | {"shifts": shifts}
+
+
+def joins(me: Me, sizes: Sequence[int], free: Sequence[float]) -> dict[str, Any]:
+    machine, _ = join_jobs.enter(me, sizes, H=2, own_data=True)
+    with card_with(free[me.rank]) as fake:
+        own = Script(fake, machine)
+        own.train(own.inner, range(1))
+        me.meet("start")
+        own.train(own.inner, range(1, 6))
+        (rounds,) = script().rounds
+        return own.found(rounds.worker)

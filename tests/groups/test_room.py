@@ -1,0 +1,66 @@
+"""A script that fits on its card still does with rounds; sizes are bytes for a parameter."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.groups import room_jobs as jobs
+from tests.groups.contract import variant
+from tests.groups.ways import run_of
+
+pytest.importorskip("triton", minversion="3.6")
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+HOST, CARD, NARROW = "cpu float32", "cuda float32", "cuda bfloat16"
+
+
+def chosen(found: list[dict]) -> list[str]:
+    """Returns what each worker has chosen, after a check that all end with the same bits."""
+    assert [(each["end"], each["races"]) for each in found] == [(found[0]["end"], [])] * len(found)
+    return [each["chosen"] for each in found]
+
+
+def test_workers_with_other_room_agree_and_resume_to_the_last_bit(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        whole = run.values(jobs.trains, free=[0.5, 22], late=2)
+        assert [log.count("of GPU memory") for log in run.logs] == [1, 1]
+        resumed = run.values(jobs.trains, free=[0.5, 22], late=2, resumes=True)
+        assert chosen(whole + resumed) == [HOST, NARROW] * 2
+        elsewhere = run.values(jobs.trains, free=[99, 0.5], late=2, resumes=True)
+        assert chosen(elsewhere) == [CARD, HOST]
+
+
+@pytest.mark.parametrize("late", [2, pytest.param(0, marks=pytest.mark.exhaustive)])
+def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
+    given = {"free": [99, 0.5, 99, 99], "late": late}
+    with run_of(variant(2), tmp_path) as run:
+        found = run.values(jobs.trains, **given) + run.values(jobs.trains, resumes=True, **given)
+    assert chosen(found) == [HOST, CARD] * 2
+
+
+@pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])
+def test_a_full_card_trains_beside_an_empty_one(tmp_path, way) -> None:
+    with run_of(way, tmp_path, model=jobs.net()) as run:
+        found = run.values(jobs.trains, free=[0.5, 99])
+    if way == "hub":  # Its workers keep their state on the host, and end at their own times.
+        assert [each["chosen"] for each in found] == [HOST, HOST]
+    else:
+        assert chosen(found) == [HOST, CARD]
+
+
+@pytest.mark.parametrize(
+    ("free", "places"),
+    [
+        ([99, 0.5, 99], [HOST, HOST, CARD]),
+        pytest.param([99, 99, 0.5], [CARD, CARD, HOST], marks=pytest.mark.exhaustive),
+    ],
+)
+def test_joined_machines_choose_each_for_itself(tmp_path, free, places) -> None:
+    with run_of("process group", tmp_path, 3) as run:
+        assert chosen(run.values(jobs.joins, sizes=(2, 1), free=free)) == places
+
+
+def test_the_correction_of_gradients_leaves_a_card_without_room(tmp_path) -> None:
+    with run_of("process group", tmp_path, 3) as run:
+        found = run.values(jobs.trains, free=[0.5, 22, 99], drifts=True)
+    assert chosen(found) == [HOST, CARD, CARD]
+    assert [each["shifts"] for each in found] == [{"cpu"}, {"cpu"}, {"cuda"}]
