@@ -32,7 +32,7 @@ def test_without_a_gpu_it_says_so_and_ends_with_0(capsys, tmp_path, monkeypatch)
     "name", [part.name for part in PARTS if part.N == 1 and ".script:" not in part.target]
 )
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-@pytest.mark.in_ci("operations", "parameters", "speed", "long_vectors", "sanitizer")
+@pytest.mark.in_ci("operations", "parameters", "evening", "speed", "long_vectors", "sanitizer")
 def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
     rows: list[dict[str, Any]] = []
     run = speed.speed if name == "speed" else getattr(parts, name)
@@ -46,7 +46,7 @@ def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
 def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "TRITON_INTERPRET", "1")
     for part in PARTS:
-        if part.name in ("mixed", "overlap", "rounds"):
+        if part.name in ("mixed", "overlap", "full_card", "rounds"):
             found = gpu.run(part, SMALL, 400)
             assert found["ok"], found
             rounds = [row.get("round") for row in found["rows"]]

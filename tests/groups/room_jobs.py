@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -18,6 +19,7 @@ from tests.groups import join_jobs
 from tests.groups.ways import Me
 from thinwire.base import piecewise
 from thinwire.machines.script import script
+from thinwire.replica import room
 from thinwire.replica.drift import ASKS, Known
 from thinwire.replica.worker import Worker
 
@@ -47,6 +49,8 @@ class Script:
             for p in self.model:
                 p.grad.near.copy_(torch.randn(p.shape, generator=draws))
             optimizer.step()
+            if isinstance(optimizer, tw.LocalSGD):
+                optimizer.runner.finish_begun()  # So that no count depends on the threads' order.
 
     def forward(self) -> None:
         self.fake.Far(torch.empty(ACTIVATIONS * D, dtype=torch.uint8))
@@ -60,7 +64,6 @@ class Script:
             "end": [piecewise.checksum(p.near) for p in self.model],
             "chosen": f"{worker.anchor.device.type} {dtype}"
             + " waits" * (not worker.room.overlaps),
-            "peak": self.fake.Far.peak / D - 8 - ACTIVATIONS,
             "races": self.fake.Far.card.races,
         }
 
@@ -71,26 +74,31 @@ def card_with(free: float) -> Iterator[Any]:
     from tests.runtime import impostor as fake
 
     gc.collect()
-    fake.Far.peak, broadcast = fake.Far.held, dist.broadcast
+    # What other tests have left on the card must not count.
+    others, broadcast, fake.Far.held, fake.Far.peak = fake.Far.held, dist.broadcast, 0, 0
     with (
         patch.object(dist, "broadcast", lambda t, *a, **k: broadcast(fake.near(t), *a, **k)),
         patch.object(dist, "get_backend_config", lambda group: "cuda:nccl"),
+        patch.object(room, "_OF_PROCESS", WeakSet()),
         fake.as_large_models(),
         fake.impostor(interpreted=False),
         fake.with_streams() as card,
     ):
-        card.limit = fake.Far.held + int((8 + ACTIVATIONS + free) * D)
-        yield fake
+        card.limit = int((8 + ACTIVATIONS + free) * D)
+        try:
+            yield fake
+        finally:
+            fake.Far.held += others
 
 
 def trains(
     me: Me, free: Sequence[float], resumes: bool = False, drifts: bool = False, **settings: Any
 ) -> dict[str, Any]:
     """Trains, and in the middle scores and saves; or resumes from there."""
-    settings, file = me.placed(**me.method() | settings), me.folder / f"saved-{me.process}"
+    file = me.folder / f"saved-{me.process}"
     with card_with(free[me.process]) as fake:
         own = Script(fake, me.rank)
-        optimizer = tw.LocalSGD(own.model, own.inner, **settings)
+        optimizer = tw.LocalSGD(own.model, own.inner, **me.placed(**me.method() | settings))
         if drifts:
             Worker.corrects_drift = True
             optimizer.worker.drift._known = Known(ASKS)

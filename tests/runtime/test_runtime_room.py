@@ -56,7 +56,7 @@ def test_a_narrowed_residual_has_the_bits_of_one_that_was_asked_for() -> None:
     for free, settings in ((13, {}), (99, {"residual": "bfloat16"})):
         with card_with(free) as fake:
             own, optimizer = trained(fake, 5, H=2, **settings)
-            found.append(own.found(optimizer.worker) | {"peak": 0})
+            found.append(own.found(optimizer.worker))
             del own, optimizer
     assert found[0] == found[1]
 

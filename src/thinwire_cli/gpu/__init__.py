@@ -57,6 +57,8 @@ PARTS = (
     Part("script", "A script for DDP under thinwire run, over NCCL, and its resume", 180),
     Part("joined", "The same script on two machines, with --join", 120),
     Part("overlap", "Late rounds on their own stream; waits in a local step", 60, 2),
+    Part("full_card", "A card that is nearly full, beside one with room", 120, 2),
+    Part("evening", "Evening, compared with a matrix product and with the host", 30),
     Part("rounds", "Rounds of 100 million parameters, two workers on one card", 150, 2),
     Part("speed", "Speed, compared with a copy and with plain torch", 120),
     Part("long_vectors", "More than 2^31 entries", 90),

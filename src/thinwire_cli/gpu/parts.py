@@ -26,6 +26,8 @@ import thinwire as tw
 from thinwire import kernels
 from thinwire.base import flat, host
 from thinwire.kernels import selfcheck
+from thinwire.kernels.polar import orthogonalized
+from thinwire.outer import TILE
 
 Args = dict[str, Any]
 Emit = Callable[..., None]
@@ -40,6 +42,8 @@ SMALL = 32 * 32
 """Entries of the smallest matrix whose update the default evens out."""
 ROOM = 40 << 30
 """Bytes that `long_vectors` needs, on the device and on the host."""
+FREE = (40, 23, 4)
+"""Bytes a parameter that `full_card` leaves: for all, for a bfloat16 residual, as DDP needs."""
 DEFAULT, PAPERS = "isoloco", "qsparse_local_sgd"
 PRESETS: dict[str, Any] = {
     DEFAULT: tw.isoloco(H=1),
@@ -313,6 +317,87 @@ def overlap(rank: int, N: int, args: Args, emit: Emit) -> None:
     fault = "a local step waits for the device" * (count > 0)
     fault = fault if torch.equal(*ends) else "the result depends on the order of the streams"
     emit("row", waits=count, ok=not fault, fault=fault)
+
+
+def full_card(rank: int, N: int, args: Args, emit: Emit) -> None:
+    """Trains, scores and saves with ever less free memory on rank 0: none of it may run out."""
+    d, digest = SMALL if args["small"] else 1 << 26, hashlib.sha256()
+    with on(args) as device:
+        for free in FREE[-1:] if args["small"] else FREE:
+            # The model, its gradients, and activations of four times its size.
+            with _limited(device, (24 + (FREE[0] if rank else free)) * d) as peak:
+                row = _in_little_room(rank, device, d, digest.update)
+                added = round(max(0, peak() / d - 24), 1)
+            if rank == 0:
+                emit("row", free_bytes_a_parameter=free, used=added, **row, ok=True)
+    emit("end", digest=digest.hexdigest())
+
+
+@contextmanager
+def _limited(device: torch.device, more: int) -> Iterator[Callable[[], int]]:
+    """Lets torch take only so many further bytes of a card; yields what tells the most it took."""
+    gc.collect()
+    if device.type != "cuda":
+        yield lambda: 0
+        return
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats(device)
+    before, total = torch.cuda.memory_reserved(device), torch.cuda.mem_get_info(device)[1]
+    torch.cuda.set_per_process_memory_fraction(min(1.0, (before + more) / total), device)
+    try:
+        yield lambda: torch.cuda.max_memory_allocated(device) - before
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0, device)
+
+
+def _in_little_room(
+    rank: int, device: torch.device, d: int, take_anchor: Callable[[bytes], None]
+) -> dict[str, str]:
+    """Runs two late rounds and a last one; returns what the worker has chosen."""
+
+    def activations() -> list[Tensor]:
+        return [torch.empty_like(p) for p in model.parameters() for _ in range(4)]
+
+    model, optimizer = _replica(device, d, {**tw.isoloco(H=2), "late": 1})
+    _gradients(model, rank)
+    for _ in range(5):
+        activations()
+        optimizer.step()
+    with optimizer.agreed_model():
+        activations()
+    optimizer.state_dict()
+    optimizer.sync()
+    state = optimizer.worker.state
+    take_anchor(state.anchor.cpu().numpy().tobytes())
+    return {
+        "state_on": state.anchor.device.type,
+        "residual": str(state.exchange_state["residual"].dtype),
+    }
+
+
+def evening(rank: int, N: int, args: Args, emit: Emit) -> None:
+    """Evens out a batch of tiles: its time in plain products, and its angle to the host's."""
+    batch, side = (1, 32) if args["small"] else (8, TILE)
+    X = torch.randn(batch, side, 4 * side, generator=torch.Generator().manual_seed(0))
+    X *= torch.logspace(0, -1, side)[:, None]
+    X /= X.norm(dim=(1, 2), keepdim=True)
+    with on(args) as device:
+        there = X.to(device, copy=True)
+        half = there.half() if device.type == "cuda" else there
+        works = (lambda: orthogonalized(there.clone()), lambda: [half @ half.mT for _ in range(10)])
+        # The least of three, since the first also loads kernels.
+        ms, ten = (min(_timed(work, device, 1)["ms"] for _ in range(3)) for work in works)
+        ends = orthogonalized(there)[0].cpu(), orthogonalized(X[:1])[0]
+    cosine = float(torch.cosine_similarity(ends[0].flatten(), ends[1].flatten(), 0))
+    fault = "" if cosine > 0.95 else "the device evens out in another direction than the host"
+    emit(
+        "row",
+        ms=ms,
+        products=round(10 * ms / max(ten, 0.1), 1),
+        cosine=round(cosine, 3),
+        ok=not fault,
+        fault=fault,
+    )
 
 
 def _two_rounds(
