@@ -22,6 +22,7 @@ from thinwire.machines.script import script
 from thinwire.replica import room
 from thinwire.replica.drift import ASKS, Known
 from thinwire.replica.worker import Worker
+from thinwire.runtime import placement
 
 SHAPES = [(96 + n, 128) for n in range(8)]
 D = sum(rows * columns for rows, columns in SHAPES)
@@ -36,7 +37,8 @@ def net(put: Any = lambda tensor: tensor) -> nn.Module:
 class Script:
     """Has a model, its gradients and an optimizer, and in each step its activations."""
 
-    def __init__(self, fake: Any, seed: int) -> None:
+    def __init__(self, fake: Any, seed: int, activations: int = ACTIVATIONS) -> None:
+        self.activations = activations
         self.fake, self.seed, self.model = fake, seed, net(fake.Far)
         self.inner = torch.optim.SGD(self.model.parameters(), lr=0.125)
         for p in self.model:
@@ -53,15 +55,18 @@ class Script:
                 optimizer.runner.finish_begun()  # So that no count depends on the threads' order.
 
     def forward(self) -> None:
-        self.fake.Far(torch.empty(ACTIVATIONS * D, dtype=torch.uint8))
+        self.fake.Far(torch.empty(self.activations * D, dtype=torch.uint8))
 
     def stored(self, state: Any) -> Any:
         return tree_map_only(torch.Tensor, lambda t: self.fake.near(t).clone(), state)
 
+    def end(self) -> list[int]:
+        return [piecewise.checksum(p.near) for p in self.model]
+
     def found(self, worker: Worker) -> dict[str, Any]:
         dtype = str(worker.state.exchange_state["residual"].dtype).removeprefix("torch.")
         return {
-            "end": [piecewise.checksum(p.near) for p in self.model],
+            "end": self.end(),
             "chosen": f"{worker.anchor.device.type} {dtype}"
             + " waits" * (not worker.room.overlaps),
             "races": self.fake.Far.card.races,
@@ -115,6 +120,23 @@ def trains(
         optimizer.finish()
         shifts = {shift.device.type for shift in optimizer.worker.drift._known.shifts}
         return own.found(optimizer.worker) | {"shifts": shifts}
+
+
+def by_method(me: Me, methods: dict[str, Any], **settings: Any) -> dict[str, Any]:
+    """Returns each method's end on an empty card, and by how much it stays below its plan."""
+    found = {}
+    for name, method in methods.items():
+        with card_with(999) as fake:
+            own = Script(fake, me.rank, activations=0)
+            own.model.register_buffer("scale", fake.Far(torch.ones(3)))
+            optimizer = tw.LocalSGD(own.model, own.inner, **me.placed(**method | settings))
+            planned = fake.Far.held + max(placement.needs(optimizer.worker, placement.PLANS[0]))
+            own.train(optimizer, range(6))
+            optimizer.finish()
+            # The plan includes a copy of the model for the script.
+            found[name] = own.end(), (planned - fake.Far.peak) / D - 4
+            del own, optimizer
+    return found
 
 
 def joins(me: Me, sizes: Sequence[int], free: Sequence[float]) -> dict[str, Any]:
