@@ -14,12 +14,13 @@ from torch import nn
 
 import thinwire as tw
 from tests.groups import machine_jobs
-from tests.groups.loop_jobs import values
+from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import Me, net
 from thinwire.algorithm import evening
 from thinwire.base import host
 
 SHAPES = [(48, 33), (33,), (48, 33), (48, 33), (), (40, 64), (3, 32, 32)]
+OVERLAPPING = ((0, 4, 2),)
 
 
 def replica(dtype: torch.dtype, **settings: Any) -> tuple[nn.Module, tw.LocalSGD]:
@@ -115,3 +116,71 @@ def reads_in_forward_passes(me: Me) -> list[bool]:
         loss.backward()
         optimizer.step()
     return reads
+
+
+def skips_alone(me: Me, late: int, sends: bool, passes: int = 1) -> dict[str, Any]:
+    """Single ranks skip steps that begin a round, that apply one, that do neither, and the last."""
+    model, optimizer = machine_jobs.wrapped(me, normed(), H=4, late=late)
+    skipped = {1: (5, 11, 18, 19), 2: (7, 14, 23)}.get(me.process, ())
+    for step in range(24):
+        for number in range(passes):
+            batch = machine_jobs.rows(step, slice(me.process, me.process + 1))
+            loss = machine_jobs.loss_of(model, batch)
+            if not number:
+                optimizer.zero_grad(set_to_none=step < 12)
+            loss.backward()
+        if step not in skipped:
+            optimizer.step()
+        if sends:
+            dist.all_reduce(loss.detach())
+    model.finish()
+    return {"end": values(model.parameters()), "position": model.rounds[0].position}
+
+
+def loads_alone(me: Me) -> dict[str, Any]:
+    """One rank trains on from other weights while its machine has a round to apply together."""
+    model, optimizer = machine_jobs.wrapped(me, H=4, late=3)
+    machine_jobs.train(model, optimizer, range(5))
+    if me.process == 1:
+        model.module.load_state_dict(net(1).state_dict())
+    machine_jobs.train(model, optimizer, range(5, 6))
+    kept = [None] * 4
+    dist.all_gather_object(kept, model.rounds[0].runner.applies_in_site)
+    assert kept == [True] * 4
+    machine_jobs.train(model, optimizer, range(6, 12))
+    model.finish()
+    return {"end": values(model.parameters())}
+
+
+def freezes_after_a_resume(me: Me) -> dict[str, Any]:
+    """All load the first rank's file, so only that rank knows of the round that was on its way."""
+    model, optimizer = machine_jobs.wrapped(me, H=OVERLAPPING)
+    machine_jobs.train(model, optimizer, range(5))
+    assert model.rounds[0].runner.applies_in_site
+    held = [copy.deepcopy([model.state_dict(), optimizer.state_dict()])]
+    dist.broadcast_object_list(held)
+    model, optimizer = machine_jobs.wrapped(me, H=OVERLAPPING)
+    model.load_state_dict(held[0][0])
+    optimizer.load_state_dict(held[0][1])
+    model.module[0].requires_grad_(False)
+    machine_jobs.train(model, optimizer, range(5, 12))
+    model.finish()
+    return {"end": values(model.parameters())}
+
+
+def scores_alone(me: Me) -> dict[str, Any]:
+    """The first rank of each machine scores; then all write other weights without a sign."""
+    model, optimizer = machine_jobs.wrapped(me, H=4)
+    machine_jobs.train(model, optimizer, range(5))
+    if not me.local:
+        with torch.no_grad():
+            model.eval()(torch.ones(1, 16))
+    for p, other in zip(model.train().parameters(), net(1).parameters(), strict=True):
+        p.data.copy_(other)
+    for step in range(5, 11):
+        optimizer.zero_grad()
+        batch = machine_jobs.rows(step, slice(me.process, me.process + 1))
+        machine_jobs.loss_of(model, batch).backward()
+        model.rounds[0]._looks_at_step = False  # As on a device.
+        optimizer.step()
+    return both_models(model)

@@ -12,6 +12,7 @@ from tests.groups.ways import run_of
 from thinwire.trainers.start import _judge_start
 
 pytestmark = pytest.mark.network
+rare = pytest.mark.exhaustive
 
 
 @pytest.mark.parametrize(
@@ -56,3 +57,31 @@ def test_first_weights_go_machine_by_machine_unless_a_rank_names_none() -> None:
     assert _judge_start(infos)["chain"] == [3, 1, 0, 2]
     del infos[0]["machine"]
     assert _judge_start(infos)["chain"] == [3, 0, 1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("late", "sends", "passes"),
+    [(2, False, 1), (2, True, 1), (0, False, 2), pytest.param(4, True, 2, marks=rare)],
+)
+def test_a_step_that_one_rank_of_a_machine_skips_counts_on_all(tmp_path, late, sends, passes):
+    with run_of(variant(2), tmp_path) as run:
+        first, second = run.values(jobs.skips_alone, late=late, sends=sends, passes=passes)
+    assert first == second
+    assert [first["position"], *(mate.value["position"] for mate in run.mates)] == [24] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("job", [jobs.loads_alone, jobs.freezes_after_a_resume])
+def test_no_rank_drops_or_applies_its_machines_round_alone(tmp_path, job) -> None:
+    with run_of(variant(2), tmp_path) as run:
+        first, second = run.values(job)
+    assert first == second
+
+
+@pytest.mark.slow
+def test_a_score_on_one_rank_does_not_change_how_it_takes_a_write(tmp_path) -> None:
+    with run_of(variant(2), tmp_path) as run:
+        first, second = run.values(jobs.scores_alone)
+    assert first["saved"] == second["saved"]
+    assert "differ" not in run.logs[0]

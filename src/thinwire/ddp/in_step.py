@@ -38,12 +38,15 @@ class InStep:
 
     Attributes:
         period: the longest time so far from one of this rank's rounds to the next, in seconds.
+        collectives: those that the script has begun on this rank.
+        in_site: like `join_awaited`, for the ranks of this site; one for each optimizer.
     """
 
     def __init__(self, group: Any, name: str, join: Callable[[int, int], bool]) -> None:
-        self._group, self._key, self._join = group, f"thinwire/awaited/{name}", join
-        self._collectives, self._joins = 0, False
+        self.group, self._key, self._join = group, f"thinwire/awaited/{name}", join
+        self.collectives, self._joins = 0, False
         self.period = 0.0
+        self.in_site: list[Callable[[], bool]] = []
         self._began: float | None = None
 
     def round_begins(self) -> None:
@@ -53,20 +56,22 @@ class InStep:
 
     def post(self, optimizer: int, round: int) -> None:
         """Posts that this rank waits for a round; it waits for no answer."""
-        if not self._joins and is_known(self._group):
+        if not self._joins and is_known(self.group):
             # If the rank with the store has ended, the round itself fails and says so.
             with suppress(RuntimeError):
-                posted = json.dumps([optimizer, round, self._collectives])
-                store_of(self._group).set(self._key, posted)
+                posted = json.dumps([optimizer, round, self.collectives])
+                store_of(self.group).set(self._key, posted)
 
     def collective_begins(self) -> None:
         """Counts a collective of the script, or its end."""
-        self._collectives += 1
+        self.collectives += 1
 
     def join_awaited(self) -> bool:
         """Takes part in a round in which others wait for this rank; False if there is none."""
+        if not waits_of_this_process().unequal and any(join() for join in self.in_site):
+            return True
         try:
-            posted = store_of(self._group).compare_set(self._key, NEVER, NEVER).decode()
+            posted = store_of(self.group).compare_set(self._key, NEVER, NEVER).decode()
         except RuntimeError:
             return False
         # Loops that have resumed at different steps would stay apart, and get an error instead.
@@ -75,7 +80,7 @@ class InStep:
         optimizer, round, collectives = json.loads(posted)
         self._joins = True
         try:
-            return collectives < self._collectives and self._join(optimizer, round)
+            return collectives < self.collectives and self._join(optimizer, round)
         finally:
             self._joins = False
 

@@ -6,6 +6,7 @@ The script saves and loads only that optimizer. So the rounds' state travels in 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
@@ -16,8 +17,9 @@ from torch import Tensor, nn
 
 from thinwire.base import flat, host, piecewise
 from thinwire.base.log import LOG
-from thinwire.ddp.in_step import FIRST_STEP
+from thinwire.ddp.in_step import FIRST_STEP, InStep
 from thinwire.ddp.loads import KEY, LOADED
+from thinwire.ddp.site_steps import SiteSteps
 from thinwire.ddp.skips import Skips
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import is_capturing, unseen_by_autograd, version_of
@@ -32,6 +34,7 @@ from thinwire.trainers.attach import PluggedIn
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.stepping import wrappers_around
+from thinwire.trainers.wrapper import site_join_of
 
 OF_INNER = ("inner", "state", "param_groups")
 """The keys of a `LocalSGD`'s state that repeat the inner optimizer's."""
@@ -75,6 +78,7 @@ class Rounds(PluggedIn):
         # Of the parameters after the last step; None from the next forward pass on.
         self._stamp: int | None = 0
         self._looks_at_step = False
+        self._site_steps: SiteSteps | None = None
         saved = LOADED.get(optimizer)
         trainable = _trainable(optimizer) if saved is None else _trainable_as_saved(part, saved)
         with trainable, _keeping_weights(optimizer, saved is not None, self):
@@ -122,13 +126,37 @@ class Rounds(PluggedIn):
     def _stamp_now(self) -> int:
         return sum(version_of(p) + local(p).data_ptr() for _, p in self.worker.named)
 
+    def keep_site_in_step(self, in_step: InStep, name: str) -> None:
+        """Lets this rank catch up with its machine after a step that it has skipped alone."""
+        if self.worker.site.formed:
+            steps = self._site_steps = SiteSteps(self.runner, self.skips, in_step, name, self._pass)
+
+            def join() -> bool:
+                return not self.is_stepping and steps.join_awaited()
+
+            in_step.in_site.append(join)
+            self._undo.callback(in_step.in_site.remove, join)
+
+    def _wrapper(self) -> Any:
+        return self._wrappers[0]() if self._wrappers else None
+
+    def _ask_site(self) -> None:
+        if self._site_steps is None or self.is_stepping or self._in_outer or is_capturing():
+            return
+        # Under `join()` the ranks tell each other of every step.
+        if (wrapper := self._wrapper()) is not None and site_join_of(wrapper) is None:
+            self._site_steps.ask()
+
     def forward_begins(self) -> None:
         """Looks for other weights before a training forward pass, if there is a sign of some."""
-        self.skips.forward_begins()
+        self._ask_site()
+        self.skips.forward_begins(getattr(self._wrapper(), "require_backward_grad_sync", True))
         stamp, self._stamp = self._stamp, None
         if stamp is None:
             return  # Before a second pass, an optimizer such as SAM moves the weights itself.
-        likely = stamp != self._stamp_now() or self._evaluation.has_scored(self)
+        # One rank of a site may score alone, and all must take a write in the same way.
+        scored = self.worker.site.size == 1 and self._evaluation.has_scored(self)
+        likely = scored or stamp != self._stamp_now()
         if likely and not is_capturing():
             self.continue_from_other_weights()
         else:
@@ -139,11 +167,10 @@ class Rounds(PluggedIn):
     def join_round(self, round: int) -> bool:
         """Takes part in a round that others wait for; returns False if it has begun that one."""
         worker = self.worker
-        moved = [*(p for _, p in worker.named), *worker.shared.whole]
         if round == COMPARISON and self.runner.must_compare:
             # This rank has skipped the first step after a start or a resume.
             self._evaluation.put_back()
-            with unseen_by_autograd(moved), worker.site.without_engine():
+            with self._amid_the_script():
                 self._begin_step("a collective")
                 self.runner.local_step_done()
             return True
@@ -158,6 +185,17 @@ class Rounds(PluggedIn):
                 "that of a moving average, average the score over the ranks first",
                 worker.members.rank, self.runner.begun - 1,
             )  # fmt: skip
+        self._pass(math.inf)
+        return True
+
+    @contextmanager
+    def _amid_the_script(self) -> Iterator[None]:
+        moved = [*(p for _, p in self.worker.named), *self.worker.shared.whole]
+        with unseen_by_autograd(moved), self.worker.site.without_engine():
+            yield
+
+    def _pass(self, steps: float) -> None:
+        """Like `idle_steps`, wherever the script is."""
         self.skips.forget()
         self._evaluation.put_back()
         # The script may be between its forward and its backward pass, or in an evaluation.
@@ -166,11 +204,10 @@ class Rounds(PluggedIn):
             self._modes.training(),
             self._agreed.block.others_set_aside(),
         ):
-            with unseen_by_autograd(moved), worker.site.without_engine():
-                self.idle_round()
+            with self._amid_the_script():
+                self.idle_steps(steps)
             self._agreed.stepped()
         self._evaluation.watch()
-        return True
 
     def detach(self) -> None:
         """Detaches from the optimizer, and from the script's evaluations."""
@@ -180,11 +217,13 @@ class Rounds(PluggedIn):
     def sync(self) -> None:
         """Like `LocalSGD.sync`, also during an evaluation."""
         self._evaluation.put_back()
+        self._ask_site()
         super().sync()
 
     def finish(self, *, written: bool = False) -> None:
         """Like `LocalSGD.finish`, also during an evaluation."""
         self._evaluation.put_back()
+        self._ask_site()
         super().finish(written=written)
 
     @property

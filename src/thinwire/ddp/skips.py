@@ -22,6 +22,9 @@ class Skips:
 
     Args:
         watched: a parameter that trains.
+
+    Attributes:
+        passes: counts the backward passes outside `no_sync()`, which all ranks of a site run.
     """
 
     _steps: ClassVar[int] = 0
@@ -29,20 +32,22 @@ class Skips:
 
     def __init__(self, watched: Tensor) -> None:
         self._watched, self._wrapped = ref(watched), False
+        self.passes, self._syncs = 0, True
         self._last: int | None = None
         self._cleared: int | None = None
         self._usual: deque[int] = deque(maxlen=4)
         self.remove = watched.register_hook(never_compiled(self._backward)).remove  # type: ignore[no-untyped-call]
 
-    def forward_begins(self) -> None:
+    def forward_begins(self, syncs: bool) -> None:
         """Notes a training pass through the wrapper, which under DDP all ranks run."""
-        self._wrapped = True
+        self._wrapped, self._syncs = True, syncs
 
     def _backward(self, _: Tensor) -> None:
         if self._wrapped and (p := self._watched()) is not None:
             if p.grad is None and self._last == Skips._steps and self._cleared is not None:
                 self._cleared += 1
             self._last, self._wrapped = Skips._steps, False
+            self.passes += self._syncs
 
     def forget(self) -> None:
         """Counts nothing until the next step, since this rank has caught up in another way."""

@@ -73,6 +73,9 @@ class RoundRunner:
         on_begin: called then, too; `before_round` belongs to the program.
         on_applied: called with the `RoundReport`, too; `on_round` belongs to the program.
         on_wait: called with the number of a round before the program waits for it.
+        on_meeting: called at a meeting: a local step at which the ranks of a site need each other,
+            to begin a round or to apply one together.
+        since_meeting: local steps since the last meeting.
         on_peer_lost: called with a `TransportError`, before it is raised.
         note: given a round's number, returns the numbers that travel with it to all ranks, or None.
             All ranks must set it, and return None in the same rounds.
@@ -92,6 +95,8 @@ class RoundRunner:
         self.on_begin: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[RoundReport], None]] = []
         self.on_wait: Callable[[int], None] = lambda round: None
+        self.on_meeting: Callable[[], None] = lambda: None
+        self.since_meeting = 0
         self.on_peer_lost: list[Callable[[Exception], None]] = []
         self.note: Callable[[int], list[int] | None] | None = None
         self.noted: list[int] | None = None
@@ -272,7 +277,12 @@ class RoundRunner:
         """Counts a local step, applies rounds that are over, and begins those that are due."""
         self.pacer.step_ends()
         self.progress.step_ends()
-        self._run(self.steps_beside(self.count_local_step()))
+        over = self.count_local_step()
+        self.since_meeting += 1
+        if over or any(round.in_rows and round.left <= 0 for round in self._on_way):
+            self.on_meeting()
+            self.since_meeting = 0
+        self._run(self.steps_beside(over))
         self.pacer.step_begins()
 
     def steps_beside(self, over: bool) -> WorkCoroutine[None]:
@@ -353,6 +363,12 @@ class RoundRunner:
     def applies_in_site(self) -> bool:
         """Whether a round is on its way that all ranks of this site must apply together."""
         return any(round.in_rows for round in self._on_way)
+
+    @property
+    def until_meeting(self) -> int:
+        """Local steps up to the next meeting, with that step itself."""
+        applies = [round.left for round in self._on_way if round.in_rows]
+        return max(1, min([self._steps_of_round() - self.local, *applies]))
 
     def finish_begun(self) -> None:
         """Waits for the rounds on their way to end; later local steps apply them as usual."""

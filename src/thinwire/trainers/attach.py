@@ -6,6 +6,7 @@ schedulers and its scaler hold.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
@@ -170,12 +171,17 @@ class Attached(LocalSGD):
 
     def idle_round(self) -> None:
         """Takes part in the next round without further steps, for ranks that still take some."""
+        self.idle_steps(math.inf)
+
+    def idle_steps(self, steps: float) -> None:
+        """Counts so many local steps without taking them, or fewer if one begins a round."""
         for call in self.before_step:
             call()
         begun, self._idle = self.runner.begun, True
         try:
-            while self.runner.begun == begun:
+            while self.runner.begun == begun and steps:
                 self.runner.local_step_done()
+                steps -= 1
         finally:
             self._idle = False
         self._agreed.stepped()
