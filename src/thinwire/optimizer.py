@@ -31,6 +31,7 @@ from thinwire.internals.torch import (
     may_compile,
     never_compiled,
     save_duplicates_of_one_rank,
+    takes_scaling,
 )
 from thinwire.outer import Outer
 from thinwire.process.group import as_group
@@ -581,9 +582,14 @@ class LocalSGD(torch.optim.Optimizer):
 
     def _inner_step(self, closure: Closure | None) -> Any:
         scale, found = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
-        if found is not None and bool(found):
+        # A fused optimizer leaves out a step on the device, so the host need not wait to know.
+        fused = found is not None and takes_scaling(self.inner) and not self.worker.corrects_drift
+        if fused:
+            vars(self.inner).update(grad_scale=scale, found_inf=found)
+        elif found is not None and bool(found):
             return None
-        unscale(self.inner, scale)
+        else:
+            unscale(self.inner, scale)
         if not only_makes_state(self.inner):
             closure = self.worker.with_correction(closure)
         self._steps_inner = True
@@ -591,6 +597,8 @@ class LocalSGD(torch.optim.Optimizer):
             return self.inner.step() if closure is None else self.inner.step(closure)
         finally:
             self._steps_inner = False
+            for name in ("grad_scale", "found_inf") if fused else ():
+                delattr(self.inner, name)
 
     def _adopt_inner(self) -> None:
         # A learning-rate scheduler changes the groups that it finds on this object.

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import thinwire as tw
 
@@ -66,3 +67,34 @@ def test_state_on_the_host_is_evened_out_on_the_models_card() -> None:
         far = evened([Trained(0 * end, Far(end), Gain(2, 1))], host.CPU).float()
     assert Far.counts["to_device"] == end.nbytes
     assert 0 < (far - near).norm() < 0.05 * near.norm()
+
+
+class Reads(TorchDispatchMode):
+    """Counts the numbers that Python reads from tensors; on a device each is a wait."""
+
+    count = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        self.count += func is torch.ops.aten._local_scalar_dense.default
+        return func(*args, **(kwargs or {}))
+
+
+@pytest.mark.parametrize("fused", [False, True])
+@pytest.mark.parametrize("way", [tw.LocalSGD, tw.attach])
+def test_a_step_with_a_scaler_waits_as_often_as_without_thinwire(way, fused: bool) -> None:
+    found = []
+    for rounds in (False, True):
+        torch.manual_seed(0)
+        model, scaler, reads = torch.nn.Linear(4, 4), torch.amp.GradScaler("cpu"), Reads()
+        optimizer = torch.optim.AdamW(model.parameters(), fused=fused)
+        if rounds:
+            made = way(model, optimizer, **tw.isoloco(H=8))
+            optimizer = made if way is tw.LocalSGD else optimizer
+        for step, factor in enumerate((1, 1, torch.inf, 1)):
+            optimizer.zero_grad()
+            scaler.scale(model(torch.ones(4)).sum() * factor).backward()
+            with reads if step else nullcontext():
+                scaler.step(optimizer)
+            scaler.update()
+        found.append((reads.count, model.weight.tolist()))
+    assert found[0] == found[1]

@@ -309,6 +309,13 @@ def set_handles_scaling(optimizer: torch.optim.Optimizer, handles: bool) -> bool
     return before
 
 
+def takes_scaling(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns whether this is a fused optimizer of torch, which reads a `GradScaler`'s findings."""
+    # Others may want the scaler as an argument, or show the flag of an optimizer inside.
+    of_torch = type(optimizer).__module__.startswith("torch.optim.")
+    return of_torch and bool(getattr(optimizer, "_step_supports_amp_scaling", False))
+
+
 def allow_hooks(optimizer: torch.optim.Optimizer) -> None:
     """Lets hooks be registered on an optimizer that has not called `Optimizer.__init__`."""
     for what in ("step", "state_dict", "load_state_dict"):
