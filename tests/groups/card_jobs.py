@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 from collections import Counter
+from datetime import timedelta
 from typing import Any
 from unittest import mock
 
@@ -16,11 +17,14 @@ import thinwire as tw
 from tests.groups import machine_jobs
 from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import Me, net
+from tests.programs import other_engine
 from thinwire.algorithm import evening
 from thinwire.base import host
+from thinwire.replica import whole
+from thinwire.replica.site import Site
 
 SHAPES = [(48, 33), (33,), (48, 33), (48, 33), (), (40, 64), (3, 32, 32)]
-OVERLAPPING = ((0, 4, 2),)
+OVERLAPPING = ((0, 4, 3, 0),)
 
 
 def replica(dtype: torch.dtype, **settings: Any) -> tuple[nn.Module, tw.LocalSGD]:
@@ -38,6 +42,32 @@ def gradients(model: nn.Module, worker: int, step: int) -> None:
 
 def both_models(model: nn.Module) -> dict[str, Any]:
     return {"own": values(model.parameters()), "saved": values(model.state_dict().values())}
+
+
+def placed(me: Me, engine: str = other_engine.NAME, **settings: Any) -> dict[str, Any]:
+    """Like `Me.placed`; outside a process group each machine has one of its own."""
+    if me.way == "process group" or me.each == 1:
+        return me.placed(**settings)
+    store = f"file://{me.folder}/store-{me.life}-{me.rank}"
+    other_engine.init_process_group(store, timedelta(seconds=120), me.each, me.local, engine=engine)
+    return {**settings, "group": me.group(wait=120), "site": dist.group.WORLD}
+
+
+def trains_over(me: Me, engine: str, dtype: torch.dtype, **settings: Any) -> dict[str, Any]:
+    """Returns the models on the way and at the end, and whether rows and parts went as frames."""
+    model, optimizer = replica(dtype, **placed(me, engine, **settings))
+    me.meet("joined")
+    shown = []
+    with (
+        mock.patch.object(Site, "_share", autospec=True, side_effect=Site._share) as rows,
+        mock.patch.object(whole, "_send", wraps=whole._send) as parts,
+    ):
+        for step in range(14):
+            gradients(model, me.rank, step)
+            optimizer.step()
+            shown += [both_models(model)] if step in (6, 7) else []
+        optimizer.sync()
+    return both_models(model) | {"shown": shown, "framed": (rows.called, parts.called)}
 
 
 def trains_and_resumes(me: Me, dtype: torch.dtype, late: int) -> dict[str, Any]:
@@ -66,7 +96,7 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500)) -> dict[str,
     evening.orthogonalized = lambda X: evened.append(X.numel()) or polar(X)
     method = tw.isoloco(H=4)
     method |= {"compressor": method["compressor"].settled, "outer": tw.Evened(plain=("0", "1"))}
-    settings, shapes = me.placed(**method, late=late), fake.language_model(*size)
+    settings, shapes = placed(me, **method, late=late), fake.language_model(*size)
     with fake.impostor(interpreted=False), fake.with_streams() as card:
         model = nn.ParameterList(nn.Parameter(Far(torch.zeros(shape))) for shape in shapes)
         inner, d = torch.optim.SGD(model.parameters(), lr=0.1), sum(p.numel() for p in model)
@@ -75,6 +105,7 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500)) -> dict[str,
             lambda *_: [p.near.add_(torch.randn(p.shape)) for p in model] and None
         )
         optimizer = tw.LocalSGD(model, inner, **settings)
+        me.meet("joined")
         waits, held = [], 0
         for step in range(19):
             if step == 15:  # Round 3 is the first in which the ranks do not compare their copies.
@@ -86,9 +117,9 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500)) -> dict[str,
             if step % 4 == 0:
                 optimizer.anchor.sum()
                 optimizer.runner.finish_begun()
-            if step == 16:
+            if step >= 16:
                 gc.collect()
-                held = Far.held
+                held = max(held, Far.held)
         found = Counter(Far.counts)
     return {
         "to_device": found["to_device"] / d,
@@ -168,9 +199,9 @@ def freezes_after_a_resume(me: Me) -> dict[str, Any]:
     return {"end": values(model.parameters())}
 
 
-def scores_alone(me: Me) -> dict[str, Any]:
+def scores_alone(me: Me, late: int) -> dict[str, Any]:
     """The first rank of each machine scores; then all write other weights without a sign."""
-    model, optimizer = machine_jobs.wrapped(me, H=4)
+    model, optimizer = machine_jobs.wrapped(me, H=4, late=late)
     machine_jobs.train(model, optimizer, range(5))
     if not me.local:
         with torch.no_grad():

@@ -7,8 +7,8 @@ import torch
 
 import thinwire as tw
 from tests.groups import card_jobs as jobs
-from tests.groups.contract import variant
-from tests.groups.ways import run_of
+from tests.groups.contract import Variant, variant
+from tests.groups.ways import Job, run_of
 from thinwire.trainers.start import _judge_start
 
 pytestmark = pytest.mark.network
@@ -33,7 +33,7 @@ def test_ranks_that_divide_a_round_resume_to_the_bits_of_a_simulation(tmp_path, 
     assert same
 
 
-@pytest.mark.parametrize(("late", "copied", "held"), [(0, 0.2, 13), (2, 0.5, 15.5)])
+@pytest.mark.parametrize(("late", "copied", "held"), [(0, 0.2, 13), (2, 0.2, 13.5)])
 def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, late, copied, held):
     pytest.importorskip("triton", minversion="3.6")
     with run_of(variant(2), tmp_path) as run:
@@ -43,6 +43,71 @@ def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, late, co
     assert found["to_device"] < copied, found
     assert found["waits"] <= 30, found
     assert found["held"] < held, found
+
+
+def machines(way: str, each: int = 2) -> Variant:
+    made = Variant(way)
+    made.each = each
+    return made
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("way", "each"),
+    [("bucket", 2), *(pytest.param(*each, marks=rare) for each in [("bucket", 1), ("elastic", 2)])],
+)
+def test_late_rounds_have_their_own_stream_outside_a_process_group(tmp_path, way, each) -> None:
+    pytest.importorskip("triton", minversion="3.6")
+    with run_of(machines(way, each), tmp_path) as run:
+        found, _ = run.values(jobs.counts, late=2)
+    assert (found["races"], found["streams"], found["step_waits"]) == ([], 2, [0, 0, 0])
+    assert found["evened"] == 1 / each
+    # A rank of a bucket's site gets its half of anchor and residual from the first rank's host.
+    assert found["to_device"] < 0.2 + 4 * ((way, each) == ("bucket", 2)), found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("way", "dtype", "settings"),
+    [
+        ("bucket", torch.bfloat16, {}),
+        ("bucket", torch.float32, {"late": 2}),
+        pytest.param("elastic", torch.float32, {"late": 2}, marks=rare),
+    ],
+)
+def test_a_machines_engine_gives_the_bits_that_frames_give(tmp_path, way, dtype, settings) -> None:
+    found = []
+    for engine in ("gloo", "other"):
+        (tmp_path / engine).mkdir()
+        with run_of(machines(way), tmp_path / engine) as run:
+            found.append(run.values(jobs.trains_over, engine=engine, dtype=dtype, **settings)[0])
+    parts = way == "bucket"
+    assert [f.pop("framed") for f in found] == [(True, parts), (False, parts and bool(settings))]
+    same = found[0] == found[1]
+    assert same
+
+
+def sharded(folder, shards: int, **given):
+    (folder := folder / str(shards)).mkdir()
+    with run_of(variant(shards), folder) as run:
+        return run.values(Job("tests.groups.shard_jobs", "trains"), **given)[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("joins", "late"), [(False, 2), (True, 0)])
+def test_shards_are_evened_out_as_whole_matrices(tmp_path, joins, late) -> None:
+    # In a process group each rank compresses its own part, which would hide the difference.
+    given = {"joins": joins, "seeds": 1, "steps": 9, "method": {"compressor": None, "late": late}}
+    one, two = (torch.tensor(sharded(tmp_path, n, **given)["moved"]) for n in (1, 2))
+    assert (one - two).norm() < 0.05 * one.norm()
+
+
+@rare
+@pytest.mark.parametrize("joins", [False, True])
+def test_the_loss_depends_on_the_shards_less_than_on_the_seed(tmp_path, joins) -> None:
+    each = [sharded(tmp_path, n, joins=joins, seeds=3, steps=64)["losses"] for n in (1, 2, 4)]
+    means = [sum(losses) / 3 for losses in each]
+    assert max(means) - min(means) < max(each[0]) - min(each[0]), each
 
 
 def test_a_forward_pass_reads_the_weights_only_after_a_load(tmp_path) -> None:
@@ -80,8 +145,9 @@ def test_no_rank_drops_or_applies_its_machines_round_alone(tmp_path, job) -> Non
 
 
 @pytest.mark.slow
-def test_a_score_on_one_rank_does_not_change_how_it_takes_a_write(tmp_path) -> None:
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_score_on_one_rank_does_not_change_how_it_takes_a_write(tmp_path, late) -> None:
     with run_of(variant(2), tmp_path) as run:
-        first, second = run.values(jobs.scores_alone)
+        first, second = run.values(jobs.scores_alone, late=late)
     assert first["saved"] == second["saved"]
     assert "differ" not in run.logs[0]

@@ -20,7 +20,7 @@ from torch import Tensor
 from thinwire.algorithm.in_place import uninterrupted
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import RoundReport
-from thinwire.base import flat
+from thinwire.base import flat, host
 from thinwire.bucket.protocol import ListedRounds
 from thinwire.errors import ConfigError
 from thinwire.replica.changes import Change
@@ -115,9 +115,12 @@ class BucketSite(Group):
         with round.coding.running():
             # The speaker's round has the weight of `Timed` itself.
             own = replace(round.learned(), weight=1.0)
-            update = yield from self._parts.gather(own[:], worker.at_site)
+            # Whether there is an evened update may differ after a write on one rank.
+            infos = yield from all_in_site({"is": own.evened is None}, worker.site, worker.at_site)
+            part = own[:] if own.evened is None or any(i["is"] for i in infos) else own.evened
+            update = yield from self._parts.gathered(part, worker.at_site)
         yield from worker.on_first(partial(self._speak, round, update))
-        del own, update
+        del own, part, update
         with round.coding.running():
             report = round.report or report
             told = yield from self._take_result(
@@ -142,14 +145,15 @@ class BucketSite(Group):
         """Takes the exact mean with the workers that end after the same round in the same way."""
         run, at, speaker = worker.run_coroutine, worker.at_site, self._speaker
         written = any(info["is"] for info in run(all_in_site({"is": written}, worker.site, at)))
-        whole = run(self._parts.gather(flat.read(worker.params), at)) if written else None
+        whole = run(self._parts.gathered(flat.read(worker.params), at)) if written else None
         if speaker is not None and whole is not None:
             speaker.write(whole)
             flat.write(worker.shared.read(), speaker.shared.tensors)
         run(worker.on_first(lambda: speaker and self._bucket.keep_written(speaker, written)))
         if written:
-            mean = flat.read(speaker.params) if speaker else None
-            worker.write(run(self._parts.scatter(mean, at)))
+            mean = host.empty(worker.spans.d)
+            run(self._parts.scatter(speaker.params if speaker else None, mean, at))
+            worker.write(mean)
             worker.shared.write(run(self._statistics(worker)))
             run(worker.broadcast_in_site())
         return super().keep_written(worker, written)
@@ -157,7 +161,7 @@ class BucketSite(Group):
     def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
         """Returns the run's state, with the saved residual if nothing of it was sent since."""
         own = state.exchange_state["residual"]
-        whole = worker.run_coroutine(self._parts.gather(own.float(), worker.at_site))
+        whole = worker.run_coroutine(self._parts.gathered(own.float(), worker.at_site))
 
         def take() -> None:
             assert self._speaker is not None
@@ -179,17 +183,22 @@ class BucketSite(Group):
             told |= {"place": self._bucket.save(), "news": notes and notes.news}
             told |= {"brake": [speaker.monitor.factors.tolist(), speaker.monitor.diverged]}
         told, *_ = yield from all_in_site(told, worker.site, at)
-        anchor = yield from self._parts.scatter(speaker.anchor if speaker else None, at)
-        residual = yield from self._parts.scatter(speaker.residual if speaker else None, at)
         buffers = yield from self._statistics(worker)
+        own = _vectors(worker)
+        # While local steps continue, another thread may read the state, and must find a whole one.
+        late = round is not None and round.is_late
+        came = [torch.empty(len(v), dtype=v.dtype, device=host.CPU) for v in own] if late else own
 
         def read() -> RoundState:
-            worker.state.anchor.copy_(anchor)
-            worker.state.exchange_state["residual"].copy_(residual)
+            for vector, values in zip(own, came, strict=True) if late else ():
+                vector.copy_(values)
             return replace(worker.state, round=told["round"])
 
-        with uninterrupted(), worker.lock:
-            worker.restore(read(), buffers) if round is None else round.restore(read, buffers)
+        with uninterrupted():
+            for n, part in enumerate(came):
+                yield from self._parts.scatter(_vectors(speaker)[n] if speaker else None, part, at)
+            with worker.lock:
+                worker.restore(read(), buffers) if round is None else round.restore(read, buffers)
         worker.count_workers(told["present"])
         worker.monitor.follow(*told["brake"])
         self._place = told["place"]
@@ -204,3 +213,7 @@ class BucketSite(Group):
         if (statistics := statistics_in(worker.shared)) is None:
             return values
         return (yield from statistics.in_site(values, worker.at_site))
+
+
+def _vectors(worker: Worker) -> list[Tensor]:
+    return [worker.anchor, worker.state.exchange_state["residual"]]

@@ -38,7 +38,7 @@ class Skips:
         self._usual: deque[int] = deque(maxlen=4)
         self.remove = watched.register_hook(never_compiled(self._backward)).remove  # type: ignore[no-untyped-call]
 
-    def forward_begins(self, syncs: bool) -> None:
+    def forward_begins(self, syncs: bool = True) -> None:
         """Notes a training pass through the wrapper, which under DDP all ranks run."""
         self._wrapped, self._syncs = True, syncs
 

@@ -1,11 +1,11 @@
 """A site as one worker of a hub: its ranks hold one replica, and the first one talks to the hub.
 
-For a round the first rank gathers the whole model into host memory, one tensor after another, runs
+For a round the first rank gathers the whole model into host memory, one block after another, runs
 the round like any other worker, and sends each rank its part of the new model. So machines with one
 GPU and with eight are equal workers of a hub.
 
 Cost: the first rank compresses the whole model, and holds it with its residual; inside the site
-each tensor is gathered and broadcast once a round.
+each rank's part goes there and back once a round, in the model's dtype.
 """
 
 from __future__ import annotations
@@ -15,34 +15,31 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import RoundReport
-from thinwire.base import flat, host
+from thinwire.base import flat
 from thinwire.errors import ConfigError
 from thinwire.exchange import Hub, NoFeedback
-from thinwire.exchange.chain import broadcast
 from thinwire.hub.settings import HubSettings
 from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership
-from thinwire.replica.parameters import Given
+from thinwire.replica.parameters import Given, named_parameters
 from thinwire.replica.settings import Settings
-from thinwire.replica.site import all_in_site, cells_of, is_sharded, local
+from thinwire.replica.site import all_in_site
 from thinwire.replica.statistics import layers_of, layout_of, statistics_in
+from thinwire.replica.whole import Parts, whole_model
 from thinwire.replica.worker import Worker
 from thinwire.runtime.group import GROUP, Group, Options
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import Round
 from thinwire.runtime.state_dict import load, save
 from thinwire.snapshots.beside import files_beside
-from thinwire.transport.base import Alone, CommCoroutine, at_site
-from thinwire.wire.frame import BUFFER_PART
+from thinwire.transport.base import Alone, CommCoroutine
 
 if TYPE_CHECKING:
-    from torch.distributed.tensor import DTensor
-
     from thinwire.hub.group import HubGroup
 
 SPEAKER = "speaker"
@@ -64,7 +61,7 @@ class HubSite(Group):
         self.speaker: Worker | None = None
         self._options: Options = {}
         self._ahead = 0
-        self._whole: list[tuple[str, nn.Parameter]] = []
+        self._parts: Parts
 
     def __repr__(self) -> str:
         return repr(self.hub)
@@ -87,11 +84,12 @@ class HubSite(Group):
     def join(self, worker: Worker) -> None:
         """Joins the hub; the parameters of all ranks become the hub's, and so does their H."""
         worker.run_coroutine(join_site(worker))
-        self._gather(worker)
+        self._parts = worker.run_coroutine(Parts.of(worker.named, worker.site, worker.at_site))
+        whole = whole_model(list(worker.named), worker.site)
         if isinstance(worker.given, nn.Module):
             self.hub.files = files_beside(worker.given)
         self.hub.layout = layout_of(layers_of(worker.given))
-        worker.run_coroutine(worker.on_first(partial(self._enter, worker)))
+        worker.run_coroutine(worker.on_first(partial(self._enter, worker, whole)))
         own: dict[str, Any] = {}
         if (speaker := self.speaker) is not None:
             s, exchange = speaker.settings, cast(Hub, speaker.settings.exchange)
@@ -106,10 +104,10 @@ class HubSite(Group):
         worker.configure("stored run", **taken)
         worker.run_coroutine(self._broadcast_model(worker, None))
 
-    def _enter(self, worker: Worker) -> None:
+    def _enter(self, worker: Worker, whole: Given) -> None:
         # A worker has an optimizer. This one never steps: the ranks' own optimizers do.
-        idle = torch.optim.SGD([p for _, p in self._whole], lr=0.0)
-        _, self.speaker = self.hub.enter(self._whole, idle, self._options, None)
+        idle = torch.optim.SGD([p for _, p in named_parameters(whole)], lr=0.0)
+        _, self.speaker = self.hub.enter(whole, idle, self._options, None)
         if (statistics := statistics_in(worker.shared)) is not None:
             statistics.keep(self.hub.first_statistics(self.speaker, statistics))
 
@@ -123,7 +121,7 @@ class HubSite(Group):
             self.speaker.run_coroutine(self.hub.attempt(whole, statistics, round.shared))
             reports.append(whole.report)
 
-        self._gather(worker)
+        yield from self._parts.gather(worker.params, self._whole(), worker.at_site)
         yield from worker.on_first(exchange)
         round.report = yield from self._broadcast_model(worker, next(iter(reports), None))
         round.report = replace(round.report, round=round.number, local_steps=round.local_steps)
@@ -157,28 +155,16 @@ class HubSite(Group):
             load(self.speaker, self.hub, saved[GROUP][SPEAKER])
         return worker.state
 
-    def _gather(self, worker: Worker) -> None:
-        """Copies the whole parameters, as they are now, to the first rank."""
-        for number, (name, p) in enumerate(worker.named):
-            whole = cast("DTensor", p).full_tensor() if is_sharded(p) else p
-            if worker.site.rank:
-                continue
-            if number == len(self._whole):
-                self._whole.append((name, nn.Parameter(whole.detach().to(host.CPU, copy=True))))
-            else:
-                with torch.no_grad():
-                    self._whole[number][1].copy_(whole)
+    def _whole(self) -> list[Tensor] | None:
+        return None if self.speaker is None else self.speaker.params
 
     def _broadcast_model(
         self, worker: Worker, report: RoundReport | None
     ) -> CommCoroutine[RoundReport]:
         """Sends each rank its part of the speaker's parameters; returns the speaker's report."""
         site, at = worker.site, worker.at_site
-        for number, (_, p) in enumerate(worker.named):
-            vector = host.empty(p.numel()) if site.rank else flat.read([self._whole[number][1]])
-            came = yield from at_site(broadcast(vector, at.run, BUFFER_PART, site.rank, site.size))
-            with torch.no_grad():
-                local(p).copy_(came.view(p.shape)[cells_of(p)])
+        yield from self._parts.scatter(self._whole(), worker.params, at)
+        yield from site.broadcast_in_site([p for _, p in worker.named], at)
         report = report or RoundReport(0, 0, 0, 0, 0, False)
         own = {"round": 0 if self.speaker is None else self.speaker.round, **report.counts()}
         own["ahead"] = 0 if self.speaker is None else self.hub.rounds_ahead(self.speaker)

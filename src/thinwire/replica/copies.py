@@ -6,7 +6,7 @@ then cannot ask the others for theirs. So each rank keeps what the last round ha
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -23,12 +23,16 @@ class AgreedCopies:
     Args:
         site: the ranks that hold this replica.
         device: where the anchor is kept.
+
+    Attributes:
+        unwritten: each writes what a late round has changed; they run before a copy is read.
     """
 
     def __init__(self, site: Site, device: torch.device) -> None:
         self._site, self._device = site, device
         # With the tensor itself, so that no other gets its identity.
         self._held: dict[int, tuple[Tensor, Tensor]] = {}
+        self.unwritten: list[Callable[[], None]] = []
 
     def keep(self, tensors: Sequence[Tensor], values: Sequence[Tensor] | None = None) -> None:
         """Takes these values as the agreed ones; None for those that the tensors hold now."""
@@ -45,6 +49,16 @@ class AgreedCopies:
 
     def of(self, tensor: Tensor) -> Tensor | None:
         """Returns the agreed values of what this rank holds of a tensor, if they are kept here."""
+        self._write_changes()
+        return self.memory_of(tensor)
+
+    def _write_changes(self) -> None:
+        while self.unwritten:
+            self.unwritten[0]()
+            del self.unwritten[0]
+
+    def memory_of(self, tensor: Tensor) -> Tensor | None:
+        """Like `of`, but other ranks' rows may lack the changes that are `unwritten`."""
         return self._held[id(tensor)][1] if id(tensor) in self._held else None
 
     def write(self, tensors: Sequence[Tensor]) -> None:
@@ -56,6 +70,7 @@ class AgreedCopies:
 
     def move(self, device: torch.device) -> None:
         """Keeps the copies on this device from now on."""
+        self._write_changes()
         self._device = device
         self._held = {t: (tensor, held.to(device)) for t, (tensor, held) in self._held.items()}
 

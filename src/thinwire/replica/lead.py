@@ -23,15 +23,18 @@ from thinwire.wire.frame import Address
 class Lead:
     """Knows which of a worker's tensors hold their lead.
 
-    Memory: none, but 2 bytes an entry of tensors that other ranks of the site hold, too.
+    Memory: none, but 2 bytes an entry of tensors that other ranks of the site hold, too, unless
+    they are `released`.
 
     Attributes:
         shares: by the identity of each tensor that holds its lead, the share of its residual.
+        released: whether the site must share its residuals again before the next update.
     """
 
     def __init__(self, site: Site) -> None:
         self._site = site
         self.shares: dict[int, float] = {}
+        self.released = False
         # A rank's residual has only its own rows of a tensor that it holds whole.
         self._wholes: dict[int, Tensor] = {}
 
@@ -67,6 +70,10 @@ class Lead:
                 self.take(p, rows, -self.shares[id(p)])
         self.leave_out(tensors)
 
+    def release(self) -> None:
+        """Frees the other ranks' residuals for the local steps, which do not read them."""
+        self._wholes, self.released = {}, True
+
     def share_in_site(
         self, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None], at: Address
     ) -> CommCoroutine[None]:
@@ -81,6 +88,7 @@ class Lead:
                 self._site.piece(p, self._wholes[id(p)]).copy_(rows)
                 shared.append(p)
         yield from self._site.broadcast_in_site(shared, at, [self._wholes[id(p)] for p in shared])
+        self.released = False
 
     def _has_copies(self, p: Tensor) -> bool:
         return self._site.size > 1 and len(self._site.part(p).copies) > 1

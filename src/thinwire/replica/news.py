@@ -2,14 +2,16 @@
 
 Each rank must know the agreed model as soon as a round has ended; see copies.py. But a late round
 cannot use the site's engine, and whole rows would be the whole model through the host.
+The changes stay on the host unless the program reads that model before the round is applied.
 
 A frame has the new values in the tensors' dtype, then one bit for each entry of the sender's rows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -26,8 +28,8 @@ BITS = host.ints([1 << n for n in range(8)]).to(torch.uint8)
 
 def share_changes(
     site: Site, copies: Sequence[tuple[Tensor, Tensor]], rows: Sequence[Tensor], at: Address
-) -> CommCoroutine[None]:
-    """Writes each rank's new rows into the copies of all ranks, which were equal before.
+) -> CommCoroutine[list[Callable[[], None]]]:
+    """Writes this rank's new rows into its copies; returns functions that write the others'.
 
     Cost: two waits for the device in each block.
 
@@ -39,6 +41,7 @@ def share_changes(
     """
     news = {id(p): new for (p, _), new in zip(copies, rows, strict=True)}
     at = replace(at, part=BUFFER_PART)
+    writes: list[Callable[[], None]] = []
     for block in blocks_of(copies):
         like = block[0][1]
         each = [[site.rows(p, rank, held) for p, held in block] for rank in range(site.size)]
@@ -51,10 +54,9 @@ def share_changes(
         for rank, (theirs, own) in enumerate(zip(frames, each, strict=True)):
             _, told = unseal(theirs, replace(at, rank=rank), Kind.VECTOR)
             if rank != site.rank and len(told):
-                old = packed(own, like.dtype, like.device)
                 # A copy, since the frame may not be aligned for the dtype.
-                _take(old, host.to_device(as_tensor(told).clone(), like.device))
-                flat.write(old, own)
+                writes.append(partial(_write, as_tensor(told).clone(), own))
+    return writes
 
 
 def _changes(old: Tensor, new: Tensor) -> Tensor:
@@ -67,7 +69,10 @@ def _changes(old: Tensor, new: Tensor) -> Tensor:
     return torch.cat([values.view(torch.uint8), bits])
 
 
-def _take(old: Tensor, body: Tensor) -> None:
+def _write(body: Tensor, rows: Sequence[Tensor]) -> None:
+    old = packed(rows, rows[0].dtype, rows[0].device)
+    body = host.to_device(body, old.device)
     cut = len(body) - (len(old) + 7) // 8
     changed = (body[cut:, None] & host.constant(BITS, old.device)).view(-1)[: len(old)] != 0
     old.masked_scatter_(changed, body[:cut].view(old.dtype))
+    flat.write(old, rows)

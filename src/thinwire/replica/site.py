@@ -115,6 +115,14 @@ class Site:
         # Another thread's collectives would mix with DDP's, in another order on each rank.
         return fits and current_thread() is main_thread() and is_running(self.group)
 
+    def all_can_use_engine(self, tensors: Sequence[Tensor], at: Address) -> CommCoroutine[bool]:
+        """Returns whether `can_use_engine` holds on all ranks of this site."""
+        if not self._engines:
+            return False
+        # This also finds a rank that is lost. A wait inside NCCL could not be ended.
+        infos = yield from all_in_site({"engine": self.can_use_engine(tensors)}, self, at)
+        return all(info.get("engine") for info in infos)
+
     @contextmanager
     def without_engine(self) -> Iterator[None]:
         """For a round amid a collective of the program, behind which NCCL might queue its own."""
@@ -190,12 +198,9 @@ class Site:
         # All ranks with copies of a tensor must reach it in the same order: first the tensors with
         # most copies.
         for copies in sorted(alike, key=lambda ranks: (-len(ranks), ranks)):
-            engine = bool(self._engines) and len(copies) == self.size
-            if engine:
-                # This also finds a rank that is lost. A wait inside NCCL could not be ended.
-                can = self.can_use_engine([p for p, _ in alike[copies]])
-                infos = yield from all_in_site({"engine": can}, self, at)
-                engine = all(info.get("engine") for info in infos)
+            engine = len(copies) == self.size and (
+                yield from self.all_can_use_engine([p for p, _ in alike[copies]], at)
+            )
             for block in blocks_of(alike[copies]) if len(copies) > 1 else ():
                 if engine:
                     yield from self._share_by_engine(block, at)

@@ -5,10 +5,12 @@ What that rank sends for its site does not depend on how many ranks share the mo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from math import prod
 from typing import Any, cast
 
+import torch
 from torch import Tensor, nn
 
 from thinwire.base import flat, host
@@ -23,11 +25,17 @@ from thinwire.replica.site import (
     cells_of,
     is_sharded,
     local,
+    packed,
     real_shape,
 )
 from thinwire.transport.base import CommCoroutine, Recv, Send, at_site, sendrecv
-from thinwire.wire.body import Reader
+from thinwire.wire.body import Reader, as_tensor
 from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
+
+Cells = tuple[slice, ...]
+"""Some entries of a tensor: a slice for each axis."""
+Tensors = Tensor | Sequence[Tensor]
+"""Tensors, or a vector that holds them one after another."""
 
 
 class Mirror(nn.Module):
@@ -89,50 +97,103 @@ def whole_model(given: Given, site: Site) -> Given:
 
 
 class Parts:
-    """Knows which entries of the whole model each rank of a site is responsible for.
+    """Copies between whole tensors on a site's first rank and each rank's parts of them.
+
+    They go over the site's engine where it can be used, else in frames; a block at a time.
 
     Args:
         named: the tensors.
         site: this rank's.
-        cells: for each rank and tensor, the first and the end of its entries along each axis.
+        cells: for each rank and tensor, the entries that the rank is responsible for.
     """
 
-    def __init__(self, named: Named, site: Site, cells: Sequence[Any]) -> None:
-        self._site, self._d = site, site.spans(named).d
-        self._whole = flat.Spans(*zip(*((n, real_shape(p)) for n, p in named), strict=True))
-        self._cells = [[tuple(slice(*ends) for ends in each) for each in own] for own in cells]
+    def __init__(self, named: Named, site: Site, cells: Sequence[Sequence[Cells]]) -> None:
+        self._site, self._params, self._cells = site, [p for _, p in named], cells
+        self._shapes = [real_shape(p) or (1,) for p in self._params]
 
     @staticmethod
     def of(named: Named, site: Site, at: Address) -> CommCoroutine[Parts]:
         """Asks all ranks of the site for their parts."""
-        infos = yield from all_in_site({"cells": [_cells(p, site) for _, p in named]}, site, at)
-        return Parts(named, site, [info["cells"] for info in infos])
+        return Parts(named, site, (yield from cells_in_site([p for _, p in named], site, at)))
 
-    def gather(self, own: Tensor, at: Address) -> CommCoroutine[Tensor | None]:
-        """Returns on the first rank the whole vector of which each rank gives its part."""
-        if self._site.rank:
-            yield from at_site(_send(host.to_cpu(own), 0, at))
-            return None
-        whole = host.empty(self._whole.d)
-        for rank in range(self._site.size):
-            views = self._views(whole, rank)
-            if rank:
-                own = yield from at_site(_receive(sum(map(Tensor.numel, views)), rank, at))
-            flat.write(own, views)
+    def gather(self, own: Tensors, whole: Tensors | None, at: Address) -> CommCoroutine[None]:
+        """Copies each rank's `own` parts into `whole`, which the first rank gives."""
+        return self._copy(own, whole, at, gathers=True)
+
+    def gathered(self, own: Tensor, at: Address) -> CommCoroutine[Tensor | None]:
+        """Returns on the first rank's host the whole vector of which each rank gives its part."""
+        d = sum(map(prod, self._shapes))
+        whole = None if self._site.rank else torch.empty(d, dtype=own.dtype, device=host.CPU)
+        yield from self.gather(own, whole, at)
         return whole
 
-    def scatter(self, whole: Tensor | None, at: Address) -> CommCoroutine[Tensor]:
-        """Returns this rank's part of a vector that the first rank gives, on the host."""
-        if whole is None:
-            return (yield from at_site(_receive(self._d, 0, at)))
-        for rank in range(1, self._site.size):
-            yield from at_site(_send(flat.read(self._views(whole, rank)), rank, at))
-        return flat.read(self._views(whole, 0))
+    def scatter(self, whole: Tensors | None, own: Tensors, at: Address) -> CommCoroutine[None]:
+        """Copies `whole`, which the first rank gives, into each rank's `own` parts."""
+        return self._copy(own, whole, at, gathers=False)
 
-    def _views(self, whole: Tensor, rank: int) -> list[Tensor]:
-        pieces = whole.split_with_sizes(self._whole.sizes)
-        each = zip(pieces, self._whole.shapes, self._cells[rank], strict=True)
-        return [piece.view(shape or (1,))[cells] for piece, shape, cells in each]
+    def _copy(
+        self, own: Tensors, whole: Tensors | None, at: Address, gathers: bool
+    ) -> CommCoroutine[None]:
+        site = self._site
+        engine = yield from site.all_can_use_engine(self._params, at)
+        mine = _shaped(own, [_shape_of(cells) for cells in self._cells[site.rank]])
+        wholes = [] if whole is None else _shaped(whole, self._shapes)
+        card = self._params[0].device if engine else host.CPU
+        for rank, cells in enumerate(self._cells):
+            source, target = (rank, 0) if gathers else (0, rank)
+            if site.rank not in (0, rank) and not (engine and rank):
+                continue
+            for block, entries in _blocks(cells, [t.dtype for t in mine]):
+                parts, dtype = mine[block], mine[block.start].dtype
+                views = [t[each] for t, each in zip(wholes[block], cells[block], strict=False)]
+                read, written = (parts, views) if gathers else (views, parts)
+                # Joined and divided where they are, since each copy of one tensor would be a wait.
+                if site.rank == source:
+                    vector = packed(read, dtype, flat.common_device(read))
+                else:
+                    vector = torch.empty(entries, dtype=dtype, device=card)
+                if rank and engine:
+                    vector = _on(vector, card)
+                    yield from site.take_from(source, vector, True, at.run)
+                elif rank and site.rank == source:
+                    yield from at_site(_send(vector, target, at))
+                elif rank:
+                    yield from at_site(_receive(vector, source, at))
+                if site.rank == target:
+                    flat.write(_on(vector, flat.common_device(written)), written)
+
+
+def cells_in_site(
+    tensors: Sequence[Tensor], site: Site, at: Address
+) -> CommCoroutine[list[list[Cells]]]:
+    """Returns for each rank of a site and each tensor the entries that it is responsible for."""
+    infos = yield from all_in_site({"cells": [_cells(p, site) for p in tensors]}, site, at)
+    return [[tuple(slice(*ends) for ends in each) for each in info["cells"]] for info in infos]
+
+
+def _shape_of(cells: Cells) -> tuple[int, ...]:
+    return tuple(each.stop - each.start for each in cells)
+
+
+def _shaped(tensors: Tensors, shapes: Sequence[tuple[int, ...]]) -> list[Tensor]:
+    if isinstance(tensors, Tensor):
+        tensors = tensors.split_with_sizes(list(map(prod, shapes)))
+    return [t.detach().view(shape) for t, shape in zip(tensors, shapes, strict=True)]
+
+
+def _blocks(cells: Sequence[Cells], dtypes: Sequence[torch.dtype]) -> Iterator[tuple[slice, int]]:
+    """Yields neighbouring tensors of one dtype, and their entries: about `BLOCK`, and not 0."""
+    first = entries = 0
+    for end, each in enumerate(cells, 1):
+        entries += prod(_shape_of(each))
+        if entries >= BLOCK or end == len(cells) or dtypes[end] != dtypes[first]:
+            if entries:
+                yield slice(first, end), entries
+            first, entries = end, 0
+
+
+def _on(vector: Tensor, device: torch.device) -> Tensor:
+    return host.to_cpu(vector) if device == host.CPU else host.to_device(vector, device)
 
 
 def _cells(p: Tensor, site: Site) -> list[list[int]]:
@@ -150,12 +211,10 @@ def _send(vector: Tensor, to: int, at: Address) -> CommCoroutine[None]:
         yield from sendrecv((Send(to, frame, len(frame)),))
 
 
-def _receive(entries: int, rank: int, at: Address) -> CommCoroutine[Tensor]:
-    vector = host.empty(entries)
-    for low in range(0, entries, BLOCK):
-        block = vector[low : low + BLOCK]
-        (frame,) = yield from sendrecv(recvs=(Recv(rank, HEADER + block.nbytes),))
+def _receive(vector: Tensor, rank: int, at: Address) -> CommCoroutine[None]:
+    for low in range(0, len(vector), BLOCK):
+        block = vector[low : low + BLOCK].view(torch.uint8)
+        (frame,) = yield from sendrecv(recvs=(Recv(rank, HEADER + len(block)),))
         _, body = unseal(frame, replace(at, rank=rank, part=BUFFER_PART), Kind.VECTOR)
         reader = Reader(body, f"frame from rank {rank} of this site, round {at.round}")
-        block.copy_(reader.floats(len(block), "its part"))
-    return vector
+        block.copy_(as_tensor(reader.take(len(block), "its part")))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
+from typing import TypeVar
 
 import numpy as np
 from isal.isal_zlib import crc32
@@ -14,9 +16,14 @@ from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.sample import PerTensor
 from thinwire.base import flat
 from thinwire.outer import RAMP, Evened, hidden_in, is_stack
-from thinwire.replica.site import local
+from thinwire.replica.site import Named, local
+from thinwire.replica.whole import cells_in_site
 from thinwire.replica.worker import Worker
+from thinwire.runtime.shards import Sharded, even_whole, is_cut
+from thinwire.transport import CommCoroutine
 from thinwire.transport.run import run_coroutine
+
+R = TypeVar("R")
 
 
 def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None:
@@ -74,20 +81,43 @@ def plan_of(worker: Worker, round: int, steps: LocalSteps) -> int:
 
 
 def _team(worker: Worker, divided: bool) -> Team:
-    site, inside = worker.site, worker.members.inside
+    site = worker.site
     if site.size == 1 or not site.all_hold([p for _, p in worker.named]):
         return Team()
     engine = site.can_use_engine([worker.anchor])
     # A card evens out a matrix sooner than frames would bring it.
     pays = engine or worker.named[0][1].device.type != "cuda"
-    if not (divided and pays) or inside is None:
+    if not (divided and pays):
         return Team(site.size)
+    return Team(site.size, site.rank, partial(_take_from, worker, engine))
 
-    def take_from(root: int, tensor: Tensor) -> None:
-        taken = site.take_from(root, tensor, engine, worker.members.site_run)
-        run_coroutine(taken, inside, worker.stats, inside)
 
-    return Team(site.size, site.rank, take_from)
+def _in_site(worker: Worker, coroutine: CommCoroutine[R]) -> R:
+    inside = worker.members.inside
+    assert inside is not None
+    return run_coroutine(coroutine, inside, worker.stats, inside)
+
+
+def _take_from(worker: Worker, engine: bool, root: int, tensor: Tensor) -> None:
+    _in_site(worker, worker.site.take_from(root, tensor, engine, worker.members.site_run))
+
+
+def _with_shards(worker: Worker, named: Named, trained: list[Trained], leads: bool) -> Tensor:
+    """Like `evened`, for all ranks of a site that shards its model."""
+    site, params = worker.site, [p for _, p in named]
+    engine = site.can_use_engine([p for _, p in worker.named])
+    # Frames would take the model from its cards through the host.
+    can = engine or params[0].device.type == "cpu"
+    cut = [n for n, p in enumerate(params) if can and is_cut(p, trained[n])]
+    # These only get their place in the update here, and keep their values.
+    plain = {n: replace(trained[n], gain=Gain(), residual=None, written=True) for n in cut}
+    update = evened([plain.get(n, t) for n, t in enumerate(trained)], worker.device, leads)
+    if cut:
+        cells = _in_site(worker, cells_in_site(params, site, worker.at_site))
+        places = flat.pieces(update, site.pieces(named))
+        each = [Sharded(params[n], trained[n], [own[n] for own in cells], places[n]) for n in cut]
+        even_whole(each, site, partial(_take_from, worker, engine), leads)
+    return update
 
 
 def update_of(
@@ -129,4 +159,6 @@ def update_of(
                 written=written,
             )
         )
+    if divided and not worker.site.all_hold([p for _, p in worker.named]):
+        return _with_shards(worker, worker.named[tensors], trained, leads)
     return evened(trained, worker.device, leads, _team(worker, divided))

@@ -13,8 +13,8 @@ since are added to its result, the new anchor A':
 They are part of the next pseudo-gradient, so nothing is lost. With `Evened`, a late round first
 evens out its update, since the worker continues from a share of that; see replica/lead.py.
 
-The ranks of a site first `meet`. If they are alike, they divide the evening. Beside an engine of
-their own, each also keeps only its rows of a late round, and they apply that round together.
+The ranks of a site first `meet`. If they are alike, they divide the evening. Ranks with whole
+copies and an engine of their own also keep only their rows of a late round, and apply it together.
 
 A round that fails leaves the worker's state as it was. A group may attempt it more than once.
 
@@ -225,11 +225,13 @@ class Round:
         assert self.steps is not None
         plain = worker.change is None and not self.large
         kept = all(getattr(worker.copies.of(p), "dtype", None) == local(p).dtype for p in params)
-        rows = kept and worker.members.fixed and not self.moves_buffers
+        rows = kept and site.all_hold(params) and len(worker.parts) == 1 and not self.moves_buffers
         engine = site.can_use_engine(params)
         own = {"round": [self.left, plain, rows, engine, plan_of(worker, self.number, self.steps)]}
-        infos = yield from all_in_site(own, site, worker.at_site)
-        self._divided = plain and all(info == own for info in infos)
+        infos = yield from all_in_site(own | {"lacks": worker.lead.released}, site, worker.at_site)
+        if any(info.get("lacks") for info in infos):
+            yield from worker.share_residual()
+        self._divided = plain and all(info.get("round") == own["round"] for info in infos)
         self.in_rows = self._divided and self.left > 0 and rows and engine
         if self.in_rows and compares_copies(self.number):
             sums = ((name, int(fingerprint(local(p)), 16)) for name, p in worker.named)
@@ -245,7 +247,7 @@ class Round:
         """Returns the stream for a late round; None if it has to share that of the local steps."""
         worker, state = self.worker, self.worker.state
         # Other rounds make and free further tensors that local steps use meanwhile.
-        simple = worker.members.fixed and len(worker.parts) == 1 and worker.settings.ledger is None
+        simple = len(worker.parts) == 1 and worker.settings.ledger is None
         if not (simple and has_streams(worker.device)) or self.moves_buffers:
             return None
         held = (self.update, state.anchor, *state.exchange_state.values(), *state.outer.values())
@@ -335,7 +337,8 @@ class Round:
     def learned(self) -> Difference:
         """Returns what local steps had changed in all parameters when the round began."""
         worker, update = self.worker, self.update
-        if self.steps is not None and (update is None or len(worker.parts) > 1):
+        lacks = update is None or len(worker.parts) > 1
+        if self.steps is not None and lacks and not self.in_rows:
             update = self._evened(ALL)
             if update is not None and self.update is not None:
                 update[self.part.entries] = self.update
@@ -695,7 +698,8 @@ class Round:
         tensors = self.tensors
         if self.in_rows:
             self.whole = self.params
-            yield from share_changes(site, self._agreed_copies(), self.whole, at)
+            writes = yield from share_changes(site, self._agreed_copies(), self.whole, at)
+            self.worker.copies.unwritten.extend(writes)
             return
         yield from self.worker.share_residual(self.replaced)
         if not self.is_late:
@@ -717,7 +721,7 @@ class Round:
             self._keep_copies(self.whole)
 
     def _agreed_copies(self) -> list[tuple[Tensor, Tensor]]:
-        of = self.worker.copies.of
+        of = self.worker.copies.memory_of
         return [(p, held) for _, p in self.trained if (held := of(p)) is not None]
 
     def _keep_copies(self, values: list[Tensor]) -> None:
@@ -750,9 +754,10 @@ class Round:
         """Like `apply`, for a round `in_rows`; all ranks of this site run it."""
         worker, site, at = self.worker, self.worker.site, self.worker.at_site
         yield from worker.share_residual()
-        # Changes alone would never mend a copy that a program has written to on one rank.
+        # Whole rows also mend a copy that a program has written to on one rank.
         tensors, copies = zip(*self._agreed_copies(), strict=True)
         yield from site.broadcast_in_site(tensors, at, copies)
+        worker.copies.unwritten.clear()
         with in_place.uninterrupted(), worker.moving():
             self.apply()
             yield from site.broadcast_in_site(tensors, at)

@@ -103,7 +103,7 @@ class RoundRunner:
         self.local, self.clock, self.pacer = 0, RoundClock(), Pacer(worker)
         self.progress = Progress(worker, group)
         self._on_way: deque[Round] = deque()
-        self._position = Position()
+        self._position, self._in_rows = Position(), False
         self.loaded: Loaded | None = None
         self._loaded = self._compared = self._lacks = self._trainer_counts = False
         self._origin = origin_of(worker) if worker.members.fixed else ""
@@ -311,6 +311,8 @@ class RoundRunner:
             yield from self._begin(self._late_now())
             # If H is less than the fragments, several of them are due at one step.
             over = len(worker.parts) > 1 and self.local >= self._steps_of_round()
+        if self._in_rows:
+            worker.lead.release()
 
     def sync(self) -> None:
         """Applies the rounds on their way, then runs one of each fragment."""
@@ -438,8 +440,9 @@ class RoundRunner:
         if self.worker.room.is_open:
             # Not counted, so that a resumed run has the counts of one that never stopped.
             self.worker.members.run_coroutine(place(self.worker), Stats())
-        meets = self._site_meets()
+        meets = self._site_meets(late)
         round = Round.of(self.worker, self.begun, self.local, late, called, meets)
+        self._in_rows = round.in_rows
         self.group.round_begins(round)
         if round.edited:
             # Only a round on time lets the next write reach the agreed model.
@@ -469,16 +472,16 @@ class RoundRunner:
             raise
         yield from self._apply_oldest()
 
-    def _site_meets(self) -> bool:
+    def _site_meets(self, late: int) -> bool:
         """Returns whether the ranks of this site `Round.meet`; all give the same answer."""
         worker, settings = self.worker, self.worker.settings
         if worker.members.inside is None or not isinstance(settings.outer, Evened):
             return False
         # Their messages would wait for the other rounds; and by the clock, steps may differ.
-        if self._on_way or len(worker.parts) > 1 or (settings.timed and settings.late):
+        if self._on_way or (settings.timed and settings.late):
             return False
-        params = [p for _, p in worker.named]
-        return self.group.divides_evening(worker) and worker.site.all_hold(params)
+        # A late round evens out its update at once, before its group can change anything.
+        return bool(late) or self.group.divides_evening(worker)
 
     def _drop(self, failed: Round) -> None:
         """Forgets the rounds on their way after one has failed, for those after it fail, too.
@@ -495,6 +498,8 @@ class RoundRunner:
         with round.took.running():
             if meets:
                 yield from round.meet()
+            elif self.worker.lead.released and not round.is_late:
+                yield from self.worker.share_residual()
             yield from self.group.run(round)
         return round.report
 
@@ -632,7 +637,7 @@ class RoundRunner:
             return None
         self.loaded = loaded = load(worker, self.group, state_dict)
         take_mark(worker.inner)
-        self.local, self._loaded = loaded.local, True
+        self.local, self._loaded, self._in_rows = loaded.local, True, False
         self._origin = self._origin and (loaded.origin or self._origin)
         self._position = Position(*state_dict.get("position", ()))
         self._on_way.clear()

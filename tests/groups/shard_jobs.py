@@ -1,0 +1,65 @@
+"""Two machines that shard one model with FSDP2; the batches do not depend on the shards."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import thinwire as tw
+from tests.groups import join_jobs
+from tests.groups.ways import Me
+from tests.optimizers import noise
+from thinwire.machines.script import script
+
+WIDTH = 66
+"""Four shards of it are unequal."""
+
+
+def net(seed: int) -> nn.Module:
+    torch.manual_seed(seed)
+    layers = [each for _ in range(3) for each in (nn.Linear(WIDTH, WIDTH), nn.GELU())]
+    return nn.Sequential(*layers[:-1])
+
+
+def loss_of(model: nn.Module, x: Tensor) -> Tensor:
+    # Some directions matter much more than others, as in real data.
+    scales = torch.arange(1.0, WIDTH + 1) ** -0.5
+    wanted = ((x * scales) @ noise(1, WIDTH, WIDTH) / 2).tanh() @ noise(2, WIDTH, WIDTH) / 8
+    return (model(x) - wanted).square().mean()
+
+
+def trains(
+    me: Me, joins: bool, seeds: int, steps: int, method: dict[str, Any] | None = None
+) -> dict[str, Any]:
+    """Returns the loss for each seed, and how far the last model has moved."""
+    if joins:
+        join_jobs.enter(replace(me, rank=me.process), (me.each,) * 2, own_data=True)
+        inside = init_device_mesh("cpu", (me.each,)) if dist.is_initialized() else None
+    else:
+        me.group()
+        mesh = init_device_mesh("cpu", (2, me.each), mesh_dim_names=("sites", "gpus"))
+        inside = mesh["gpus"]
+    losses = []
+    for seed in range(seeds):
+        model = net(seed) if me.each == 1 else fully_shard(net(seed), mesh=inside)
+        optimizer = torch.optim.AdamW(model.parameters(), 0.003)
+        if not joins:
+            settings = tw.isoloco(H=4) | (method or {})
+            optimizer = tw.LocalSGD(model, optimizer, group=mesh["sites"], **settings)
+        for step in range(steps):
+            optimizer.zero_grad()
+            batch = noise(1000 * seed + 2 * step + me.rank + 10, 64, WIDTH)
+            loss_of(model, batch.chunk(me.each)[me.local]).backward()
+            optimizer.step()
+        script().end(60.0) if joins else optimizer.finish()
+        end, plain = torch.tensor(join_jobs.saved(model)), net(seed)
+        moved = end - torch.tensor(join_jobs.saved(plain))
+        nn.utils.vector_to_parameters(end, plain.parameters())
+        losses.append(loss_of(plain, noise(3, 2048, WIDTH)).item())
+    return {"losses": losses, "moved": moved.tolist()}
