@@ -146,7 +146,7 @@ def test_no_rank_drops_or_applies_its_machines_round_alone(tmp_path, job) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 1])
-def test_a_score_on_one_rank_does_not_change_how_it_takes_a_write(tmp_path, late) -> None:
+def test_copies_stay_equal_if_one_rank_finds_a_write_before_the_others(tmp_path, late) -> None:
     with run_of(variant(2), tmp_path) as run:
         first, second = run.values(jobs.scores_alone, late=late)
     assert first["saved"] == second["saved"]

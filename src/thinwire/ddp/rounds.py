@@ -154,9 +154,7 @@ class Rounds(PluggedIn):
         stamp, self._stamp = self._stamp, None
         if stamp is None:
             return  # Before a second pass, an optimizer such as SAM moves the weights itself.
-        # One rank of a site may score alone, and all must take a write in the same way.
-        scored = self.worker.site.size == 1 and self._evaluation.has_scored(self)
-        likely = scored or stamp != self._stamp_now()
+        likely = stamp != self._stamp_now() or self._evaluation.has_scored(self)
         if likely and not is_capturing():
             self.continue_from_other_weights()
         else:

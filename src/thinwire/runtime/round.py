@@ -200,6 +200,7 @@ class Round:
             round.shared = shared.read()
         if late and meets:
             worker.run_coroutine(round.meet())
+            late = round.left
         if late and round.steps is not None:
             with (
                 in_place.uninterrupted(),
@@ -229,9 +230,12 @@ class Round:
         engine = site.can_use_engine(params)
         own = {"round": [self.left, plain, rows, engine, plan_of(worker, self.number, self.steps)]}
         infos = yield from all_in_site(own | {"lacks": worker.lead.released}, site, worker.at_site)
-        if any(info.get("lacks") for info in infos):
+        if any(info["lacks"] for info in infos):
             yield from worker.share_residual()
-        self._divided = plain and all(info.get("round") == own["round"] for info in infos)
+        self._divided = plain and all(info["round"] == own["round"] for info in infos)
+        # One rank alone may have found a write, as after its own score. If the others were late
+        # and it were not, their copies would differ from then on.
+        self.left = min(info["round"][0] for info in infos)
         self.in_rows = self._divided and self.left > 0 and rows and engine
         if self.in_rows and compares_copies(self.number):
             sums = ((name, int(fingerprint(local(p)), 16)) for name, p in worker.named)
