@@ -56,10 +56,24 @@ def test_the_work_for_an_entry_does_not_grow_with_the_width() -> None:
     assert 0 < counter.get_total_flops() < 3000 * 512**2
 
 
+def plain_steps(X):
+    for a, b, c in polar.STEPS:
+        X = a * X + (b * (A := X @ X.mT) + c * A @ A) @ X
+    return X
+
+
+@pytest.mark.parametrize("falls", [0, 1, 2, 20])
+def test_long_bands_come_out_as_with_plain_steps_also_at_a_low_rank(falls) -> None:
+    U, _, V = torch.linalg.svd(matrix(128, 1024), full_matrices=False)
+    X = (U * nn.functional.normalize(torch.arange(1.0, 129) ** -falls, dim=0) @ V)[None]
+    exact = plain_steps(X.double())
+    for laid_out in (X, X.mT.contiguous().mT):
+        assert (polar.orthogonalized(laid_out) - exact).norm() < 0.002 * exact.norm()
+
+
 def test_float16_has_the_range_for_the_longest_band() -> None:
     X = nn.functional.normalize(matrix(32, 4096)[None], dim=(1, 2))
-    exact = polar.orthogonalized(X)
-    assert (polar.orthogonalized(X.half()) - exact).norm() < 0.02 * exact.norm()
+    assert (plain_steps(X.half()) - (exact := plain_steps(X))).norm() < 0.02 * exact.norm()
 
 
 @pytest.mark.parametrize(("card", "dtype"), [((7, 5), torch.float16), ((8, 0), torch.bfloat16)])

@@ -167,7 +167,11 @@ def evened(
         team: the ranks that make this call together.
     """
     shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
-    update = torch.empty(sum(t.numel() for t in shapes), dtype=torch.bfloat16, device=device)
+    d = sum(t.numel() for t in shapes)
+    # Evening and compressing free their temporaries to different pools, which would add up.
+    if is_large := device == host.CPU and d > 16 * BATCH["cpu"]:
+        host.make_room()
+    update = torch.empty(d, dtype=torch.bfloat16, device=device)
     places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
     matrices = {}
     for t, own in places.items():
@@ -188,6 +192,8 @@ def evened(
         if t.rows is not None:
             own.copy_(t.rows(whole))
     _even_all(matrices, device, leads, team)
+    if is_large:
+        host.trim()
     return update
 
 

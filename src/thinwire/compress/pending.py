@@ -106,7 +106,10 @@ class Pending:
         table, lazy = kernels.active(self.residual.device), self.for_kernels()
         if lazy is None:
             for at in flat.cuts(len(self)):
-                self.residual[at] = self.piece(at.start, at.stop).vector()
+                if self.decay == 1:
+                    self.residual[at].add_(self.delta[at])
+                else:
+                    self.residual[at] = self.piece(at.start, at.stop).vector()
         else:
             table.update_residual(lazy)
         if sent is not None:

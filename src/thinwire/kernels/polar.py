@@ -10,6 +10,8 @@ IEEE operations, or `norms` with its fixed order.
 
 from __future__ import annotations
 
+from functools import reduce
+
 import torch
 from torch import Tensor
 
@@ -30,6 +32,7 @@ def orthogonalized(X: Tensor) -> Tensor:
     """Returns matrices with the same singular vectors, and singular values near 1.
 
     Cost: 15 batched products, in 16 bits on a device; 5 (4 r + 2 r^2 / c) operations an entry.
+    Long matrices on a CPU take 4 r + 34 r^2 / c.
 
     Args:
         X: (b, r, c) float32, each of norm 1 at most; it is fastest for r <= c.
@@ -42,10 +45,26 @@ def orthogonalized(X: Tensor) -> Tensor:
     # Most processors would emulate bfloat16, ten times as slowly.
     X = X if X.device.type == "cpu" else X.to(_fast_dtype(X.device))
     with torch.autocast(X.device.type, enabled=False):
+        if X.device.type == "cpu" and X.shape[2] > 4 * X.shape[1]:
+            return _by_gram(X)
         for a, b, c in STEPS:
             A = X @ X.mT
             X = torch.baddbmm(X, torch.baddbmm(A, A, A, beta=b, alpha=c), X, beta=a)
     return X.float()
+
+
+def _by_gram(X: Tensor) -> Tensor:
+    """Takes the same steps on the small matrix X X^T, and multiplies X only once."""
+    # That squares the range of the values: with the 16 bits of a device the steps would diverge.
+    # A program may lower the precision of float32 products as far, but not that of float64.
+    A, factors = (X @ X.mT).double(), list[Tensor]()
+    for a, b, c in STEPS:
+        A = factors[-1] @ A @ factors[-1] if factors else A
+        factors.append(torch.baddbmm(A, A, A, beta=b, alpha=c))
+        factors[-1].diagonal(0, 1, 2).add_(a)
+    Q = reduce(torch.bmm, factors).float()
+    # In the layout of X, since work on two layouts at once is slow.
+    return Q @ X if X.stride(2) == 1 else (X.mT @ Q).mT
 
 
 def _fast_dtype(device: torch.device) -> torch.dtype:

@@ -82,9 +82,9 @@ SLICE = 1 / 3
 BUFFERS = 32 << 20
 """Bytes of such a round that do not grow with the model: pieces of 2^20 entries as float32, free
 memory that is kept for reuse, and the transport's windows. Measured."""
-AS_TOKENS = 2048
-"""Evening is matrix products, like a local step, and takes about as long as one on so many tokens:
-fewer at GPT-2's shapes (bench/results/evening.md), and more in wider models. Measured on a CPU."""
+AS_TOKENS = 512
+"""Evening is matrix products, like a local step, and takes about as long as one on so many tokens.
+That is an estimate for a GPU; a CPU takes a shortcut, and needs less (bench/results/evening.md)."""
 COPIES = 6
 """Temporaries of evening, each of the size of a batch of matrices."""
 
