@@ -52,7 +52,7 @@ def test_where_nothing_waits_nothing_is_late() -> None:
 
 
 def test_overlap_does_not_hide_the_evening() -> None:
-    job = replace(JOBS[0], tokens=512)
+    job = replace(JOBS[0], tokens=128)
     beside = overlapped(job, costs(job))
     assert (beside.H, beside.utilisation) == (36, pytest.approx(0.9, abs=0.005))
 
