@@ -330,7 +330,7 @@ def test_speeds_recommend_rounds_by_the_clock(tmp_path, capsys) -> None:
 
 def test_evening_costs_a_share_of_the_local_steps_and_memory_but_no_byte() -> None:
     plain = cost(BY_NAME["Qsparse 5 %"], replace(JOB, tokens=128))
-    few, many = (cost(BY_NAME[DEFAULT], replace(JOB, tokens=n)) for n in (128, 1 << 19))
+    few, many = (cost(BY_NAME[DEFAULT], replace(JOB, tokens=n)) for n in (128, 1 << 17))
     assert few.code == 4 * JOB.step == 1024 * many.code
     assert few.H_needed - plain.H_needed == pytest.approx(9 * 4, abs=1)
     assert many.H_needed - plain.H_needed <= 1
