@@ -26,9 +26,9 @@ from thinwire.outer import tiles_of
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 """Entries that are computed together: a device needs few, large launches."""
-BAND = 128
-"""The most rows that are evened out together. The work for an entry grows with them, and more do
-not lower the loss (bench/results/evening.md)."""
+BAND, BANDS = 128, 4
+"""A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
+the work at the same loss; sixteen cost loss (bench/results/evening.md)."""
 
 
 class LocalSteps(NamedTuple):
@@ -243,7 +243,7 @@ def _bands(matrices: Tensor) -> Iterator[Tensor]:
         [(1, 1, 101, 500), (1, 2, 100, 500)]
     """
     for tile in tiles_of(matrices):
-        count = -(-tile.shape[1] // BAND)
+        count = min(BANDS, -(-tile.shape[1] // BAND))
         rows, longer = divmod(tile.shape[1], count)
         if cut := longer * (rows + 1):
             yield tile[:, :cut].unflatten(1, (longer, rows + 1))

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire import kernels
-from thinwire.algorithm.evening import BAND
+from thinwire.algorithm.evening import BANDS
 from thinwire.base import flat, host
 from thinwire.kernels import selfcheck
 from thinwire.kernels.polar import orthogonalized
@@ -378,7 +378,7 @@ def _in_little_room(
 
 def evening(rank: int, N: int, args: Args, emit: Emit) -> None:
     """Evens out a batch of bands: its time in plain products, and its angle to the host's."""
-    batch, rows, columns = (1, 32, 128) if args["small"] else (64, BAND, 4 * TILE)
+    batch, rows, columns = (1, 32, 128) if args["small"] else (32, TILE // BANDS, 4 * TILE)
     X = torch.randn(batch, rows, columns, generator=torch.Generator().manual_seed(0))
     X *= torch.logspace(0, -1, rows)[:, None]
     X /= X.norm(dim=(1, 2), keepdim=True)
