@@ -103,7 +103,8 @@ def _gathered(turn: list[Sharded], site: Site, take_from: TakeFrom) -> list[Trai
         if len(vector):
             take_from(rank, vector)
         for m, whole, pair in zip(turn[own], wholes, pairs[own], strict=True):
-            whole[(flat.ALL, *m.cells[rank])].copy_(pair)
+            cells = (flat.ALL, *m.cells[rank])
+            whole[cells].copy_(pair)
     return [
         replace(m.trained, anchor=whole[0], end=whole[1], residual=None, lead=0.0, rows=None)
         for m, whole in zip(turn[own], wholes, strict=True)
