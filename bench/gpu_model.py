@@ -7,7 +7,7 @@ copies reach. What the host does with frames is measured here, on one thread.
 
     python bench/gpu_model.py
 
-It stores the tables of `qsparse_local_sgd`, and prints those of two other compressors step by step.
+It stores the tables of the default, and prints those of two other compressors step by step.
 No time in them was measured on a GPU. `make gpu` measures.
 """
 
@@ -21,6 +21,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 os.environ["TRITON_INTERPRET"] = "1"
 os.environ["PYTHONWARNINGS"] = "ignore::RuntimeWarning"
@@ -31,6 +32,9 @@ import torch
 from isal.isal_zlib import crc32
 
 import thinwire as tw
+from tests.groups import room_jobs
+from tests.groups.contract import variant
+from tests.groups.ways import run_of
 from tests.runtime.impostor import (
     OneOnDevice,
     as_large_models,
@@ -51,6 +55,8 @@ D, N = 100_000_000, 8
 SHAPES = language_model(width=144, layers=12, words=9423)
 """GPT-2's tensors in their proportions: the embedding is 31 % of the parameters."""
 SMALL = sum(map(math.prod, SHAPES))
+DEFAULT = {**tw.isoloco(H=2), "outer": tw.Evened(plain=("0", "1", "param0", "param1"))}
+"""It does not even out the two embeddings."""
 CARDS = {"H200": 4.8e12, "A100": 2.0e12, "RTX 4090": 1.0e12}
 """Bytes a second of their memory, as their makers give it."""
 REACHED = 0.85
@@ -174,7 +180,7 @@ def masks_on_host(C: tw.Compressor) -> tuple[float, float]:
 
 def default_row(n: int, name: str, asked: Counter[str]) -> tuple[str, str]:
     """Returns what is counted in a round of the default with n workers, and what is reckoned."""
-    C = tw.qsparse_local_sgd()["compressor"]
+    C = DEFAULT["compressor"]
     C = C.settled if name == "settled" else C.in_round(int(name.split()[1]))
     exchange, _ = tw.Auto().choose(C, n)
     p, (write, read) = C.sparsifier.density, masks_on_host(C)
@@ -206,7 +212,7 @@ def record_the_preset() -> None:
     rows = []
     for n in (2, 5):
         with as_large_models(), impostor(interpreted=False):
-            found = list(rounds_of_the_default(SHAPES, n))
+            found = list(rounds_of_the_default(SHAPES, n, DEFAULT))
         rows += [default_row(n, *each) for each in found]
     counts = (
         "| workers | round | bytes to the host | bytes to the device | peak bytes | waits | copies "
@@ -222,10 +228,22 @@ def record_the_preset() -> None:
         stored_tables.record("gpu_model", name, "python bench/gpu_model.py", lines)
 
 
+def record_memory() -> None:
+    """Counts the memory of a card in real workers, which choose their own place."""
+    lines = ["| ranks in a worker | free | late | state | between rounds | peak |"]
+    for ranks, free, late in ((1, 99, 0), (1, 99, 1), (1, 4, 1), (2, 99, 1), (2, 4, 1)):
+        with TemporaryDirectory() as folder, run_of(variant(ranks), Path(folder)) as run:
+            found, _ = run.values(room_jobs.counts, shapes=SHAPES, free=free, late=late, **DEFAULT)
+        cells = " | ".join(f"{found[name]:.1f}" for name in ("between", "peak"))
+        lines.append(f"| {ranks} | {free} | {late} | {found['chosen']} | {cells} |")
+    stored_tables.record("gpu_model", "memory", "python bench/gpu_model.py", lines)
+
+
 def main() -> None:
     argparse.ArgumentParser(description=__doc__.partition("\n")[0]).parse_args()
     torch.set_num_threads(1)
     cpu.warm()
+    record_memory()
     record_the_preset()
     print("\n".join(line for C in (SPARSE, DENSE) for line in table(C)))
 

@@ -69,9 +69,17 @@ GPU_MODEL = """
 
 **No figure here was measured on a GPU.** `make gpu` measures on yours.
 
-Launches, copies and waits of `qsparse_local_sgd` are counted on a simulated device, for a GPT-2 of
-4.4 M parameters that is split into chunks like a large model. `isoloco` adds the matrix products
-that [even out an update](evening.md).
+The default, `isoloco`, is counted on a simulated device, for a GPT-2 of 4.4 M parameters that is
+split into chunks like a large model.
+
+## Memory
+
+Bytes a parameter on one card, beside a float32 model and its gradients. Two workers run their first
+two rounds, which are the largest. The card refuses more than is free, and the worker
+[chooses where its state lives](../../docs/memory.md#on-a-gpu). The peak includes temporaries, which
+are a smaller share of a larger model.
+
+{memory}
 
 ## Counts
 
@@ -85,7 +93,7 @@ model, the anchor and the residual. Launches include torch's operations.
 Times are for 100 M parameters, without the network and without entropy coding. The host's work on
 indices is measured: it codes them if more than an eighth of the entries is kept, and else the
 device does. All else is calculated from byte counts and the constants in the script. A GPU's column
-is the time of its memory traffic alone.
+is the time of its memory traffic alone, without that of [evening out an update](evening.md).
 
 {times}
 """

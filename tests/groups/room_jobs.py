@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -17,7 +18,7 @@ from torch.utils._pytree import tree_map_only
 import thinwire as tw
 from tests.groups import join_jobs
 from tests.groups.ways import Me
-from thinwire.base import piecewise
+from thinwire.base import host, piecewise
 from thinwire.machines.script import script
 from thinwire.replica import room
 from thinwire.replica.drift import ASKS, Known
@@ -29,17 +30,19 @@ D = sum(rows * columns for rows, columns in SHAPES)
 ACTIVATIONS = 8
 
 
-def net(put: Any = lambda tensor: tensor) -> nn.Module:
+def net(put: Any = lambda tensor: tensor, shapes: Any = SHAPES) -> nn.Module:
     torch.manual_seed(0)
-    return nn.ParameterList(nn.Parameter(put(torch.randn(shape))) for shape in SHAPES)
+    return nn.ParameterList(nn.Parameter(put(torch.randn(shape))) for shape in shapes)
 
 
 class Script:
     """Has a model, its gradients and an optimizer, and in each step its activations."""
 
-    def __init__(self, fake: Any, seed: int, activations: int = ACTIVATIONS) -> None:
+    def __init__(
+        self, fake: Any, seed: int, activations: int = ACTIVATIONS, shapes: Any = SHAPES
+    ) -> None:
         self.activations = activations
-        self.fake, self.seed, self.model = fake, seed, net(fake.Far)
+        self.fake, self.seed, self.model = fake, seed, net(fake.Far, shapes)
         self.inner = torch.optim.SGD(self.model.parameters(), lr=0.125)
         for p in self.model:
             p.grad = torch.zeros_like(p)
@@ -85,6 +88,7 @@ def card_with(free: float) -> Iterator[Any]:
         patch.object(dist, "broadcast", lambda t, *a, **k: broadcast(fake.near(t), *a, **k)),
         patch.object(dist, "get_backend_config", lambda group: "cuda:nccl"),
         patch.object(room, "_OF_PROCESS", WeakSet()),
+        patch.object(host, "streams", lambda: fake.Impostor),  # For the thread of late rounds.
         fake.as_large_models(),
         fake.impostor(interpreted=False),
         fake.with_streams() as card,
@@ -137,6 +141,30 @@ def by_method(me: Me, methods: dict[str, Any], **settings: Any) -> dict[str, Any
             found[name] = own.end(), (planned - fake.Far.peak) / D - 4
             del own, optimizer
     return found
+
+
+def counts(me: Me, shapes: Any, free: float, **settings: Any) -> dict[str, Any]:
+    """Counts two rounds of a script without activations, whose memory no round can reuse."""
+    with card_with(0) as fake:
+        d = sum(map(math.prod, shapes))
+        fake.Far.card.limit = int((8 + free) * d)
+        own = Script(fake, me.rank, 0, shapes)
+        optimizer = tw.LocalSGD(own.model, own.inner, **me.placed(**settings))
+        own.train(optimizer, range(5))
+        gc.collect()
+        held = {"between": fake.Far.held / d - 8, "peak": fake.Far.peak / d - 8}
+        return own.found(optimizer.worker) | held
+
+
+def wraps(me: Me, free: Sequence[float]) -> dict[str, Any]:
+    me.group()
+    with card_with(free[me.rank]) as fake:
+        own = Script(fake, me.rank)
+        model = tw.DistributedDataParallel(own.model, H=2)
+        own.train(own.inner, range(5))
+        own.stored([model.state_dict(), own.inner.state_dict()])
+        model.finish()
+        return own.found(model.rounds[0].worker)
 
 
 def joins(me: Me, sizes: Sequence[int], free: Sequence[float]) -> dict[str, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import thinwire as tw
 from tests.groups import room_jobs as jobs
 from tests.groups.contract import variant
 from tests.groups.ways import run_of
@@ -64,3 +65,35 @@ def test_the_correction_of_gradients_leaves_a_card_without_room(tmp_path) -> Non
         found = run.values(jobs.trains, free=[0.5, 22, 99], drifts=True)
     assert chosen(found) == [HOST, CARD, CARD]
     assert [each["shifts"] for each in found] == [{"cpu"}, {"cpu"}, {"cuda"}]
+
+
+def test_a_script_for_ddp_chooses_too(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        assert chosen(run.values(jobs.wraps, free=[0.5, 13])) == [HOST, NARROW]
+
+
+def test_rounds_need_no_more_than_the_buckets_of_ddp_even_without_activations(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        found = run.values(jobs.counts, shapes=jobs.SHAPES, free=4, late=1, **tw.isoloco(H=2))
+    assert chosen(found) == [HOST, HOST]
+    assert found[0]["between"] < 0.01 < found[0]["peak"] < 4
+
+
+METHODS = {name: preset() | {"H": 2} for name, preset in tw.PRESETS.items()} | {
+    "late": tw.isoloco(H=2) | {"late": 2},
+    "fragments": tw.isoloco(H=2) | {"late": 1, "fragments": 2},
+    "buffers": tw.isoloco(H=2) | {"buffers": "average"},
+    "ledger": tw.qsparse_local_sgd(H=2) | {"ledger": tw.Ledger()},
+}
+
+
+@pytest.mark.parametrize(
+    "names", [("late", "topk_sgd"), pytest.param(METHODS, marks=pytest.mark.exhaustive)]
+)
+def test_a_method_keeps_to_its_plan_and_ends_as_if_it_had_begun_on_the_card(tmp_path, names):
+    methods = {name: METHODS[name] for name in names}
+    with run_of("process group", tmp_path) as run:
+        moved = run.values(jobs.by_method, methods=methods)
+        there, _ = run.values(jobs.by_method, methods=methods, outer_on="model")
+    assert [name for name in names if moved[0][name][0] != there[name][0]] == []
+    assert {name: left for each in moved for name, (_, left) in each.items() if left < 0} == {}

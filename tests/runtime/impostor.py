@@ -346,10 +346,10 @@ class OneOnDevice:
 
 
 def rounds_of_the_default(
-    shapes: Sequence[tuple[int, ...]], N: int
+    shapes: Sequence[tuple[int, ...]], N: int, method: Any = None
 ) -> Iterator[tuple[str, Counter[str]]]:
-    """Yields the counts of the default's first two rounds, and of a settled one."""
-    default = tw.qsparse_local_sgd()
+    """Yields the counts of two first rounds and a settled one, of the default compressor."""
+    default = method or tw.qsparse_local_sgd()
     group = OneOnDevice(shapes, N, default)
     yield "round 0", group.round()
     yield "round 1", group.round()

@@ -66,7 +66,8 @@ class Exactly:
             out.copy_(host.to_device(self.values[low:high], out.device))
             return
         out.zero_() if self.others is None else out.copy_(self.others[low:high])
-        a, b = torch.searchsorted(self.index, host.ints([low, high])).tolist()
+        ends = host.to_device(host.ints([low, high]), self.index.device)
+        a, b = torch.searchsorted(self.index, ends).tolist()
         places = host.to_device(self.index[a:b] - low, out.device)
         out[places] = host.to_device(self.values[a:b], out.device)
 

@@ -18,6 +18,7 @@ from thinwire.algorithm.evening import BATCH
 from thinwire.base import host
 from thinwire.base.log import LOG
 from thinwire.base.units import format_size
+from thinwire.exchange import AllReduce
 from thinwire.outer import Evened, hidden_in, is_stack
 from thinwire.replica.room import Bytes, bytes_on_cards
 from thinwire.replica.site import all_in_site, local
@@ -84,16 +85,19 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     # A worker that may catch up copies all fragments.
     turns = 1 if worker.members.catches_up else len(worker.parts)
     part = d if turns == 1 else max(each.spans.d for each in worker.parts)
+    # Counted on the simulated device: frames and tiles, or else about ten whole vectors.
     frames = 3 if settings.compressor.settled.sparsifier.drops else 8
-    round = part * (2 * evens + (frames if _works_in_place(worker) else 20))
-    round += d * (5 * worker.corrects_drift + 32 * (settings.ledger is not None))
+    by_tiles = _works_in_place(worker) and not isinstance(settings.exchange, AllReduce)
+    round = part * (frames if by_tiles else 42)
+    round += 2 * part if evens else 4 * min(part, BATCH["cuda"])
+    round += d * (5 * worker.corrects_drift + 12 * (settings.ledger is not None))
     evening = _evening_bytes(worker)
     if not (plan.overlaps and settings.overlaps):
         return Bytes(kept, kept + round + evening)
     # The model as it was; in a site that cannot use its engine, the whole result, too.
     in_rows = worker.members.fixed and evens and turns == 1 and worker.site.can_use_engine(held)
     late = model + 4 * sum(t.numel() for t in copies) * (not in_rows)
-    return Bytes(kept + round + late, kept + round + max(late, evening))
+    return Bytes(kept + round + late, kept + round + late + evening)
 
 
 def _free(worker: Worker) -> Bytes:
