@@ -75,7 +75,7 @@ def test_a_script_for_ddp_chooses_too(tmp_path) -> None:
 def test_rounds_need_no_more_than_the_buckets_of_ddp_even_without_activations(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         found = run.values(jobs.counts, shapes=jobs.SHAPES, free=4, late=1, **tw.isoloco(H=2))
-    assert chosen(found) == [HOST, HOST]
+    assert [each["chosen"] for each in found] == [HOST, HOST]
     assert found[0]["between"] < 0.01 < found[0]["peak"] < 4
 
 
@@ -83,6 +83,7 @@ METHODS = {name: preset() | {"H": 2} for name, preset in tw.PRESETS.items()} | {
     "late": tw.isoloco(H=2) | {"late": 2},
     "fragments": tw.isoloco(H=2) | {"late": 1, "fragments": 2},
     "buffers": tw.isoloco(H=2) | {"buffers": "average"},
+    "all-reduce": {"H": 2, "exchange": tw.AllReduce()},
     "ledger": tw.qsparse_local_sgd(H=2) | {"ledger": tw.Ledger()},
 }
 

@@ -52,7 +52,7 @@ class Exactly:
 
     Args:
         values: float32, one for every entry or for each of `index`.
-        index: (n,) int64 ascending, on the host; None for every entry.
+        index: (n,) int64 ascending, on any device; None for every entry.
         others: (d,) float32 with the entries that `index` leaves out; None for zeros.
     """
 

@@ -18,7 +18,7 @@ from thinwire.algorithm.evening import BATCH
 from thinwire.base import host
 from thinwire.base.log import LOG
 from thinwire.base.units import format_size
-from thinwire.exchange import AllReduce
+from thinwire.exchange import Server
 from thinwire.outer import Evened, hidden_in, is_stack
 from thinwire.replica.room import Bytes, bytes_on_cards
 from thinwire.replica.site import all_in_site, local
@@ -87,15 +87,17 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     part = d if turns == 1 else max(each.spans.d for each in worker.parts)
     # Counted on the simulated device: frames and tiles, or else about ten whole vectors.
     frames = 3 if settings.compressor.settled.sparsifier.drops else 8
-    by_tiles = _works_in_place(worker) and not isinstance(settings.exchange, AllReduce)
+    by_tiles = _works_in_place(worker) and not isinstance(settings.exchange, Server)
     round = part * (frames if by_tiles else 42)
     round += 2 * part if evens else 4 * min(part, BATCH["cuda"])
     round += d * (5 * worker.corrects_drift + 12 * (settings.ledger is not None))
+    # A bucket's site passes its update and its state through the first rank.
+    round += 4 * d * (worker.site.size > 1 and not worker.members.fixed)
     evening = _evening_bytes(worker)
     if not (plan.overlaps and settings.overlaps):
         return Bytes(kept, kept + round + evening)
     # The model as it was; in a site that cannot use its engine, the whole result, too.
-    in_rows = worker.members.fixed and evens and turns == 1 and worker.site.can_use_engine(held)
+    in_rows = evens and turns == 1 and worker.site.can_use_engine(held)
     late = model + 4 * sum(t.numel() for t in copies) * (not in_rows)
     return Bytes(kept + round + late, kept + round + late + evening)
 
@@ -135,7 +137,7 @@ def _works_in_place(worker: Worker) -> bool:
 
 
 def _evening_bytes(worker: Worker) -> int:
-    """Returns seven float32 copies of the largest batch of the evening."""
+    """Returns the evening's temporaries: some seven float32 copies of its largest batch."""
     if not isinstance(outer := worker.settings.outer, Evened):
         return 0
     spans, kernels, most = worker.whole_spans, worker.convolutions, BATCH["cuda"]
@@ -144,7 +146,9 @@ def _evening_bytes(worker: Worker) -> int:
     for t, hidden in enumerate(hidden_in(outer, spans, kernels)):
         shape = spans.shapes[t]
         batches.append(hidden * prod(shape[-2:] if is_stack(shape, t in kernels) else shape))
-    return 28 * max(batches) + 2 * max(spans.sizes) * (worker.site.size > 1)
+    # Sharded matrices are put together first.
+    each = 28 if worker.site.all_hold([p for _, p in worker.named]) else 40
+    return each * max(batches) + 2 * max(spans.sizes) * (worker.site.size > 1)
 
 
 def _drift_bytes(worker: Worker) -> int:
