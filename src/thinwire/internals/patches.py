@@ -116,6 +116,11 @@ PATCHES = {
             "algorithm.in_place:uninterrupted",
         ),
         Patch(
+            "a fused optimizer's `grad_scale`, `found_inf`",
+            "pass on what a `GradScaler` has found",
+            "optimizer:_inner_step",
+        ),
+        Patch(
             "TCP keepalive on torch's sockets",
             "keeps idle connections open",
             "transport.lines:_send_probes",
