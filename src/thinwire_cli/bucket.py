@@ -21,10 +21,10 @@ def bucket_status(
 
     Anybody who can read the bucket can ask; the workers notice nothing.
     """
-    from thinwire.bucket.reader import progress
+    from thinwire.bucket.reader import latest_phase, progress
     from thinwire.port import open_place
 
-    run = progress(store := open_place(where, key=key))
+    run = progress(store := latest_phase(lambda place: open_place(place, key=key), where))
     own, N = run.settings["settings"], int(run.settings["settings"]["N"])
     tensors = sum(t[3] == "parameter" for t in run.settings["tensors"])
     typer.echo(f"{store}: {run.round} rounds done; the newest stored state is of round {run.state}")

@@ -45,7 +45,7 @@ def export(
     if isinstance(place := locate(snapshots), Path) and not place.is_dir():
         raise ConfigError(f"{snapshots} is not a folder; give the folder of the run's Snapshots")
     from thinwire.base.store import open_store
-    from thinwire.bucket.reader import newest_model, settings_in
+    from thinwire.bucket.reader import latest_phase, newest_model, settings_in
     from thinwire.hub.reader import hub_model, is_hub_state
     from thinwire.snapshots.export import export as write
     from thinwire.snapshots.export import write_model
@@ -57,9 +57,10 @@ def export(
         write_model(folder, trained, kind, {"updates": updates})  # type: ignore[arg-type]
         echo(f"{folder}: the trained parameters of the hub {snapshots} after {updates} updates")
         return
-    if settings_in(store := open_store(snapshots, key=key)) is not None:
+    if settings_in(open_store(snapshots, key=key)) is not None:
         if step is not None:
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")
+        store = latest_phase(lambda where: open_store(where, key=key), str(snapshots))
         round, model = newest_model(store)
         write_model(folder, model, kind, {"round": round})  # type: ignore[arg-type]
         echo(f"{folder}: the model of {store} after {round} rounds")

@@ -28,7 +28,7 @@ from torch.utils.checkpoint import checkpoint as recomputed
 from tests import optimizers
 from tests.programs import other_engine
 
-if "line" in sys.argv[2:]:
+if __name__ == "__main__" and "line" in sys.argv[2:]:
     from thinwire import DistributedDataParallel
 
     class DDP(DistributedDataParallel):
@@ -41,6 +41,8 @@ else:
     from torch.nn.parallel import DistributedDataParallel as DDP
 
 IDIOMS = {}
+MACHINE, MACHINES = 0, 1
+"""joined.py sets these: there each machine has a process group of its own."""
 
 
 def idiom(function):
@@ -48,14 +50,22 @@ def idiom(function):
     return function
 
 
+def rank():
+    return MACHINE * dist.get_world_size() + dist.get_rank()
+
+
+def ranks():
+    return MACHINES * dist.get_world_size()
+
+
 def batch(step):
     """The seed of this rank's batch."""
-    return dist.get_world_size() * step + dist.get_rank()
+    return ranks() * step + rank()
 
 
 def half():
     """0 on the first half of the ranks, and 1 on the second."""
-    return 2 * dist.get_rank() // dist.get_world_size()
+    return 2 * rank() // ranks()
 
 
 def net(norm=True, seed=None):
@@ -176,7 +186,7 @@ def classifies():
     for step in range(160):
         optimizer.zero_grad()
         # Two ranks and four share the same batches.
-        seeds = range(4 * step + dist.get_rank(), 4 * step + 4, dist.get_world_size())
+        seeds = range(4 * step + rank(), 4 * step + 4, ranks())
         (sum(optimizers.loss_of(model, 100 + seed, 16) for seed in seeds) / len(seeds)).backward()
         optimizer.step()
     return {"loss": optimizers.score(model)}
@@ -189,7 +199,7 @@ def scaler_overflows_at_first():
     for step in range(16):
         optimizer.zero_grad()
         loss = loss_of(model, batch(step))
-        scaler.scale(loss * (torch.inf if step == 0 and dist.get_rank() == 1 else 1)).backward()
+        scaler.scale(loss * (torch.inf if step == 0 and rank() == 1 else 1)).backward()
         scaler.step(optimizer)
         scaler.update()
         dist.barrier()
@@ -212,7 +222,7 @@ def two_optimizers():
 @idiom
 def two_wrappers_and_a_table():
     torch.manual_seed(dist.get_rank())
-    table, low, top = nn.Embedding(10 + dist.get_rank(), 4), nn.Linear(4, 4), nn.Linear(4, 1)
+    low, top, table = nn.Linear(4, 4), nn.Linear(4, 1), nn.Embedding(10 + rank(), 4)
     nn.init.constant_(top.bias, 100 * half())
     top = nn.Sequential(top)
     DDP._set_params_and_buffers_to_ignore_for_model(top, ["0.bias"])
@@ -302,7 +312,7 @@ def uneven_inputs():
         optimizer = adam(model)
         for _ in range(2):
             with enter(model), warnings.catch_warnings():
-                train(model, optimizer, range(5 + 14 * dist.get_rank()))
+                train(model, optimizer, range(5 + 14 * rank()))
             found.append(vector(model.parameters()))
     return {"saved": torch.cat(found)}
 
@@ -317,7 +327,7 @@ def evaluated(how):
         model = DDP(net(norm=how is not without_eval))
 
         def after(step, model=model, looks=looks):
-            if looks and step % 5 == 0 and dist.get_rank() == 0:
+            if looks and step % 5 == 0 and rank() == 0:
                 pairs.append((how(model), score_of(model.state_dict(), how is not without_eval)))
 
         train(model, adam(model), range(24), after)
@@ -398,7 +408,7 @@ def a_penalty_before_the_forward_pass():
     for step in range(10):
         optimizer.zero_grad()
         penalty = sum(p.square().sum() for p in model.train().parameters())
-        (1e-3 * penalty + loss_of(model, step + dist.get_rank())).backward()
+        (1e-3 * penalty + loss_of(model, step + rank())).backward()
         optimizer.step()
         score(model.eval())
     return {"saved": saved(model)}
@@ -412,7 +422,7 @@ def an_average_is_swapped_in():
         average = [torch.full_like(p, 0.25) for p in model.parameters()]
 
         def after(step, model=model, average=average, swaps=swaps):
-            if not swaps or step % 5 or dist.get_rank():
+            if not swaps or step % 5 or rank():
                 return
             if step % 10 == 0:
                 score(model.module.eval())
@@ -440,7 +450,7 @@ def an_average_is_loaded_and_taken_out():
         def after(step, model=model, average=average, every=every):
             for mean, now in zip(average.values(), model.state_dict().values(), strict=True):
                 mean.lerp_(now, 0.1)
-            if step % every == 0 and dist.get_rank() == 0:
+            if step % every == 0 and rank() == 0:
                 backup = copy.deepcopy(model.state_dict())
                 model.load_state_dict(average)
                 assert score(model.module.eval()) == score_of(average, False)
@@ -471,7 +481,7 @@ def training_continues_from_other_weights():
         for steps in (range(163, 165), range(165, 168)):
             train(model, optimizer, steps)
             away.append(float((saved(model) - vector(best.values())).abs().max()))
-    return {"away": max(away)}
+    return {"away": away}
 
 
 @idiom
@@ -631,7 +641,7 @@ def one_file_before_wrapping():
 @idiom
 def one_file_after_wrapping():
     state = of_rank_0(checkpoint()[0])
-    torch.save(state, Path(sys.argv[1], f"checkpoint-{dist.get_rank()}.pt"))
+    torch.save(state, Path(sys.argv[1], f"checkpoint-{rank()}.pt"))
     return resumed(state, False)[0]
 
 
@@ -728,11 +738,12 @@ def half_precision_hook():
 
 @idiom
 def sparse_gradients():
+    torch.manual_seed(dist.get_rank())
     model = DDP(nn.Embedding(10_000, 8, sparse=True))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in range(16):
         optimizer.zero_grad()
-        model(torch.arange(4) + step + dist.get_rank()).square().sum().backward()
+        model(torch.arange(4) + step + rank()).square().sum().backward()
         optimizer.step()
     return {"stats": stats(model), "saved": saved(model)}
 
@@ -758,20 +769,20 @@ def no_optimizer():
     model = DDP(net(norm=False))
     for step in range(9):
         model.zero_grad()
-        loss_of(model, step + dist.get_rank()).backward()
+        loss_of(model, step + rank()).backward()
         for p in model.parameters():
             p.data.sub_(p.grad, alpha=0.01)
 
 
 @refused
 def different_models():
-    DDP(nn.Linear(4, 1 + (dist.get_rank() == 1)))
+    DDP(nn.Linear(4, 1 + (rank() == 1)))
 
 
 @refused
 def checkpoints_of_different_runs():
-    state = checkpoint(8 + 8 * (dist.get_rank() > 0))[0]
-    state["adam"].get("thinwire", {})["origin"] = f"run {dist.get_rank() > 0}"
+    state = checkpoint(8 + 8 * (rank() > 0))[0]
+    state["adam"].get("thinwire", {})["origin"] = f"run {rank() > 0}"
     resumed(state, False)
 
 
@@ -780,7 +791,7 @@ def from_the_second_rank(older: int, before_wrapping: bool):
     if "thinwire.ddp.loads" not in sys.modules:
         return None
     states, raw = [checkpoint(older or 1)[0], checkpoint(16)[0]], net()
-    optimizer, second = adam(raw), dist.get_rank() >= dist.get_world_size() // 2
+    optimizer, second = adam(raw), rank() >= ranks() // 2
     model = None if before_wrapping else DDP(raw)
     if second or older:
         raw.load_state_dict(states[second]["model"])
@@ -788,7 +799,7 @@ def from_the_second_rank(older: int, before_wrapping: bool):
     model = model or DDP(raw)
     for step in range(8):
         optimizer.zero_grad()
-        loss = loss_of(model, 2 * step + dist.get_rank())
+        loss = loss_of(model, 2 * step + rank())
         if before_wrapping:
             dist.all_reduce(loss.detach().clone())
         loss.backward()
@@ -821,17 +832,14 @@ class Heard(logging.Handler):
         self.lines.append(record.getMessage())
 
 
-def main():
-    torch.set_num_threads(1)
-    other_engine.init_process_group()
-    # Subgroups shift the names that torch gives to later ones, on some ranks only.
-    dist.new_group([0])
+def found_in(names, ends=lambda result: None):
+    """Runs these idioms, and gives each result to `ends`; returns them with their warnings."""
     logging.getLogger("thinwire").addHandler(heard := Heard())
-    found, chosen = {}, [name for name in sys.argv[2:] if name in IDIOMS]
+    found = {}
     # thinwire searches all objects for each optimizer, but not the frozen ones. DDP imports this.
     importlib.import_module("torch._dynamo")
     gc.freeze()
-    for name in chosen or IDIOMS:
+    for name in names:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             try:
@@ -841,10 +849,20 @@ def main():
         # Lines about the end of an earlier idiom's rounds come when those are freed.
         lines = [line for line in heard.lines if "closing round" not in line]
         found[name] = {**result, "told": [str(w.message) for w in caught] + lines}
-        heard.lines.clear()
+        ends(result)
         # Each Gloo group that is not freed has a thread which wakes 100 times a second.
         gc.collect()
-    torch.save(found, Path(sys.argv[1], f"end-{dist.get_rank()}.pt"))
+        heard.lines.clear()
+    return found
+
+
+def main():
+    torch.set_num_threads(1)
+    other_engine.init_process_group()
+    # Subgroups shift the names that torch gives to later ones, on some ranks only.
+    dist.new_group([0])
+    found = found_in([name for name in sys.argv[2:] if name in IDIOMS] or IDIOMS)
+    torch.save(found, Path(sys.argv[1], f"end-{rank()}.pt"))
     dist.destroy_process_group()
 
 

@@ -1,7 +1,8 @@
 """What a script takes for granted under DDP holds under `thinwire run` and with the changed line.
 
 Each claim about models is also checked for torch's own DDP, so the scripts are known to be right.
-With "machines" there are four ranks, and the claims are about the first and the last.
+With "machines" there are four ranks, and the claims are about the first and the last. So it is with
+"joined DDP". That and "joined", with one process and no DDP on each machine, run under `--join`.
 """
 
 from __future__ import annotations
@@ -13,17 +14,35 @@ from typing import Any
 import pytest
 import torch
 
+from tests.ddp import joined
 from tests.ddp.ddp_runs import two_machines, two_ranks
+from tests.groups.ways import Run
 
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
 WAYS = ["ddp", "run", "line", "machines"]
-all_ways, with_rounds = (pytest.mark.parametrize("way", w) for w in (WAYS, WAYS[1:]))
-also_late = pytest.mark.parametrize("way", [*WAYS, "late"])
+JOINED = {"joined": 1, "joined DDP": 2}
+JOINS = ["joined", pytest.param("joined DDP", marks=pytest.mark.exhaustive)]
+all_ways, with_rounds, in_one_world, also_late = (
+    pytest.mark.parametrize("way", ways)
+    for ways in ([*WAYS, *JOINS], [*WAYS[1:], *JOINS], WAYS[1:], [*WAYS, "late", *JOINS])
+)
+OF_ONE_WORLD = {
+    # They count what crosses the line beside DDP, or name the wrapper's own warning.
+    "a_collective_in_every_step", "half_precision_hook", "a_wrapped_teacher",
+    # The run's model overrules a checkpoint, and a machine that resumes loses what it had not sent.
+    "a_file_for_each_rank", "files_of_a_run_that_unfreezes_and_saves_at_its_start",
+    "one_file_that_a_plain_optimizer_has_loaded", "checkpoints_of_different_runs",
+    "a_checkpoint_on_one_machine", "a_checkpoint_on_one_machine_after_wrapping",
+    "an_older_checkpoint_on_one_machine",
+    # They end a machine's script; tests/groups/test_join.py has them.
+    "uneven_inputs", "no_optimizer", "different_models",
+}  # fmt: skip
+LEFT_OUT = {"joined": {*OF_ONE_WORLD, "two_wrappers_and_a_table"}, "joined DDP": OF_ONE_WORLD}
 
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    return {way: tmp_path_factory.mktemp(way) for way in (*WAYS, "late")}
+    return {way: tmp_path_factory.mktemp(way.split()[0]) for way in (*WAYS, "late", *JOINED)}
 
 
 @pytest.fixture(scope="module")
@@ -32,14 +51,20 @@ def ran(folders: dict[str, Path]) -> Any:
 
     @functools.cache
     def everything(way: str) -> list[dict[str, Any]]:
+        if size := JOINED.get(way):
+            assert not any(folders[way].iterdir()), "this run has failed in an earlier test"
+            run = Run("bucket", 2 * size, folders[way], patience=800)
+            return run.values(joined.run, size=size, left_out=LEFT_OUT[way])
         if way == "machines":
             return two_machines("idioms.py", folders[way])
         return two_ranks("idioms.py", folders[way], way)
 
     def of(way: str, idiom: str) -> list[dict[str, Any]]:
+        if idiom in LEFT_OUT.get(way, ()):
+            pytest.skip("it needs DDP, or one process group for all machines")
         ranks = [rank[idiom] for rank in everything(way)]
         assert not (failures := [rank["failed"] for rank in ranks if "failed" in rank]), failures[0]
-        for name in ("saved", "gradient") if way == "machines" else ():
+        for name in ("saved", "gradient") if len(ranks) == 4 else ():
             assert name not in ranks[0] or torch.equal(ranks[0][name], ranks[1][name]), name
         return [ranks[0], ranks[-1]]
 
@@ -49,7 +74,7 @@ def ran(folders: dict[str, Path]) -> Any:
 @all_ways
 def test_the_wrapper_is_there_and_ranks_start_alike(ran, way: str) -> None:
     first, second = ran(way, "wrapper")
-    assert (first["is"], first["copy"], first["key"]) == (True, True, "module.0.weight")
+    assert (first["is"], first["copy"], first["key"]) == (way != "joined", True, "module.0.weight")
     assert first["flags"] == (True, None, True)
     assert torch.equal(first["start"], second["start"])
     assert torch.equal(first["start"], ran("ddp", "wrapper")[0]["start"])
@@ -68,10 +93,10 @@ def test_it_learns_as_ddp_does_from_far_fewer_bytes(ran, way: str) -> None:
     (dense, _), (first, second) = ran("ddp", "learns"), ran(way, "learns")
     assert first["first"] == dense["first"]
     assert first["last"] == second["last"] < 0.05 * first["first"]
-    assert first["stats"]["fewer_than_ddp"] > 20
+    assert way in JOINED or first["stats"]["fewer_than_ddp"] > 20
 
 
-@pytest.mark.parametrize("way", [*WAYS[1:], "late"])
+@pytest.mark.parametrize("way", [*WAYS[1:], "late", *JOINS])
 def test_it_ends_within_15_percent_of_ddps_loss(ran, way: str) -> None:
     (dense, _), (first, second) = ran("ddp", "classifies"), ran(way, "classifies")
     assert first["loss"] == second["loss"] < 1.15 * dense["loss"] < 1
@@ -159,7 +184,8 @@ def test_what_the_script_wrote_is_what_it_scores_and_saves(ran, way: str) -> Non
 @also_late
 def test_training_continues_from_weights_that_were_loaded_amid_a_round(ran, way: str) -> None:
     for rank in ran(way, "training_continues_from_other_weights"):
-        assert rank["away"] < 1e-6
+        # The last two load the agreed model. Joined machines still add what they had not sent.
+        assert max(rank["away"][: 4 if way in JOINED else None]) < 1e-6
 
 
 @all_ways
@@ -181,6 +207,9 @@ def test_what_changes_nothing_under_ddp_changes_nothing(ran, way: str, idiom: st
 def test_an_optimizer_that_sends_is_named_resumes_and_is_credited_with_nothing(ran, way) -> None:
     first, second = ran(way, "an_optimizer_that_sends")
     assert torch.equal(first["saved"], second["saved"])
+    if way in JOINED:  # There it sends inside a machine.
+        assert "sends data" not in " ".join(first["told"])
+        return
     assert "ZeroRedundancyOptimizer, sends data between ranks" in first["told"][0]
     # Of a machine's two ranks only the first has the counts from before the checkpoint.
     assert first["stats"]["fewer_than_ddp"] < (1.5 if way == "machines" else 1.1)
@@ -193,7 +222,7 @@ def test_a_teacher_that_follows_local_weights_is_named_once(ran, way: str, idiom
     (told,) = first["told"]
     assert "0.weight" in told
     assert "teacher" in told
-    assert second["told"] == []
+    assert second["told"] == [told] * (way == "joined")  # Each machine has its own log.
     assert torch.equal(first["saved"], second["saved"])
 
 
@@ -209,7 +238,7 @@ def test_one_file_resumes_all_ranks(ran, way: str, idiom: str) -> None:
     assert way == "ddp" or torch.equal(first["weights"], second["weights"])
 
 
-@with_rounds
+@in_one_world
 @pytest.mark.parametrize(
     ("how", "whose"),
     [
@@ -228,7 +257,7 @@ def test_the_rounds_continue_and_one_line_says_what_is_lost(ran, way: str, how, 
     assert (first["rounds"], second["told"]) == ([4], [])
 
 
-@with_rounds
+@in_one_world
 def test_a_file_for_each_rank_is_bit_identical(ran, way: str) -> None:
     for rank in ran(way, "a_file_for_each_rank"):
         assert rank["same"] == [True] * 3
@@ -250,7 +279,7 @@ def test_the_file_opens_without_thinwire_and_is_not_twice_as_large(ran, folders)
     assert "anchor" not in state["adam"]["thinwire"]
 
 
-@with_rounds
+@in_one_world
 def test_the_scripts_collectives_are_counted_and_named_once(ran, way: str) -> None:
     first, second = ran(way, "a_collective_in_every_step")
     assert first["stats"]["program"] == 16 * 400 * (3 if way == "machines" else 1)
@@ -261,7 +290,7 @@ def test_the_scripts_collectives_are_counted_and_named_once(ran, way: str) -> No
     assert second["told"] == []
 
 
-@with_rounds
+@in_one_world
 def test_no_saving_is_claimed_against_bytes_that_ddp_would_not_send(ran, way: str) -> None:
     half = ran(way, "half_precision_hook")[0]
     assert half["stats"]["ddp_link"] == (4 + 16 * 2) * half["d"]
@@ -270,7 +299,7 @@ def test_no_saving_is_claimed_against_bytes_that_ddp_would_not_send(ran, way: st
     assert ran(way, "sparse_gradients")[0]["stats"]["ddp_link"] == 320_000 + 16 * rows * (32 + 8)
 
 
-@with_rounds
+@in_one_world
 @pytest.mark.parametrize(
     ("idiom", "words"),
     [
@@ -284,7 +313,7 @@ def test_what_cannot_work_raises_on_all_ranks(ran, way: str, idiom: str, words: 
         assert words in rank["error"]
 
 
-@with_rounds
+@in_one_world
 @pytest.mark.parametrize(
     "idiom",
     [

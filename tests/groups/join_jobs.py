@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import copy
+import gc
 import json
 import os
+import sys
 import time
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from itertools import islice
+from types import SimpleNamespace
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -17,8 +21,10 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import thinwire as tw
-from tests.optimizers import noise
+from tests.groups import field_jobs
+from tests.optimizers import classifier, noise
 from thinwire.base.command import VARIABLE
+from thinwire.base.ending import has_failed
 from thinwire.bucket import protocol
 from thinwire.ddp import prefix
 from thinwire.machines.place import sizes_of_machines
@@ -304,6 +310,116 @@ def site_of_a_bucket(me, steps):
     optimizer.finish()
     means = {value for p in model.parameters() for value in p.flatten().tolist()}
     return {"first": first, "last": optimizer.residual.tolist(), "means": means}
+
+
+def unfreezes(me, sizes, steps):
+    """The first layer trains from step 6, and the last until step 9. It resumes if it can."""
+    enter(me, sizes, own_data=True)
+    model = module = net()
+    if dist.is_initialized():
+        model = nn.parallel.DistributedDataParallel(module, find_unused_parameters=True)
+    optimizer, file = torch.optim.AdamW(model.parameters(), 0.01), me.folder / f"saved-{me.rank}"
+    for each, state in zip((model, optimizer), torch.load(file) if steps[0] else (), strict=False):
+        each.load_state_dict(state)
+    for number in steps:
+        module[0].requires_grad_(number >= 6)
+        module[3].requires_grad_(number < 9)
+        step(model, optimizer, torch.arange(BATCH) + BATCH * (3 * number + me.rank))
+    torch.save((model.state_dict(), optimizer.state_dict()), file)
+    return {"end": saved(model), "position": script().rounds[0].position}
+
+
+def behind(me, by, unfreezes_at):
+    """Both scripts save at step 23; the first has resumed, and is so many steps ahead."""
+    machine, _ = enter(me, (1, 1), own_data=True)
+    optimizer, first = torch.optim.SGD((model := net()).parameters(), 0.1), by * (not machine)
+    optimizer.load_state_dict({**optimizer.state_dict(), "thinwire": {"steps_of_script": first}})
+    for number in range(first, 23):
+        model[0].requires_grad_(number >= unfreezes_at)
+        step(model, optimizer, torch.arange(BATCH) + BATCH * (2 * number + me.rank))
+    end = saved(model)
+    script().end(60.0)
+    return {"end": end}
+
+
+def of_a_field(me, sizes, field, **given):
+    """Runs a script of field_jobs.py, with torch's own DDP."""
+    machine, rank = enter(me, sizes, H=8, own_data=True)
+    if not dist.is_initialized():
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    kind = nn.parallel.DistributedDataParallel
+    kind.rounds = script().rounds
+    field_jobs.wrapped = lambda _: (
+        model := kind(classifier()),
+        torch.optim.AdamW(model.parameters(), 0.01),
+    )
+    return field(SimpleNamespace(rank=machine, process=rank), **given)
+
+
+def uneven(me):
+    enter(me, (2,))
+    optimizer = torch.optim.AdamW((model := wrapped("ddp")).parameters())
+    with model.join():
+        for _ in range(1 + 8 * me.rank):
+            step(model, optimizer, torch.arange(BATCH))
+
+
+def by_hand(me):
+    enter(me, (1,))
+    model = net()
+    for _ in range(4):
+        nn.functional.cross_entropy(model(X), Y).backward()
+        for p in model.parameters():
+            p.data.sub_(p.grad, alpha=0.1)
+
+
+def other_weights(me):
+    machine, _ = enter(me, (1, 1))
+    nn.init.constant_((model := net())[3].bias, machine)
+    let_come_first(me, machine == 1)
+    step(model, torch.optim.SGD(model.parameters(), 0.1), torch.arange(BATCH))
+    return model.state_dict()["3.bias"].tolist()
+
+
+def attacks(me):
+    """Each step makes an optimizer for its inputs. Returns how often all objects were searched."""
+    enter(me, (1,))
+    optimizer = torch.optim.AdamW((model := net()).parameters())
+    step(model, optimizer, torch.arange(BATCH))
+    with mock.patch("gc.get_objects", wraps=gc.get_objects) as searches:
+        for _ in range(3):
+            model(x := X[:BATCH].clone().requires_grad_()).sum().backward()
+            torch.optim.SGD([x], 0.1).step()
+    with suppress(SystemExit):
+        sys.exit(3)
+    failed = has_failed()
+    step(model, optimizer, torch.arange(BATCH))
+    return searches.call_count, failed, has_failed()
+
+
+def stateful(me):
+    """For each sampler: the batches after a checkpoint, without and with a resume from it."""
+    from torchdata.stateful_dataloader import StatefulDataLoader, sampler
+
+    enter(me, (1, 1))
+    torch.manual_seed(0)
+    rows, found = range(48), []
+
+    def read(loader):
+        for batch in loader:
+            torch.ones((), requires_grad=True).backward()
+            yield batch.tolist(), copy.deepcopy(loader.state_dict())
+
+    for made in (
+        lambda: sampler.RandomSampler(rows, generator=torch.Generator().manual_seed(1)),
+        lambda: sampler.StatefulDistributedSampler(rows, 1, 0),
+        lambda: torch.utils.data.RandomSampler(rows),
+    ):
+        first, second = (StatefulDataLoader(rows, 4, sampler=made()) for _ in range(2))
+        whole, states = zip(*read(first), *read(first), *read(first), strict=True)
+        second.load_state_dict(states[7])
+        found.append((whole[8:], tuple(batch for _ in range(2) for batch, _ in read(second))))
+    return found
 
 
 def other_model(me):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import accelerate
 import lightning.pytorch as pl
 import torch
 import transformers.trainer
@@ -10,7 +11,7 @@ from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from torch import nn
 from torch.utils.data import DataLoader
 
-from tests.groups.join_jobs import BATCH, X, Y, enter, net, saved
+from tests.groups.join_jobs import BATCH, Stream, X, Y, enter, net, saved
 from thinwire.ddp import prefix
 from thinwire.machines.script import script
 
@@ -69,3 +70,15 @@ def trained(me, sizes, trainer):
                 wrapped.eval()(**batch)
         script().end(60.0)
     return {"end": saved(model), "seen": SEEN, "scored": SCORED, "running": len(script().rounds)}
+
+
+def streamed(me, sizes, split):
+    """Accelerate's first rank reads a stream for all ranks of its machine."""
+    enter(me, sizes)
+    prefix.in_accelerate(accelerate.accelerator)
+    config = accelerate.DataLoaderConfiguration(split_batches=split)
+    accelerator, seen = Accelerator(cpu=True, dataloader_config=config), []
+    for rows in accelerator.prepare(DataLoader(Stream(), 3 * BATCH)):
+        torch.ones((), requires_grad=True).backward()
+        seen.append(rows.tolist())
+    return seen

@@ -117,7 +117,8 @@ def score(engine):
 def loop(me, sizes, stages, looks=(5, 17), overflows=None, steps=22, plain=False, **config):
     machine, _ = enter(me, sizes)
     if plain:
-        mean = {"compressor": tw.Identity(), "outer": tw.Average()}
+        outer = tw.isoloco()["outer"] if plain == "evened" else tw.Average()
+        mean = {"compressor": tw.Identity(), "outer": outer}
         Rounds.__init__ = partialmethod(Rounds.__init__, **mean)
     engine, _, step = made(stages[machine], **config)
     folder, loader, seen = me.folder / f"out-{machine}", batches("sampler"), []

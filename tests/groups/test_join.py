@@ -6,16 +6,18 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from importlib.util import find_spec
 
 import pytest
 import torch
 
+from tests.groups import field_jobs
 from tests.groups import join_jobs as jobs
 from tests.groups.ways import Job, Run
 from thinwire.base.store import open_store
 from thinwire.bucket.layout import fingerprint
 from thinwire.bucket.notes import notes_in, weights_of
-from thinwire.bucket.reader import newest_model, progress, settings_in
+from thinwire.bucket.reader import latest_phase, newest_model, progress, settings_in
 
 pytestmark = pytest.mark.network
 rare = pytest.mark.exhaustive
@@ -28,7 +30,7 @@ def machines(tmp_path):
 
 def one_model(run, ends):
     assert all(end["end"] == ends[0]["end"] for end in ends)
-    exported = newest_model(open_store(run.folder / "run"))[1]
+    exported = newest_model(latest_phase(open_store, str(run.folder / "run")))[1]
     (model := jobs.net()).load_state_dict({n.removeprefix("net."): t for n, t in exported.items()})
     assert jobs.saved(model) == ends[0]["end"]
     return model
@@ -164,6 +166,60 @@ def test_each_optimizer_has_rounds_and_a_write_is_allowed(machines) -> None:
     assert first == second
 
 
+def test_layers_unfreeze_and_freeze_and_such_a_run_resumes(machines) -> None:
+    run = machines((2, 1))
+    for steps in (range(14), range(14, 22)):
+        ends = run.values(jobs.unfreezes, sizes=(2, 1), steps=steps)
+        assert not torch.equal(one_model(run, ends)[0].weight, jobs.net()[0].weight)
+        assert {end["position"] for end in ends} == {steps.stop}
+    assert [folder.name for folder in run.folder.glob("run/phase-*")] == ["phase-1"]
+
+
+@pytest.mark.parametrize(("by", "unfreezes_at"), [(2, 0), (1, 0), (9, 14)])
+def test_a_loop_that_is_behind_saves_the_same_model(machines, by, unfreezes_at) -> None:
+    ends = (run := machines((1, 1))).values(jobs.behind, by=by, unfreezes_at=unfreezes_at)
+    one_model(run, ends)
+
+
+@pytest.mark.parametrize("eval_mode", [False, True])
+def test_rollouts_see_what_trains_and_scores_what_is_saved(machines, eval_mode) -> None:
+    given = {"sizes": (2, 1), "field": field_jobs.rollouts, "eval_mode": eval_mode}
+    assert machines((2, 1)).values(jobs.of_a_field, **given) == [[True] * 12] * 3
+
+
+def test_steps_that_one_machine_skips_count(machines) -> None:
+    given = {"sizes": (1, 2), "field": field_jobs.skips, "bad": [4, 15, 19, 20], "sends": False}
+    first, *others = machines((1, 2)).values(jobs.of_a_field, **given)
+    assert others == [first, first]
+    assert first["position"] == 24
+
+
+def test_uneven_inputs_inside_a_machine_are_refused(machines) -> None:
+    assert "run out of data inside join()" in machines((2,)).start(jobs.uneven, enough=1)[0].error
+
+
+def test_weights_that_no_optimizer_steps_are_refused(machines) -> None:
+    assert "no torch.optim optimizer" in machines((1,)).start(jobs.by_hand)[0].error
+
+
+def test_other_first_weights_give_way_to_those_of_machine_0(machines) -> None:
+    assert (run := machines((1, 1))).values(jobs.other_weights) == [[0] * 5] * 2
+    assert ["began with other weights" in log for log in run.logs] == [False, True]
+
+
+def test_optimizers_of_inputs_cost_one_search_and_a_caught_exit_is_no_failure(machines) -> None:
+    assert machines((1,)).values(jobs.attacks) == [(1, True, False)]
+
+
+@pytest.mark.skipif(find_spec("torchdata") is None, reason="needs torchdata")
+def test_a_stateful_loader_resumes_in_a_later_epoch(machines) -> None:
+    for first, second in zip(*machines((1, 1)).values(jobs.stateful), strict=True):
+        assert (first[1], second[1]) == (first[0], second[0])
+        assert sorted(row for batch in first[1][4:] + second[1][4:] for row in batch) == [
+            *range(48)
+        ]
+
+
 def test_another_model_is_refused_on_its_machine_alone(machines) -> None:
     first, second = machines((1, 1)).start(jobs.other_model)
     assert not first.error
@@ -184,3 +240,13 @@ def test_trainers_divide_an_epoch_and_end_with_one_model(machines, trainer, size
     assert sorted(row for end in ends for row in end["seen"]) == list(range(288))
     assert sorted(row for end in ends for row in end["scored"]) == sorted([*range(64)] * 2)
     assert not any(end["running"] for end in ends)
+
+
+@pytest.mark.parametrize("split", [False, True])
+def test_unequal_machines_divide_a_stream_that_accelerate_dispatches(machines, split) -> None:
+    job = Job("tests.groups.join_trainer_jobs", "streamed")
+    ends = machines((2, 1)).values(job, sizes=(2, 1), split=split)
+    assert {len(end) for end in ends} == {30 if split else 20}
+    # Accelerate has fetched two steps before the first backward pass.
+    rows = sorted(row for end in ends for batch in end[2:] for row in batch)
+    assert rows == list(range(96 if split else 144, jobs.ROWS))

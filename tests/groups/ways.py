@@ -153,6 +153,7 @@ class Run:
     folder: Path
     address: str = ""
     hub: Any = None
+    patience: float = 180
     lives: int = field(default=0, init=False)
 
     def start(
@@ -186,7 +187,7 @@ class Run:
                 workers[-1].start()
                 running.callback(workers[-1].join)
                 running.callback(workers[-1].kill)
-            end = time.monotonic() + 180
+            end = time.monotonic() + self.patience
             while sum(file.exists() for file in files) < (enough or len(ranks)) * each:
                 well = time.monotonic() < end and all(worker.is_alive() for worker in workers)
                 assert well, [_read(file) or file.with_suffix(".log").read_text() for file in files]

@@ -255,10 +255,14 @@ class Stats:
         parts = self.shared.replica if self.speaks else 1
         return parts * self.gradients / max(self.uplink + self.reduced, 1)
 
+    @property
+    def traffic(self) -> str:
+        """The rounds, and the bytes that were sent and received, in words."""
+        sent, received = map(format_size, self.on_link()[:2])
+        return f"{self.rounds} round{'s' * (self.rounds != 1)}: sent {sent}, received {received}"
+
     def __repr__(self) -> str:
-        *both, program = self.on_link()
-        sent, received = map(format_size, both)
-        text = f"{self.rounds} round{'s' * (self.rounds != 1)}: sent {sent}, received {received}"
+        text, program = self.traffic, self.on_link()[-1]
         own = f" The program's own collectives added {format_size(program)}." * bool(program)
         if self.unknown:
             return f"{text}.{own} What this saves against DDP is not known"

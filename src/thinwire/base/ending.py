@@ -2,15 +2,39 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import sys
+from threading import current_thread, main_thread
+from typing import Any, NoReturn
 
 from thinwire.errors import PeerLost, RoundTimeout
+
+_EXITS: list[SystemExit] = []
+
+
+@functools.cache
+def watch_exit() -> None:
+    """Notes an exit with an error code from now on, which functions of `atexit` cannot see."""
+    usual = sys.exit
+
+    @functools.wraps(usual)
+    def noted(code: Any = None, /) -> NoReturn:
+        if current_thread() is main_thread():
+            _EXITS[:] = [SystemExit(code)] if code else []
+        usual(code)
+
+    sys.exit = noted
+
+
+def forget_exit() -> None:
+    """Notes that the program still trains, so it has caught any exit."""
+    _EXITS.clear()
 
 
 def ending_error() -> BaseException | None:
     """Returns the error that has ended the program, or is about to; None if there is none."""
-    error = sys.exc_info()[1]
+    error = sys.exc_info()[1] or next(iter(_EXITS), None)
     if isinstance(error, SystemExit):
         return error if error.code else None
     # An interactive session goes on after an error.

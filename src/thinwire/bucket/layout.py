@@ -159,3 +159,14 @@ class RoundList:
         if not frame or rank not in self.ranks:
             return False
         return self.sums is None or self.sums[self.ranks.index(rank)] == frame_sum(frame)
+
+
+def inside_place(where: str, folder: str) -> str:
+    """Returns the name of a folder inside a run's folder or URL.
+
+    Example:
+        >>> inside_place("s3://team/run?region=eu", "/phase-1")
+        's3://team/run/phase-1?region=eu'
+    """
+    path, mark, query = where.partition("?") if "://" in where else (where, "", "")
+    return f"{path}{folder}{mark}{query}"

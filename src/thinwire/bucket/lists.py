@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from thinwire.base.backoff import doubling
+from thinwire.base.schedules import H_at
 from thinwire.bucket.calls import (
     LAG,
     LONGEST,
@@ -165,12 +166,10 @@ class Lists:
             complete = None if silent else waited if complete is None else complete
             turn = GRACE * sum(rank < terms.rank for rank in have)
             due = waited >= limit or (complete is not None and waited - complete >= turn)
-            if (
-                due
-                and roll.left
-                and has_ended(notes_in(have, terms.run, round), self.last, roll.left)
-            ):
-                raise Ended
+            if due and roll.left and (notes := notes_in(have, terms.run, round)):
+                H = H_at(worker.settings.H, round)
+                if has_ended(notes, self.last, roll.left, H):
+                    raise Ended
             closes = due and terms.closes and bool(have)
             if closes or waited >= remind:
                 yield from self._life.check(terms.patience)

@@ -108,12 +108,17 @@ def front_of(listed: RoundList | None) -> Front | None:
     return Front(*listed.front) if listed and listed.front else None
 
 
-def has_ended(notes: Mapping[int, Note], last: RoundList | None, left: Container[int]) -> bool:
-    """Returns whether the furthest script has finished, and none of these goes further."""
+def has_ended(
+    notes: Mapping[int, Note], last: RoundList | None, left: Container[int], H: int = 1
+) -> bool:
+    """Returns whether the furthest script has finished, and none of these goes further.
+
+    It may have taken up to H - 1 steps after its last round.
+    """
     front = front_of(last)
     if front is None or front.rank not in left or front.rank in notes:
         return False
-    return all(note.step <= front.step for note in notes.values())
+    return all(note.step < front.step + H for note in notes.values())
 
 
 def concluded(
@@ -145,6 +150,8 @@ class Notes:
     Attributes:
         own: what it says in its next round.
         news: as plain data, the last list's "front" and "stages", and whether the run has "ended".
+            Also whether a machine is behind or away ("apart"), whether this one had an "other
+            start" than the run, and the "next" phase, for which others have left.
     """
 
     def __init__(self, rank: int) -> None:

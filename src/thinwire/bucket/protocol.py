@@ -100,9 +100,10 @@ class ListedRounds(Group):
     Attributes:
         word: what the log calls a worker.
         notes: set for the machines of `thinwire run --join`.
+        founder: the machine with whose model their run begins.
     """
 
-    word = "rank"
+    word, founder = "rank", 0
     notes: Notes | None = None
 
     def __init__(
@@ -216,6 +217,7 @@ class ListedRounds(Group):
         # Only now: a process that cannot join must not end the one that has this rank.
         yield from self._life.begin()
         if self.notes is not None:
+            self.notes.news["other start"] = own["start"] != run["start"]
             roll = yield from roll_of(worker.round, self._lists.last)
             if has_ended({self.rank: self.notes.own}, self._lists.last, roll.left):
                 self.notes.news["ended"] = True
@@ -291,12 +293,12 @@ class ListedRounds(Group):
     # The start of a run.
 
     def _head_start(self) -> float:
-        """Returns the seconds for which a machine leaves it to those before it to begin the run.
+        """Returns the seconds for which a machine leaves it to others to begin the run.
 
         Machines join after a forward pass, so their statistics differ even if their weights do not.
-        The run begins with those of machine 0, whichever machine is the quickest.
+        The run begins with those of the founder, whichever machine is the quickest.
         """
-        follows = self.notes is not None and self.rank > 0
+        follows = self.notes is not None and self.rank != self.founder
         return (self.wait or USUAL_WAIT) + GRACE * self.rank if follows else 0.0
 
     def _open(self, own: Run, run: Run | None) -> StoreCoroutine[Run]:
@@ -499,6 +501,8 @@ class ListedRounds(Group):
         """Does what follows a round; the first worker on its list keeps the store in order."""
         if posted and self.notes is not None:
             self.notes.compare(notes, worker.round - 1)
+            steps = [note.step for note in notes.values()]
+            self.notes.news["apart"] = steps != steps[:1] * self.N
             name_changes(self._lists.last, listed, self.rank, worker.round - 1)
         self._follow(worker, listed)
         self.note_workers(worker, len(listed.ranks))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import pickle
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 from zipfile import BadZipFile, ZipFile
@@ -21,7 +22,15 @@ from thinwire.base.store import Store
 from thinwire.base.value import Value
 from thinwire.bucket.calls import Get, Names, StoreCoroutine, get
 from thinwire.bucket.driver import Driver
-from thinwire.bucket.layout import FROZEN, RoundList, fingerprint, frame_name, lives_in, numbers
+from thinwire.bucket.layout import (
+    FROZEN,
+    RoundList,
+    fingerprint,
+    frame_name,
+    inside_place,
+    lives_in,
+    numbers,
+)
 from thinwire.bucket.notes import notes_in, weights_of
 from thinwire.bucket.opening import Run, find_run
 from thinwire.bucket.presence import roll_of
@@ -70,6 +79,25 @@ def settings_in(store: Store) -> Run | None:
         ConfigError: the store or the settings cannot be read.
     """
     return Driver(store, PATIENCE).drive(find_run(str(store)))
+
+
+def latest_phase(opened: Callable[[str], Store], where: str) -> Store:
+    """Returns the store with the newest model of a run; joined machines may have begun it anew."""
+    names = Driver(store := opened(where), PATIENCE).drive(_folders())
+    if others := sorted(name for name in names if name.startswith("optimizer-")):
+        LOG.warning(
+            "%s: this is the run of the script's first optimizer. For a later one, give its "
+            "folder inside: %s", store, ", ".join(others),
+        )  # fmt: skip
+    for number in numbers(n.removeprefix("phase-") for n in names if n.startswith("phase-"))[::-1]:
+        later = opened(inside_place(where, f"/phase-{number}"))
+        if numbers(Driver(later, PATIENCE).drive(_folders("state"))):
+            return later
+    return store
+
+
+def _folders(inside: str = "") -> StoreCoroutine[list[str]]:
+    return list((yield Names(inside)))
 
 
 def progress(store: Store, last: int = 10) -> Status:

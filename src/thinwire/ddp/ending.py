@@ -47,7 +47,7 @@ def all_can_finish(
         stays = settled or patience == AT_DESTROY
         came = not failed and _all_come(store, key, N, patience, in_step, stays)
         able = came and not settled and all(rounds.worker.ahead for rounds in running)
-        return _agree(store, key, N, able, patience)
+        return all_agree(store, key, N, able, patience)
     except RuntimeError:
         return False  # The rank that ran the store has ended.
 
@@ -71,7 +71,8 @@ def _all_come(
     return True
 
 
-def _agree(store: Any, key: str, N: int, able: bool, patience: float) -> bool:
+def all_agree(store: Any, key: str, N: int, able: bool, patience: float) -> bool:
+    """Returns whether all N ranks come within so many seconds, and are `able`; the same on all."""
     until = time.monotonic() + patience
     verdict = "no"
     if able and store.add(f"{key}/able", 1) == N:

@@ -61,6 +61,12 @@ def in_deepspeed(module: Any) -> None:
         import_module("thinwire.machines.engines").install(module)
 
 
+def in_accelerate(module: Any) -> None:
+    """Lets a machine that has joined a run divide the loaders that Accelerate prepares."""
+    if command_options().get("join"):
+        import_module("thinwire.machines.data").follow_accelerator(module.Accelerator)
+
+
 def _after_init(kind: Any, plug_in: str) -> None:
     init = kind.__init__
 

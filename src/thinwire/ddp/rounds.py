@@ -117,11 +117,14 @@ class Rounds(PluggedIn):
             super()._begin_step(call)
 
     def _step_done(self) -> None:
-        for _ in range(self.skips.stepped() * self.worker.members.fixed):
-            self.runner.local_step_done()
+        self._count_skipped()
         self._joined = 0
         super()._step_done()
         self._stamp, self._looks_at_step = self._stamp_now(), False
+
+    def _count_skipped(self) -> None:
+        for _ in range(self.skips.stepped() * self.worker.members.fixed):
+            self.runner.local_step_done()
 
     def _stamp_now(self) -> int:
         return sum(version_of(p) + local(p).data_ptr() for _, p in self.worker.named)
@@ -355,7 +358,7 @@ def _keeping_weights(
 def _trainable(optimizer: torch.optim.Optimizer) -> AbstractContextManager[None]:
     """Unfreezes the parameters that have a gradient; scripts for GANs freeze them before a step."""
     params = (p for group in optimizer.param_groups for p in group["params"])
-    return _switched([p for p in params if p.grad is not None and not p.requires_grad])
+    return switched([p for p in params if p.grad is not None and not p.requires_grad])
 
 
 def _trainable_as_saved(part: Part, saved: dict[str, Any]) -> AbstractContextManager[None]:
@@ -364,11 +367,11 @@ def _trainable_as_saved(part: Part, saved: dict[str, Any]) -> AbstractContextMan
     named = dict(part.named_parameters())
     if not names or not names <= named.keys():
         return _trainable(part.inner)
-    return _switched([p for name, p in named.items() if p.requires_grad != (name in names)])
+    return switched([p for name, p in named.items() if p.requires_grad != (name in names)])
 
 
 @contextmanager
-def _switched(params: Sequence[Tensor]) -> Iterator[None]:
+def switched(params: Sequence[Tensor]) -> Iterator[None]:
     """Freezes those of these parameters that train, and unfreezes the others, during a block."""
     for p in params:
         p.requires_grad_(not p.requires_grad)

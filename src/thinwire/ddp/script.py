@@ -53,6 +53,7 @@ from thinwire.transport.board import Board
 
 LOADING = 20.0
 """Seconds that a rank which has loaded a checkpoint waits for its site's other ranks to load it."""
+_REPLACED: WeakSet[torch.optim.Optimizer] = WeakSet()
 
 
 class SiteLoads:
@@ -200,7 +201,6 @@ class Script:
         self._process = os.getpid()
         # Optimizers that train no wrapped module, with the number of their parameter groups.
         self._unrelated: WeakKeyDictionary[torch.optim.Optimizer, int] = WeakKeyDictionary()
-        self._replaced: WeakSet[torch.optim.Optimizer] = WeakSet()
         # Modules whose optimizer has loaded a checkpoint on other ranks, and not on this one.
         self._behind: list[Wrapped] = []
         meet = never_compiled(self._meet)
@@ -341,14 +341,7 @@ class Script:
                 # That optimizer steps this one, as ZeroRedundancyOptimizer does.
                 self._unrelated[optimizer] = len(optimizer.param_groups)
                 return
-            if optimizer in self._replaced:
-                raise ConfigError(
-                    f"{type(optimizer).__name__} and {type(old.inner).__name__} take turns on the "
-                    "same parameters, and the rounds of each would undo the other's. Give each "
-                    "parameter to one optimizer"
-                )
-            # A new stage of training has made a new optimizer.
-            self._replaced.add(old.inner)
+            note_successor(optimizer, old.inner)
             old.finish()
             self._detach(old)
         wrappers = [wrapper for each in own if (wrapper := each.wrapper()) is not None]
@@ -433,6 +426,20 @@ def _held_by(optimizer: torch.optim.Optimizer) -> dict[int, Tensor]:
 def _optimizers_of(wrapped: Wrapped) -> list[torch.optim.Optimizer]:
     found = dict.fromkeys(map(innermost, objects_of(torch.optim.Optimizer, wrapped.module)))
     return [each for each in found if wrapped.params() & _held_by(each).keys()]
+
+
+def note_successor(new: torch.optim.Optimizer, old: torch.optim.Optimizer) -> None:
+    """Notes that a new stage of training has given an optimizer's parameters to another.
+
+    Raises:
+        ConfigError: that one has had them before.
+    """
+    if new in _REPLACED:
+        raise ConfigError(
+            f"{type(new).__name__} and {type(old).__name__} take turns on the same parameters, and "
+            "the rounds of each would undo the other's. Give each parameter to one optimizer"
+        )
+    _REPLACED.add(old)
 
 
 def before_scaler_step(meet: Any) -> None:

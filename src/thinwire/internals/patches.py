@@ -63,16 +63,21 @@ PATCHES = {
     ],
     "`--join`, `--listen`": [
         Patch(
-            "`DataLoader` and its iterator",
+            "`DataLoader` and its iterator; Accelerate's `prepare_data_loader`",
             "divide the data",
-            "machines.data:install internals.torch:filter_loaders",
+            "machines.data:install machines.data:follow_accelerator internals.torch:filter_loaders",
         ),
         Patch(
             "`Optimizer.__init__`, `torch.autograd.backward`",
             "notice training",
             "machines.prefix:install",
         ),
-        Patch("`sys.exit`", "notices a failure", "machines.script:_watch_exit"),
+        Patch("`sys.exit`", "notices a failure", "base.ending:watch_exit"),
+        Patch(
+            "`Module.eval`, DDP's `join_hook`",
+            "show the agreed model; refuse uneven inputs",
+            "machines.script:_watch_modules",
+        ),
         Patch(
             "the trainer's `training_step`; Lightning's `setup_data`",
             "tell training from evaluation",

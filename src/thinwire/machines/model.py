@@ -20,6 +20,10 @@ FSDP1 = (
 )
 
 
+class Loose(nn.ParameterList):
+    """The parameters of an optimizer that belong to no module."""
+
+
 def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     """Returns the outermost modules with an optimizer's parameters, in the order of these.
 
@@ -31,7 +35,8 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     params = params_of(optimizer)
     # A forward pass would not do: compiled code hides its calls, and Lightning calls no root.
     modules = [m for m in objects_of(nn.Module, params[0]) if _is_built(m)]
-    modules = [m for m in modules if not isinstance(m, Part | Mirror)]
+    lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
+    modules = [m for m in modules if not (isinstance(m, Part | Mirror | Loose) or id(m) in lists)]
     inside = {id(child) for m in modules for child in own_modules(m).values()}
     places = {id(p): place for place, p in enumerate(params)}
 
@@ -55,7 +60,7 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     models: list[nn.Module] = [found[place] for place in sorted(found)]
     loose = [p for n, p in enumerate(params) if n not in covered and isinstance(p, nn.Parameter)]
     loose = [p for p in loose if p.requires_grad and models and not wrappers]
-    return [*models, nn.ParameterList(loose)] if loose else models
+    return [*models, Loose(loose)] if loose else models
 
 
 def _is_built(module: nn.Module) -> bool:

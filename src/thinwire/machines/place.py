@@ -12,10 +12,13 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.bucket.calls import REMINDER, SHORTEST, Create, Get, Pause, StoreCoroutine
 from thinwire.bucket.group import Bucket
+from thinwire.bucket.layout import inside_place
 from thinwire.bucket.notes import Notes
 from thinwire.errors import ConfigError
+from thinwire.machines.phases import Phase
 from thinwire.replica.changes import Change
 from thinwire.replica.worker import Worker
+from thinwire.runtime.round import Round
 
 AT_START = 600.0
 """Seconds for which a new run waits for all its machines."""
@@ -32,29 +35,42 @@ class Machine(Bucket):
     """A bucket whose workers are the machines of `thinwire run --join`.
 
     Args:
-        optimizer: which of the script's optimizers it serves; each has a run of its own.
+        phase: each optimizer of the script, and each of its phases, has a run of its own.
     """
 
     auto_by_default = True
     word = "machine"
     notes: Notes
 
-    def __init__(self, optimizer: int = 0) -> None:
+    def __init__(self, phase: Phase) -> None:
         given = command_options()["join"]
-        where = given["where"]
-        if optimizer:
-            path, mark, query = where.partition("?") if "://" in where else (where, "", "")
-            where = f"{path}/optimizer-{optimizer}{mark}{query}"
+        where = inside_place(given["where"], phase.folder)
         super().__init__(where, given["machine"], given["machines"], every=EVERY)
+        self.phase, self.founder = phase, phase.founder
         self.notes = Notes(self.rank)
         self.skip_first_checksum()  # Notes compare the batches, which dropout cannot hide.
+
+    def join(self, worker: Worker) -> None:
+        """Adds this machine to the run; it then holds the run's newest model."""
+        super().join(worker)
+        self._look_ahead()
+
+    def rounds(self, round: Round) -> StoreCoroutine[None]:
+        """Runs a round of this machine."""
+        yield from super().rounds(round)
+        self._look_ahead()
+
+    def _look_ahead(self) -> None:
+        """Finds out whether machines that have left have begun the next phase."""
+        if self.notes.news.get("ended") or (self._lists.last and self._lists.last.left):
+            self.notes.news["next"] = self.phase.successor()
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
         """Lets a write travel with the next update; refuses other tensors than before."""
         if change.names != worker.spans.names:
             raise ConfigError(
                 f"{self.name}, round {worker.round}: {change.described(worker.spans.names)}, which "
-                "machines that are away cannot follow. Make a new optimizer for the new stage"
+                "machines cannot follow with this optimizer. Make a new one at that point"
             )
 
 
@@ -75,7 +91,7 @@ def own_ranks() -> tuple[int, int]:
 @cache
 def sizes_of_machines() -> tuple[int, ...]:
     """Returns the number of ranks with which each machine has begun; waits until all have."""
-    machine = Machine()
+    machine = Machine(Phase())
     return machine.drive(_sizes(machine.rank, machine.N, *own_ranks()))
 
 

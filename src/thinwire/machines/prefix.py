@@ -18,7 +18,7 @@ import torch
 from thinwire.base.command import command_options
 from thinwire.base.log import show_log
 from thinwire.machines.data import Division
-from thinwire.machines.share import Share
+from thinwire.machines.share import Reading, Share
 
 
 class Passes:
@@ -32,10 +32,10 @@ class Passes:
         backward = torch.autograd.backward
 
         @functools.wraps(backward)
-        def counted(*args: Any, **kwargs: Any) -> Any:
+        def counted(tensors: Any, *args: Any, **kwargs: Any) -> Any:
             if not torch.compiler.is_compiling():
-                self._begins()
-            return backward(*args, **kwargs)
+                self._begins(tensors)
+            return backward(tensors, *args, **kwargs)
 
         torch.autograd.backward = counted
 
@@ -43,7 +43,7 @@ class Passes:
         """Returns the seed of torch's generator, as the script has set it on every machine."""
         return self.seed if torch.initial_seed() == self._own_seed else torch.initial_seed()
 
-    def _begins(self) -> None:
+    def _begins(self, losses: Any) -> None:
         self.count += 1
         if torch.initial_seed() != self._own_seed:
             # Not sooner: first weights and splits of the data must be the same on all machines.
@@ -53,7 +53,7 @@ class Passes:
                 drawn = int(torch.randint(1 << 62, (), device="cpu"))
                 _seed_all(machine, drawn, np.random.random(), random.random())
             self._own_seed = torch.initial_seed()
-        import_module("thinwire.machines.script").script().backward_begins(self.count)
+        import_module("thinwire.machines.script").script().backward_begins(self.count, losses)
 
 
 def install() -> None:
@@ -72,16 +72,16 @@ def install() -> None:
     init = torch.optim.Optimizer.__init__
 
     @functools.wraps(init)
-    def made(*args: Any, **kwargs: Any) -> None:
-        init(*args, **kwargs)
-        import_module("thinwire.machines.script").script()
+    def made(optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        init(optimizer, *args, **kwargs)
+        import_module("thinwire.machines.script").script().optimizer_made(optimizer)
 
-    torch.optim.Optimizer.__init__ = made  # type: ignore[method-assign]
+    torch.optim.Optimizer.__init__ = made  # type: ignore[method-assign, assignment]
 
 
-def _share() -> Share:
+def _share(reading: Reading) -> Share:
     sizes = import_module("thinwire.machines.place").sizes_of_machines()
-    return Share.of(command_options()["join"]["machine"], sizes)
+    return Share.of(command_options()["join"]["machine"], sizes, reading)
 
 
 def _seed_all(machine: int, of_torch: int, of_numpy: float, of_python: float) -> None:

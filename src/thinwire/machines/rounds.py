@@ -8,6 +8,7 @@ of the furthest script, and when that one has finished, it keeps the finished mo
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 import torch
@@ -20,23 +21,36 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.bucket.notes import Front, Note
+from thinwire.ddp.ending import all_agree
 from thinwire.ddp.loads import KEY, LOADED
-from thinwire.ddp.rounds import Rounds
+from thinwire.ddp.rounds import Rounds, switched
+from thinwire.internals.torch import default_store, is_capturing
 from thinwire.machines.data import Division
+from thinwire.machines.phases import Phase
 from thinwire.machines.place import Machine, own_ranks
-from thinwire.replica.held import steps_taken
+from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part
+from thinwire.replica.site import local
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.rollouts import tensors_in
 
-STEPS = "steps_of_script"
-"""The one key that a checkpoint gains."""
+STEPS, OPTIMIZER = "steps_of_script", "optimizer_of_script"
+"""The keys that a checkpoint gains."""
+SELDOM = 64
+"""Weights that a script replaces again within so many steps are a part of its training."""
+IN_SITE = 30.0
+"""Seconds for which a rank whose weights were replaced waits for the others of its machine."""
 COMPARED, AGAIN = 6, 64
 """Machines compare the batches of so many steps, every so many rounds. The first may be equal."""
 
 
 def _may_be_twins() -> bool:
     return not (command_options()["join"]["own_data"] or Division.has_divided)
+
+
+def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """Returns the tensors that an optimizer's next step may move."""
+    return [p for p in params_of(optimizer) if p.requires_grad or p.grad is not None]
 
 
 class Joined(Rounds):
@@ -53,13 +67,17 @@ class Joined(Rounds):
         models: the modules that hold the tensors.
         front: the furthest script, as of the last round.
         ended: whether that one has finished, while this one is behind.
+        phase: of the run.
+        replaced_at: the step before which the script has last replaced the weights.
     """
 
     def __init__(
         self, part: Part, optimizer: torch.optim.Optimizer, evaluation: Evaluation, machine: Machine
     ) -> None:
         self.taken: int = LOADED.pop(optimizer, {}).get(STEPS, steps_taken(optimizer))
-        self.models = part.wrapped
+        self.models, self.phase, self.replaced_at = part.wrapped, machine.phase, -inf
+        self._first_taken = self.taken
+        self._known = set(map(id, training_in(optimizer)))
         self.front: Front | None = None
         self.ended = self._follows = False
         self._notes, self._samples, self._batches = machine.notes, 0, 0
@@ -71,12 +89,80 @@ class Joined(Rounds):
         self.runner.on_begin.append(self._write_note)
         self.runner.on_applied.append(lambda _: self._take_news())
         self._take_news()
-        for _, p in self.worker.named if self.round else ():
+        other = self._notes.news["other start"]
+        if other and not (self.round or self.taken) and self.worker.members.is_first:
+            LOG.warning(
+                "%s began with other weights than the run, and now receives the run's. A copy made "
+                "before, such as a teacher or an average, still differs between machines. Build "
+                "the model from one seed on all of them", machine.name,
+            )  # fmt: skip
+        for _, p in self.worker.named if self.round or other else ():
             if p.grad is not None:
                 p.grad.zero_()  # It belongs to the weights that the run's have just replaced.
 
+    @property
+    def position(self) -> int:
+        """Local steps that the run has taken, in its earlier phases, too."""
+        return self.phase.step + super().position
+
+    @property
+    def is_settled(self) -> bool:
+        """Also true if the script has saved the model, and another machine will do so later."""
+        return super().is_settled or (
+            self._agreed.model.read and self._notes.news.get("apart", False)
+        )
+
+    @property
+    def next_phase(self) -> Phase | None:
+        """The phase for which other machines have left this one, as of the last round."""
+        return Phase(*self._next) if self._next else None
+
+    def began_to_train(self) -> bool:
+        """Returns whether the optimizer steps a tensor that it did not at earlier calls."""
+        before = len(self._known)
+        self._known.update(map(id, training_in(self.inner)))
+        return len(self._known) > before
+
+    def were_replaced(self) -> bool:
+        """Returns whether all ranks of this machine continue from weights that the script put in.
+
+        Compressed, these would take dozens of rounds to arrive.
+        """
+        model, worker = self._agreed.model, self.worker
+        if self.taken <= self._first_taken + 1 and not model.was_loaded:
+            return False  # It may write after each step, as to clip, which only the next ones show.
+        # A write through `.data` leaves no sign, but on a device each look is a wait.
+        sign = model.versions_at_step != model.versions() or self._evaluation.has_scored(self)
+        if not (sign or worker.named[0][1].device.type == "cpu") or is_capturing():
+            return False
+        self._evaluation.put_back()
+        if not model.trains_on_from_others() or self._holds_agreed():
+            return False
+        before, self.replaced_at = self.replaced_at, max(self.replaced_at, self.taken)
+        if self.taken - before < SELDOM:
+            return False
+        key, size = f"thinwire/replaced/{self.phase.optimizer}/{self.taken}", worker.site.size
+        if size > 1 and not all_agree(default_store(), key, size, True, IN_SITE):
+            self.replaced_at = inf  # So that it waits only once.
+            return False
+        if self.taken <= self.phase.step or (self.front and self.taken < self.front.step):
+            self._return_to_run()  # The run has passed this point of the script.
+            return False
+        return True
+
+    def _holds_agreed(self) -> bool:
+        pairs = ((self._agreed.reads.of(p), p.detach()) for _, p in self.worker.named)
+        return all(agreed is None or torch.equal(local(agreed), local(p)) for agreed, p in pairs)
+
+    def _return_to_run(self) -> None:
+        self.runner.drop_local_steps()
+        with self.worker.moving():
+            self.worker.write_agreed()
+        self._agreed.stepped()
+
     def trains_on(self, inputs: Any) -> None:
         """Counts the samples of a forward pass, and adds the first ones to a checksum."""
+        self.skips.forward_begins()
         tensors = [t.detach() for t in tensors_in(inputs) if t.dim()]
         self._samples += len(max(tensors, key=Tensor.numel)) if tensors else 0
         for tensor in tensors if self._to_compare and _may_be_twins() else ():
@@ -97,7 +183,9 @@ class Joined(Rounds):
         if news.get("stages") and self.worker.settings.auto_stages:
             self.runner.pacer.adopt(news["stages"])
         self.front = Front(*news["front"]) if news.get("front") else None
-        ends, self.ended = news.get("ended") and not self.ended, bool(news.get("ended"))
+        self._next: list[Any] | None = news.get("next")
+        ends = news.get("ended") and not (self.ended or self._next)
+        self.ended = bool(news.get("ended"))
         if ends and self.front and self.front.step > self.taken and self.worker.members.is_first:
             LOG.warning(
                 "%s: machine %d has finished with a round at step %d, and this script is at step "
@@ -106,7 +194,9 @@ class Joined(Rounds):
             )  # fmt: skip
 
     def _begin_step(self, call: str) -> None:
-        super()._begin_step(call)
+        # A tensor that is frozen now stays in the rounds, which still send what it has learned.
+        with switched([p for _, p in self.worker.named if not p.requires_grad]):
+            super()._begin_step(call)
         front = self.front
         if front is None or front.step <= self.taken or self._own_rates:
             return
@@ -122,6 +212,11 @@ class Joined(Rounds):
                 self._own_rates.append((group, own))
                 group["lr"] = torch.full_like(own, rate) if isinstance(own, Tensor) else rate
 
+    def _count_skipped(self) -> None:
+        for _ in range(self.skips.stepped()):
+            self.runner.local_step_done()
+            self.taken += 1
+
     def _step_done(self) -> None:
         while self._own_rates:  # A scheduler may compute the next rate from this one.
             group, own = self._own_rates.pop()
@@ -135,11 +230,9 @@ class Joined(Rounds):
         if not self.ended:
             super()._step_done()
         if self.ended:
-            self.runner.drop_local_steps()
-            with self.worker.moving():
-                self.worker.write_agreed()
-            self._agreed.stepped()
+            self._return_to_run()
 
     def _add_state(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
-        return {**state, KEY: {STEPS: self.taken}} if self.taken else state
+        later = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
+        return {**state, KEY: {STEPS: self.taken, **later}} if self.taken else state

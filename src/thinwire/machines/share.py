@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+Reading = Literal["own", "dispatched", "split"]
+"""What a machine reads for a step: each rank a batch, the first one for each rank, or one batch."""
 
 
 class Share(NamedTuple):
@@ -22,8 +25,12 @@ class Share(NamedTuple):
     period: int
 
     @staticmethod
-    def of(machine: int, sizes: Sequence[int]) -> Share:
+    def of(machine: int, sizes: Sequence[int], reading: Reading = "own") -> Share:
         """Returns the share of one of the machines that have so many ranks."""
+        if reading == "split":
+            return Share(machine, 1, len(sizes))
+        if reading == "dispatched":
+            return Share(*(sizes[machine] * number for number in Share.of(machine, sizes)))
         taken, own = math.lcm(*sizes) // math.gcd(*sizes), sizes[machine]
         return Share(taken * sum(sizes[:machine]) // own, taken, taken * sum(sizes) // own)
 

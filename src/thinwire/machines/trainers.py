@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from thinwire.base.command import command_options
+from thinwire.machines.phases import Phase
 from thinwire.machines.script import script
 from thinwire.trainers.follow import Follower
 from thinwire.trainers.huggingface.pace import Pace
@@ -27,6 +28,7 @@ class InTrainer:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._undo = trainer, ExitStack()
         self._pace: Pace | None = None
+        self._phase = Phase()
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("on_"):
@@ -52,7 +54,9 @@ class InTrainer:
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Moves the trainer's count of steps to the run's."""
         for rounds in script().rounds[-1:]:
-            self._pace = self._pace or Pace(self._trainer, Follower(rounds, 0, False, False))
+            if self._pace is None or self._phase != rounds.phase:
+                self._pace = Pace(self._trainer, Follower(rounds, 0, False, False))
+                self._phase = rounds.phase
             self._pace.skip(control, taken=1)
             rounds.taken = state.global_step + 1
 

@@ -63,7 +63,7 @@ class InEngine(Joined):
         self._written = self._masters_behind = True
         LOADED[optimizer] = {STEPS: engine.global_steps}
         super().__init__(part, optimizer, evaluation, machine)
-        self._stale_gradients = self.round > 0
+        self._stale_gradients = self.round > 0 or machine.notes.news["other start"]
         self.worker.tracked.on_written.append(self._note_write)
         self._write()
         if partitions is not None:
@@ -89,6 +89,9 @@ class InEngine(Joined):
             step()
         self._stale_gradients = False
         self.read()
+
+    def _count_skipped(self) -> None:
+        """Counts none: DeepSpeed clears gradients after each pass, and its own skips are steps."""
 
     def _after_inner_step(self) -> None:
         # DeepSpeed decays all of a partition, whichever gradients it leaves on the parameters.

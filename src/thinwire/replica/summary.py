@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm.stats import Stats
-from thinwire.base.command import SETTINGS
+from thinwire.base.command import SETTINGS, command_options
 from thinwire.base.ending import ending_error, is_lost_rank
 from thinwire.base.flat import Spans
 from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Stages, Timed
@@ -211,7 +211,8 @@ class Summary:
         error = ending_error()
         if self.lost_after == stats.rounds or is_lost_rank(error):
             return  # The error stays the last line, where other ranks' messages point.
-        LOG.info("training %s after %r", "ended" if error is None else "was cut short", stats)
+        text = stats.traffic if command_options().get("join") else repr(stats)
+        LOG.info("training %s after %s", "ended" if error is None else "was cut short", text)
         if self.stages is not None:
             LOG.info("to repeat this run bit for bit, give this as H: %s", self.stages.text)
         if self._problem is not None and error is None:

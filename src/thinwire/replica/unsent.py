@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import nn
 
+from thinwire.base.command import command_options
 from thinwire.base.log import warn
 
 LOG = logging.getLogger("thinwire")
@@ -102,11 +103,13 @@ class Unsent:
         lacked, steps = self.lacked
         # Some loops save at the top, and so take one more step after their last save.
         if lacked and self.closed and self.since <= 1:
+            joined = command_options().get("join")
+            way_out = "use `thinwire export` on the run" if joined else "save after finish()"
             LOG.log(
                 logging.WARNING if lacked > MATTERS * steps else logging.INFO,
                 "the model was last saved before the closing round, and lacks the last %d of %d "
-                "steps. To keep them, save after finish(), or train for a multiple of a fixed H",
-                lacked, steps,
+                "steps. To keep them, %s, or train for a multiple of a fixed H",
+                lacked, steps, way_out,
             )  # fmt: skip
 
 

@@ -249,9 +249,21 @@ class RoundRunner:
     def drop_local_steps(self) -> None:
         """Forgets that the model holds local steps, after other weights have replaced them."""
         self._thread.finish()
-        self._on_way.clear()
+        self._forget_on_way()
         self.worker.all_sent()
         self.worker.tracked.look_again()
+
+    def _forget_on_way(self) -> None:
+        """Counts the late rounds that have run, and that no local step will apply."""
+        for round in self._on_way:
+            if round.report is not None:
+                self._count(round.report)
+        self._on_way.clear()
+
+    def _count(self, report: RoundReport) -> None:
+        worker = self.worker
+        N = worker.members.N if worker.members.fixed else 0
+        worker.stats.count_round(worker.spans.d, N, report.local_steps, worker.dense_bytes())
 
     def return_to_agreed(self) -> None:
         """Puts the agreed model into the parameters, so that the next round sends no local step."""
@@ -350,7 +362,7 @@ class RoundRunner:
         if any(round.in_rows for round in self._on_way):
             self.run_coroutine(self.worker.share_residual())
         # The results of late rounds are older than these weights.
-        self._on_way.clear()
+        self._forget_on_way()
         self._position.steps += self.local
         self.local = 0
         if self.worker.summary is not None:
@@ -549,8 +561,7 @@ class RoundRunner:
     def _report(self, report: RoundReport, waited: float) -> None:
         """Reports a round to the log and to `on_round`, once it is applied."""
         worker = self.worker
-        N = worker.members.N if worker.members.fixed else 0
-        worker.stats.count_round(worker.spans.d, N, report.local_steps, worker.dense_bytes())
+        self._count(report)
         if worker.site.rank == 0:
             report.log(worker.members.rank)
         if worker.members.speaks_for_machine:

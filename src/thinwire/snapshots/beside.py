@@ -30,10 +30,13 @@ def files_beside(model: nn.Module) -> dict[str, str]:
         {}
     """
     inner: Any = model
-    while (
-        inside := own_modules(inner).get("module", own_modules(inner).get(COMPILED))
-    ) is not None:
-        inner = inside
+    # The children of a scripted module are in no real dict.
+    while names := [
+        name
+        for name in ("module", COMPILED)
+        if dict(own_modules(inner).items()).get(name) is not None
+    ]:
+        inner = own_modules(inner)[names[0]]
     notes: dict[str, Any] = {}
     if quantized := next((n for n, p in inner.named_parameters() if is_quantized(p)), None):
         notes["quantized"] = unwrapped_name(quantized)

@@ -68,6 +68,8 @@ class Evaluation:
                 )
                 owners.append(trained)
                 trained.watchers[id(part)] = watcher
+                if id(part) in trained.whole and hasattr(part, "module"):
+                    trained.whole.add(id(part.module))
                 if not part.training and any(p.grad is not None for p in held):
                     trained.in_eval_mode.add(id(part))
         ran = never_compiled(lambda _: self._backward_ran(trained))
@@ -163,6 +165,7 @@ class _Trained:
 
     Attributes:
         watchers: by the identity of each part of these modules.
+        whole: identities of these modules, and of what they only wrap.
         in_eval_mode: identities of parts that train in eval mode, without dropout or by mistake.
         in_graph: whether a forward pass waits for its backward pass.
         frozen: whether the weights were frozen in that forward pass.
@@ -174,6 +177,7 @@ class _Trained:
         self._rounds, self._models, self._rollouts = rounds, models, rollouts
         self._step = rollouts.step
         self.watchers: dict[int, BeforeCall] = {}
+        self.whole = set(map(id, models))
         self.in_eval_mode: set[int] = set()
         self.in_graph = self.frozen = self.scored = self._watching = False
         self._shown: ExitStack | None = None
@@ -221,7 +225,7 @@ class _Trained:
                 self._rounds.note_own_score()
             return
         first, self.scored = not self.scored, True
-        self.show(again=any(module is model for model in self._models))
+        self.show(again=id(module) in self.whole)
         if first:
             self._rounds.name_own_average()
 

@@ -76,7 +76,7 @@ class Rollouts:
 
     def makes_data(self, inputs: Any, train_mode: bool) -> bool:
         """Returns whether a call without gradients, with these arguments, makes training data."""
-        line = self._lines.setdefault(tuple(_callers(sys._getframe(1))), _Line())
+        line = self._lines.setdefault(tuple(callers(sys._getframe(1))), _Line())
         if line not in self._open:
             self._open.append(line)
             line.turns += 1
@@ -112,7 +112,8 @@ class Rollouts:
         self.step = max(self.step, steps)
 
 
-def _callers(frame: FrameType | None) -> Iterator[tuple[str, int]]:
+def callers(frame: FrameType | None) -> Iterator[tuple[str, int]]:
+    """Yields the program's own lines that lead to a frame."""
     while frame is not None:
         if frame.f_globals.get("__name__", "").partition(".")[0] not in ("torch", "thinwire"):
             yield frame.f_code.co_filename, frame.f_lineno

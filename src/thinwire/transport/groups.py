@@ -104,6 +104,8 @@ def own_group(
         making.wait = None
     some = "" if len(ranks) == dist.get_world_size() else f" of ranks {ranks}"
     place = f"is in a round of LocalSGD number {meeting.number}{some}"
+    if command_options().get("join"):
+        place = "is in a round, which rank 0 runs with the other machines"
     own = Progress(meeting.run_name, place, given.rank(), ranks, meeting.lanes)
     waits.add(own)
     return own

@@ -14,6 +14,7 @@ AWAITED = {
     "lightning.pytorch.trainer.trainer": "in_lightning",
     "pytorch_lightning.trainer.trainer": "in_lightning",
     "deepspeed.runtime.engine": "in_deepspeed",
+    "accelerate.accelerator": "in_accelerate",
 }
 """Modules, and the function of `thinwire.ddp.prefix` that is called once each is imported."""
 
