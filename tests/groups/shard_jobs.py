@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -10,11 +11,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 import thinwire as tw
 from tests.groups import join_jobs
 from tests.groups.ways import Me
 from tests.optimizers import noise
+from thinwire.algorithm.evening import Gain
 from thinwire.machines.script import script
 
 WIDTH = 66
@@ -63,3 +66,28 @@ def trains(
         nn.utils.vector_to_parameters(end, plain.parameters())
         losses.append(loss_of(plain, noise(3, 2048, WIDTH)).item())
     return {"losses": losses, "moved": moved.tolist()}
+
+
+def layouts(me: Me) -> dict[str, Any]:
+    """Returns how far late rounds move tensors of several dtypes that are sharded in each way."""
+    # No brake: of shards that are not rows it samples other entries, and so gives other gains.
+    Gain.of = lambda braked, risen, hidden: Gain(risen, float(hidden))
+    me.group()
+    mesh = init_device_mesh("cpu", (2, me.each), mesh_dim_names=("sites", "gpus"))
+    kinds = [((33, 40), way, torch.float32) for way in (Shard(0), Shard(1), Replicate())]
+    kinds += [((3, 33, 32), Shard(axis), torch.float32) for axis in (0, 1)]
+    kinds += [((40, 33), Shard(0), torch.bfloat16)]
+
+    def spread(make: Any) -> list[Tensor]:
+        each = ((make(*shape).to(dtype), way) for shape, way, dtype in kinds)
+        return [distribute_tensor(t, mesh["gpus"], [way]) for t, way in each]
+
+    model = nn.ParameterList(spread(torch.zeros))
+    settings = tw.isoloco(H=2) | {"compressor": None, "late": 1, "group": mesh["sites"]}
+    optimizer = tw.LocalSGD(model, torch.optim.SGD(model.parameters(), 0.125), **settings)
+    for step in range(5):
+        for p, gradient in zip(model, spread(partial(noise, 2 * step + me.rank)), strict=True):
+            p.grad = gradient + p.detach()
+        optimizer.step()
+    optimizer.finish()
+    return {"end": [p.full_tensor().tolist() for p in model]}

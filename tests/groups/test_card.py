@@ -87,10 +87,10 @@ def test_a_machines_engine_gives_the_bits_that_frames_give(tmp_path, way, dtype,
     assert same
 
 
-def sharded(folder, shards: int, **given):
+def sharded(folder, shards: int, job: str = "trains", **given):
     (folder := folder / str(shards)).mkdir()
     with run_of(variant(shards), folder) as run:
-        return run.values(Job("tests.groups.shard_jobs", "trains"), **given)[0]
+        return run.values(Job("tests.groups.shard_jobs", job), **given)[0]
 
 
 @pytest.mark.slow
@@ -100,6 +100,13 @@ def test_shards_are_evened_out_as_whole_matrices(tmp_path, joins, late) -> None:
     given = {"joins": joins, "seeds": 1, "steps": 9, "method": {"compressor": None, "late": late}}
     one, two = (torch.tensor(sharded(tmp_path, n, **given)["moved"]) for n in (1, 2))
     assert (one - two).norm() < 0.05 * one.norm()
+
+
+@pytest.mark.slow
+def test_a_matrix_moves_alike_along_whichever_axis_it_is_sharded(tmp_path) -> None:
+    ends = (map(torch.tensor, sharded(tmp_path, n, "layouts")["end"]) for n in (1, 2))
+    apart = [float((one - two).norm() / one.norm()) for one, two in zip(*ends, strict=True)]
+    assert max(apart) < 0.02, apart
 
 
 @rare
