@@ -14,12 +14,13 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
-from tests.groups import machine_jobs
+from tests.groups import join_jobs, machine_jobs
 from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import Me, net
 from tests.programs import other_engine
 from thinwire.algorithm import evening
 from thinwire.base import host
+from thinwire.machines.script import script
 from thinwire.replica import whole
 from thinwire.replica.site import Site
 
@@ -166,6 +167,20 @@ def skips_alone(me: Me, late: int, sends: bool, passes: int = 1) -> dict[str, An
             dist.all_reduce(loss.detach())
     model.finish()
     return {"end": values(model.parameters()), "position": model.rounds[0].position}
+
+
+def skips_alone_when_joined(me: Me) -> dict[str, Any]:
+    join_jobs.enter(me, (2, 1), own_data=True)
+    model = join_jobs.wrapped("ddp")
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for step, batch in enumerate(join_jobs.X.split(8)[me.rank :: 3][:18]):
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        if step not in ((5, 11), (7, 14, 15), ())[me.rank]:
+            optimizer.step()
+    taken = script().rounds[0].taken
+    script().end(60.0)
+    return {"end": join_jobs.saved(model), "taken": taken}
 
 
 def loads_alone(me: Me) -> dict[str, Any]:

@@ -144,6 +144,14 @@ def test_a_step_that_one_rank_of_a_machine_skips_counts_on_all(tmp_path, late, s
 
 
 @pytest.mark.slow
+def test_a_rank_of_a_joined_machine_may_skip_a_step_alone(tmp_path) -> None:
+    with run_of("bucket", tmp_path, N=3) as run:
+        ends = run.values(jobs.skips_alone_when_joined)
+    assert [end["taken"] for end in ends] == [18] * 3
+    assert ends[0] == ends[1] == ends[2]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [jobs.loads_alone, jobs.freezes_after_a_resume])
 def test_no_rank_drops_or_applies_its_machines_round_alone(tmp_path, job) -> None:
     with run_of(variant(2), tmp_path) as run:

@@ -131,7 +131,7 @@ class Rounds(PluggedIn):
 
     def keep_site_in_step(self, in_step: InStep, name: str) -> None:
         """Lets this rank catch up with its machine after a step that it has skipped alone."""
-        if self.worker.site.formed:
+        if self.worker.site.size > 1 and self._site_has_ddp():
             steps = self._site_steps = SiteSteps(self.runner, self.skips, in_step, name, self._pass)
 
             def join() -> bool:
@@ -139,6 +139,9 @@ class Rounds(PluggedIn):
 
             in_step.in_site.append(join)
             self._undo.callback(in_step.in_site.remove, join)
+
+    def _site_has_ddp(self) -> bool:
+        return self.worker.site.formed
 
     def _wrapper(self) -> Any:
         return self._wrappers[0]() if self._wrappers else None
@@ -150,10 +153,13 @@ class Rounds(PluggedIn):
         if (wrapper := self._wrapper()) is not None and site_join_of(wrapper) is None:
             self._site_steps.ask()
 
-    def forward_begins(self) -> None:
-        """Looks for other weights before a training forward pass, if there is a sign of some."""
+    def _look_for_skips(self) -> None:
         self._ask_site()
         self.skips.forward_begins(getattr(self._wrapper(), "require_backward_grad_sync", True))
+
+    def forward_begins(self) -> None:
+        """Looks for other weights before a training forward pass, if there is a sign of some."""
+        self._look_for_skips()
         stamp, self._stamp = self._stamp, None
         if stamp is None:
             return  # Before a second pass, an optimizer such as SAM moves the weights itself.

@@ -18,10 +18,12 @@ from torch import Tensor
 
 from thinwire.base import piecewise
 from thinwire.base.command import command_options
+from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.bucket.notes import Front, Note
 from thinwire.ddp.ending import all_agree
+from thinwire.ddp.in_step import InStep
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.ddp.rounds import Rounds, switched
 from thinwire.internals.torch import default_store, is_capturing
@@ -86,6 +88,9 @@ class Joined(Rounds):
         self._notes.own = Note(step=self.taken + 1)
         site = dist.group.WORLD if own_ranks()[1] > 1 else None
         super().__init__(part, optimizer, (), evaluation, group=machine, site=site)
+        name = f"machine/{self.phase.optimizer}/{self.phase.number}"
+        # Other machines do not wait in this one's collectives, so there is no round to join.
+        self.keep_site_in_step(InStep(site, name, lambda *_: False), name)
         self.runner.on_begin.append(self._write_note)
         self.runner.on_applied.append(lambda _: self._take_news())
         self._take_news()
@@ -162,7 +167,7 @@ class Joined(Rounds):
 
     def trains_on(self, inputs: Any) -> None:
         """Counts the samples of a forward pass, and adds the first ones to a checksum."""
-        self.skips.forward_begins()
+        self._look_for_skips()
         tensors = [t.detach() for t in tensors_in(inputs) if t.dim()]
         self._samples += len(max(tensors, key=Tensor.numel)) if tensors else 0
         for tensor in tensors if self._to_compare and _may_be_twins() else ():
@@ -211,6 +216,18 @@ class Joined(Rounds):
             if rate is not None and (own := group.get("lr")) is not None:
                 self._own_rates.append((group, own))
                 group["lr"] = torch.full_like(own, rate) if isinstance(own, Tensor) else rate
+
+    def _wrapper(self) -> Any:
+        return next((model for model in self.models if isinstance(model, Wrapper)), None)
+
+    def _site_has_ddp(self) -> bool:
+        return self._wrapper() is not None
+
+    def _pass(self, steps: float) -> None:
+        self.taken += int(steps)
+        super()._pass(steps)
+        if self.ended:
+            self._return_to_run()
 
     def _count_skipped(self) -> None:
         for _ in range(self.skips.stepped()):
