@@ -343,20 +343,20 @@ class LocalSGD(torch.optim.Optimizer):
         the worker's own vector, `worker.anchor`.
         """
         with self.worker.lock:  # A late round may be overwriting it.
-            return self.worker.anchor.to(self.worker.card, copy=True)
+            return self.worker.copy_on_card(self.worker.anchor)
 
     @property
     def agreed(self) -> Tensor:
         """A copy of this rank's part of the agreed model: a master's own, else the anchor."""
         with self.worker.lock:
-            return self.worker.agreed.to(self.worker.card, copy=True)
+            return self.worker.copy_on_card(self.worker.agreed)
 
     @property
     def residual(self) -> Tensor | None:
         """A copy of what this worker has not sent yet, (d,) float32; None without feedback."""
         with self.worker.lock:
             held = self.worker.state.exchange_state.get("residual")
-            return None if held is None else held.to(self.worker.card, copy=True).float()
+            return None if held is None else self.worker.copy_on_card(held).float()
 
     @property
     def sources(self) -> dict[str, str]:

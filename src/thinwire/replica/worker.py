@@ -174,6 +174,10 @@ class Worker:
             for each in (self.shared, self.copies, self.lead):
                 each.move(device)
 
+    def copy_on_card(self, vector: Tensor) -> Tensor:
+        """Returns a copy for the program, on a device that does not depend on the free memory."""
+        return vector.clone() if vector.device == self.card else vector.to(self.card)
+
     def _narrowed(self, state: RoundState) -> RoundState:
         if not self.is_narrowed or "residual" not in (held := state.exchange_state):
             return state
