@@ -246,8 +246,8 @@ def _bands(matrices: Tensor) -> Iterator[Tensor]:
         count = min(BANDS, -(-tile.shape[1] // BAND))
         rows, longer = divmod(tile.shape[1], count)
         if cut := longer * (rows + 1):
-            yield tile[:, :cut].unflatten(1, (longer, rows + 1))
-        yield tile[:, cut:].unflatten(1, (count - longer, rows))
+            yield torch.unflatten(tile[:, :cut], 1, (longer, rows + 1))
+        yield torch.unflatten(tile[:, cut:], 1, (count - longer, rows))
 
 
 def _at_once(device: torch.device) -> int:
