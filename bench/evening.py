@@ -1,7 +1,8 @@
-"""What evening out an update costs at GPT-2's 124 M parameters, beside local steps.
+"""What evening out an update costs at GPT-2's 124 M parameters, and the loss of its bands.
 
     python bench/evening.py                   # a minute of one core
     python bench/evening.py --device cuda
+    python bench/evening.py --bands 0 32 128 1024 --seeds 0 1     # the loss; two minutes a run
 
 One block of the model is timed, since all twelve are alike, and the output layer once.
 """
@@ -9,8 +10,13 @@ One block of the model is timed, since all twelve are alike, and the output laye
 from __future__ import annotations
 
 import argparse
+import sys
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from runpy import run_path
+from unittest.mock import patch
 
 import stored
 import torch
@@ -18,10 +24,13 @@ from real_size import shapes_of
 from torch import nn
 
 import thinwire as tw
+from thinwire.algorithm import evening
 from thinwire.algorithm.evening import Gain, Trained, evened
 from thinwire.base.flat import Spans, pieces
+from thinwire.outer import TILE
 
-NAME = "evening"
+NAME, PRODUCT = "evening", "one plain matrix product"
+SUITE = Path(__file__).with_name("suite")
 TOKENS, CONTEXT, WIDTH, BLOCKS, WORDS = 1024, 1024, 768, 12, 50257
 
 
@@ -67,38 +76,90 @@ def outer_steps(device: torch.device) -> dict[str, float]:
         Trained(anchor, end, Gain(2, end.dim() - 1), 0.01, anchor, 0.5)
         for anchor, end in zip(pieces(moved, ends), ends, strict=True)
     ]
+    square, wide = moved[: WIDTH**2].view(WIDTH, -1), moved[: 12 * WIDTH**2].view(WIDTH, -1)
+    if device.type != "cpu":
+        square, wide = square.bfloat16(), wide.bfloat16()
+
+    def even() -> None:
+        evened(trained, device)
+
     ways = {
-        "Evened": lambda: evened(trained, device),
-        "Isotropic": lambda: tw.Isotropic().shape_direction(moved, spans),
+        PRODUCT: lambda: square @ wide,
+        "`Evened`, in bands": even,
+        "the same with whole matrices": patch.object(evening, "BAND", TILE)(even),
+        "`Isotropic`": lambda: tw.Isotropic().shape_direction(moved, spans),
     }
-    return {name: BLOCKS * seconds(way, device, times=2) for name, way in ways.items()}
+    return {name: BLOCKS * seconds(way, device) for name, way in ways.items()}
+
+
+def loss_with(band: int, seed: int) -> float:
+    """Returns the held-out loss of a wide GPT with such bands; with 0 nothing is evened out."""
+    sys.path.append(str(SUITE))
+    from suite_tasks import GPT, SHAPE, code, language
+
+    suite = run_path(str(SUITE / "run.py"))
+    task = replace(
+        language(code, 1e-3, 320),
+        model=lambda seed: GPT(replace(SHAPE, layers=1, heads=8, width=512), seed),
+        batch=lambda draws: code().batch(0, 1, 16, SHAPE.context, draws),
+    )
+    changed = {"BAND": band, "BANDS": TILE} if band else {"orthogonalized": torch.clone}
+    with patch.multiple(evening, **changed):
+        return suite["train"](task, suite["Run"]("isoloco", 2), seed)["loss"]
 
 
 def page(rows: list[stored.Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
-    lines = [
-        [f"`{row['outer']}`", row["device"], f"{row['seconds']:.3g}", f"{row['tokens']:,}"]
-        for row in rows
+    timed, trained = ([row for row in rows if key in row] for key in ("seconds", "loss"))
+    times = [
+        [r["way"], r["device"], f"{r['seconds']:.3g}", f"{r['products']:.1f}", f"{r['tokens']:,}"]
+        for r in sorted(timed, key=lambda row: (row["device"], row["seconds"]))
     ]
+    losses = [
+        [str(band or "no evening, the same gains"),
+         ", ".join(f"{row['loss']:.3f}" for row in stored.find(trained, band=band))]
+        for band in sorted({row["band"] for row in trained})
+    ]  # fmt: skip
     return [
         "# What evening out an update costs",
-        stored.source(rows),
-        "GPT-2's shapes, 124 M parameters; on a CPU one thread and float32. The last column says "
-        "on how many tokens forward and backward take as long.",
-        stored.table(["outer", "device", "seconds a round", "as long as tokens"], lines),
+        "GPT-2's shapes, 124 M parameters; on a CPU one thread and float32. The plain product "
+        "multiplies each hidden matrix by a square one. The last column says on how many tokens "
+        "forward and backward take as long.",
+        stored.table(["", "device", "seconds a round", "products", "as long as tokens"], times),
+        stored.source(timed),
+        "## The loss with smaller bands",
+        "Two workers train [the suite's](suite.md) GPT with one block of width 512, for 320 steps "
+        "of 512 tokens, with `isoloco(H=8)`. A band of 1024 rows holds a whole matrix. `Evened` "
+        "takes a quarter, which is 128 rows here, and at most 256. Wider models were not compared.",
+        stored.table(["rows of a band", "held-out loss, seed by seed"], losses),
+        stored.source(trained),
     ]
+
+
+def store_times(device: torch.device) -> None:
+    a_token, ways = local_step(device) / TOKENS, outer_steps(device)
+    for way, took in ways.items():
+        found = {"seconds": round(took, 4), "products": round(took / ways[PRODUCT], 2)}
+        found["tokens"] = int(round(took / a_token, -1))
+        command = f"python bench/evening.py --device {device.type}"
+        stored.store(NAME, command, {"way": way, "device": device.type}, found)
 
 
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--device", type=torch.device, default="cpu")
-    device = p.parse_args().device
+    p.add_argument("--bands", nargs="+", type=int, default=[], help="train with so many rows")
+    p.add_argument("--seeds", nargs="+", type=int, default=[0])
+    asked = p.parse_args()
     torch.set_num_threads(1)
-    a_token = local_step(device) / TOKENS
-    for outer, took in outer_steps(device).items():
-        found = {"seconds": round(took, 4), "tokens": int(round(took / a_token, -1))}
-        command = f"python bench/evening.py --device {device.type}"
-        stored.store(NAME, command, {"outer": outer, "device": device.type}, found)
+    torch.set_flush_denormal(True)
+    stored.origin()
+    for seed in asked.seeds:
+        for band in asked.bands:
+            key, found = {"band": band, "seed": seed}, {"loss": round(loss_with(band, seed), 4)}
+            stored.store(NAME, "python bench/evening.py --bands ROWS --seeds SEED", key, found)
+    if not asked.bands:
+        store_times(asked.device)
     stored.write_page(NAME, page(stored.rows_of(NAME)))
 
 

@@ -42,8 +42,8 @@ H, FIRST, SETTLED, LATER = 8, 4, 100, 5
 SHAPES = {12: (160, 12), 30: (320, 11), 124: (768, 12), 500: (1280, 22)}
 """Width and layers, by millions of parameters."""
 METHODS: dict[str, Callable[[], Any]] = {
-    "qsparse_local_sgd": tw.qsparse_local_sgd,
     "isoloco": lambda: {**tw.isoloco(), "outer": tw.Evened(plain=("wte", "wpe"))},
+    "qsparse_local_sgd": tw.qsparse_local_sgd,
     "outer_momentum": lambda: tw.qsparse_local_sgd(outer_momentum=0.3),
     "by_tensor": lambda: tw.qsparse_local_sgd(
         compressor={"*bias": tw.Identity(), "*": tw.qsparse_local_sgd()["compressor"]}
@@ -229,8 +229,8 @@ def groups(given: argparse.Namespace) -> list[str]:
         "|---|---|---|",
     ]
     for way in given.ways:
-        lates = (0,) if way == "hub" else (0, H)
-        peaks = [f"{ranks(2, size, 'qsparse_local_sgd', way, late)['peak']:.1f}" for late in lates]
+        method, lates = ("qsparse_local_sgd", (0,)) if way == "hub" else ("isoloco", (0, H))
+        peaks = [f"{ranks(2, size, method, way, late)['peak']:.1f}" for late in lates]
         peaks += ["refused"] * (way == "hub")
         lines.append(f"| {WAYS[way]} | {' | '.join(peaks)} |")
         print(lines[-1], file=sys.stderr)
@@ -292,7 +292,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--sizes", nargs="+", type=int, choices=SHAPES, default=[124])
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS)[:3])
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS)[:2])
     parser.add_argument(
         "--workers", nargs="*", type=int, default=[5],
         help="More numbers of workers for the first method; above 8 with 30 M parameters.",

@@ -36,14 +36,13 @@ loopback.
 
 {rounds}
 
-`outer_momentum` is `qsparse_local_sgd(outer_momentum=0.3)`.
-Nearly all of `isoloco`'s time goes into the matrix products that [even out an update](evening.md).
+`isoloco` is the default. Over half of its time goes into [evening out the update](evening.md).
 
 ## Peak memory in each group
 
-Bytes a parameter beyond the model itself, with `qsparse_local_sgd`: the higher peak of two workers.
-They begin with different weights, so one receives the whole model. One worker of the bucket, a
-folder, also stores a state.
+Bytes a parameter beyond the model itself, with `isoloco`: the higher peak of two workers. A hub
+refuses that preset, and runs `qsparse_local_sgd`. The workers begin with different weights, so one
+receives the whole model. One worker of the bucket, a folder, also stores a state.
 
 {groups}
 
@@ -251,14 +250,13 @@ torchrun --nproc_per_node 2 HOSTS -m torchtitan.train --job.dump_folder OUT \\
 """
 
 TWO_HOSTS = """
-# GPT-2 on two hosts at 100 Mbit/s, with `qsparse_local_sgd`
+# GPT-2 on two hosts at 100 Mbit/s
 
 [train.py](../../recipes/two_hosts/train.py) fine-tunes the pretrained GPT-2, 124 M parameters, on
 Python's documentation: 48 steps of 128 tokens on each host, AdamW, one seed. DDP has torch's
 defaults. Each host is a network namespace with one thread. The link has no added delay.
 
-**In the table and the picture, "thinwire" is `qsparse_local_sgd(H=8)`.** The default, `isoloco`, is
-not measured here. On a CPU its rounds take [much longer](real_size.md#time-and-memory-of-a-round).
+thinwire runs the default preset, `isoloco(H=8)`.
 
 {gpt2}
 
@@ -274,8 +272,8 @@ fewer of both](two_hosts.png)
   from its disk. DDP then sends it once, and thinwire compares hashes.
 - **Memory** is the peak resident size of the larger process, with the libraries that a method
   loads. A round runs when the activations are freed, and can reuse their memory.
-- **Learning rates** are each method's best of 0.0001, 0.0002 and 0.0004 with distilgpt2 on other
-  held-out text (`--search`).
+- **The learning rate** is DDP's best of 0.0001, 0.0002 and 0.0004 with distilgpt2 on other held-out
+  text (`--search`). It was not tuned for thinwire.
 """
 
 LINES = """

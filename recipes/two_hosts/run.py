@@ -41,8 +41,8 @@ from two_hosts_picture import Curve, draw  # noqa: E402
 
 MODEL, SMALL = "openai-community/gpt2", "distilbert/distilgpt2"
 NAMES = {"thinwire": "thinwire", "ddp": "DDP"}
-LEARNING_RATES = {"thinwire": 1e-4, "ddp": 2e-4}
-"""The best of each method by `--search`."""
+LEARNING_RATE = 2e-4
+"""DDP's best by `--search`. thinwire keeps it, as it does in an unchanged script."""
 SEARCHED = (1e-4, 2e-4, 4e-4)
 H = 8
 """Steps of a round in train.py, and of a point in the picture."""
@@ -167,7 +167,7 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
         return f"| {name} | {' | '.join(cells)} |"
 
     both = ours, ddp
-    tuned = (args.lr, args.ddp_lr) == (LEARNING_RATES["thinwire"], LEARNING_RATES["ddp"])
+    tuned = args.lr == args.ddp_lr == LEARNING_RATE
     return [
         f"# {args.model} on two hosts, link {args.rate}",
         "",
@@ -175,7 +175,7 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
         "",
         f"train.py fine-tunes {d / 1e6:.1f} M parameters on Python's documentation: "
         f"{args.steps} steps of {args.tokens} tokens on each host, AdamW, one seed. thinwire runs "
-        "`tw.qsparse_local_sgd(H=8)`, and DDP has torch's defaults. Each host is a network "
+        "`tw.isoloco(H=8)`, and DDP has torch's defaults. Each host is a network "
         "namespace with one thread, and `tc tbf` shapes its link both ways, with no added delay.",
         "",
         "| | thinwire | DDP | DDP / thinwire |",
@@ -207,7 +207,7 @@ def compare(args: argparse.Namespace, folder: Path) -> list[str]:
         "method loads. A round runs when the activations are freed, and can reuse their memory.",
         "- **Learning rates** "
         + (
-            f"are each method's best in a small search with {SMALL} on other held-out text "
+            f"are both DDP's best in a small search with {SMALL} on other held-out text "
             "(`--search`)."
             if tuned
             else "were given on the command line."
@@ -289,8 +289,8 @@ def main() -> int:
     add("--steps", type=int, help="steps of each host; by default 48, to search 24")
     add("--tokens", type=int, default=128, help="tokens that a host learns in a step")
     add("--rate", default="100mbit", help="rate of the link, each way")
-    add("--lr", type=float, default=LEARNING_RATES["thinwire"], help="thinwire's learning rate")
-    add("--ddp-lr", type=float, default=LEARNING_RATES["ddp"], help="DDP's learning rate")
+    add("--lr", type=float, default=LEARNING_RATE, help="thinwire's learning rate")
+    add("--ddp-lr", type=float, default=LEARNING_RATE, help="DDP's learning rate")
     add("--whole", action="store_true", help="run DDP to the end on the shaped link")
     add("--search", action="store_true", help="compare learning rates instead")
     add("--results", type=Path, help="file to write; by default in runs/two_hosts")

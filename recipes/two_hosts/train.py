@@ -57,7 +57,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, fused=True)
 if args.method == "ddp":
     model = DistributedDataParallel(model)
 if args.method == "thinwire":
-    optimizer = tw.LocalSGD(model, optimizer, **tw.qsparse_local_sgd(H=8))  # thinwire, line 2
+    optimizer = tw.LocalSGD(model, optimizer, **tw.isoloco(H=8))  # thinwire, line 2
 schedule = get_linear_schedule_with_warmup(optimizer, 4, args.steps)
 
 for step in range(args.steps):
@@ -69,8 +69,7 @@ for step in range(args.steps):
     schedule.step()
     print(f"loss in step {step + 1}: {loss.item():.4f}")
 if args.method == "thinwire":
-    # Unlike finish(), this also runs a round if the last step has ended one.
-    optimizer.sync()  # thinwire, line 3
+    optimizer.finish()  # thinwire, line 3
 
 print(f"held-out loss after: {held_out_loss():.4f}")
 dist.destroy_process_group()

@@ -58,11 +58,6 @@ def measured(run, seconds: float, lines: dict[str, float], values=(1.0, 1.0)):
 def test_the_program_has_the_three_lines_of_the_readme() -> None:
     readme, program = (ROOT / "README.md").read_text(), (RECIPE / "train.py").read_text()
     added = re.findall(r"^\+([^#\n]+)", readme.split("```diff")[-1].split("```")[0], re.MULTILINE)
-    # Its figures include a round after the last step, which finish() leaves out after 6 x 8 steps.
-    added = [line.replace("finish()", "sync()") for line in added]
-    # It measures the other preset, as its page says beside the figures.
-    assert "`qsparse_local_sgd(H=8)`" in (ROOT / "bench" / "results" / "two_hosts.md").read_text()
-    added = [line.replace("isoloco", "qsparse_local_sgd") for line in added]
     marked = re.findall(r"^(.*)# thinwire, line \d$", program, re.MULTILINE)
     assert [line.strip() for line in marked] == [line.strip() for line in added]
 
