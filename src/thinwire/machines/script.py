@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import gc
 import inspect
 import os
 from collections.abc import Callable
@@ -144,6 +145,8 @@ class Script:
         while type(rounds := rounds_of(optimizer)) is Joined and not rounds.is_stepping:
             if not self._changes_phase(rounds):
                 break
+            del rounds
+            gc.collect()  # The old rounds hold copies of the model, and refer to themselves.
 
     def _first_step(self, optimizer: torch.optim.Optimizer) -> None:
         if is_container(optimizer):
@@ -222,6 +225,7 @@ class Script:
                 old.taken, "the script has replaced the weights" if replaced else why,
             )  # fmt: skip
         if old.worker.summary is not None:
+            old.worker.summary.what = "a phase"
             old.worker.summary.forget_start()  # A short phase is no run that was too short.
         self.release(old, finish=(replaced or grown) and not old.ended, written=replaced)
         LOADED[optimizer] = {STEPS: old.taken}

@@ -184,6 +184,7 @@ class Summary:
 
     Attributes:
         stages: what `H="auto"` has chosen, if anything.
+        what: what its last line says has ended.
         lost_after: the number of rounds after which the worker has last lost the others.
     """
 
@@ -191,6 +192,7 @@ class Summary:
         self._start: Tensor | None = sampled(run.anchor)
         self._problem: str | None = None
         self.stages: Stages | None = None
+        self.what = "training"
         self.lost_after: int | None = None
 
     def forget_start(self) -> None:
@@ -212,7 +214,7 @@ class Summary:
         if self.lost_after == stats.rounds or is_lost_rank(error):
             return  # The error stays the last line, where other ranks' messages point.
         text = stats.traffic if command_options().get("join") else repr(stats)
-        LOG.info("training %s after %s", "ended" if error is None else "was cut short", text)
+        LOG.info("%s %s after %s", self.what, "ended" if error is None else "was cut short", text)
         if self.stages is not None:
             LOG.info("to repeat this run bit for bit, give this as H: %s", self.stages.text)
         if self._problem is not None and error is None:
