@@ -587,6 +587,7 @@ class LocalSGD(torch.optim.Optimizer):
         if fused:
             vars(self.inner).update(grad_scale=scale, found_inf=found)
         elif found is not None and bool(found):
+            self.worker.room.step_is_skipped()
             return None
         else:
             unscale(self.inner, scale)

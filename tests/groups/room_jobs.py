@@ -126,6 +126,18 @@ def trains(
         return own.found(optimizer.worker) | {"shifts": shifts}
 
 
+def overflows(me: Me) -> list[str]:
+    """Returns where the state is after a round of skipped steps, and after one of real steps."""
+    with card_with(99) as fake:
+        own, places = Script(fake, me.rank), []
+        optimizer = tw.LocalSGD(own.model, own.inner, **me.placed(**tw.isoloco(H=2)))
+        for found in (1.0, 0.0):
+            optimizer.found_inf = torch.tensor(found)
+            own.train(optimizer, range(2))
+            places.append(optimizer.worker.anchor.device.type)
+        return places
+
+
 def by_method(me: Me, methods: dict[str, Any], **settings: Any) -> dict[str, Any]:
     """Returns each method's end on an empty card, and by how much it stays below its plan."""
     found = {}

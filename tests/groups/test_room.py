@@ -67,6 +67,11 @@ def test_the_correction_of_gradients_leaves_a_card_without_room(tmp_path) -> Non
     assert [each["shifts"] for each in found] == [{"cpu"}, {"cpu"}, {"cuda"}]
 
 
+def test_the_choice_waits_for_a_step_that_the_scaler_has_not_skipped(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        assert run.values(jobs.overflows) == [["cpu", "cuda"]] * 2
+
+
 def test_a_script_for_ddp_chooses_too(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         assert chosen(run.values(jobs.wraps, free=[0.5, 13])) == [HOST, NARROW]
@@ -83,13 +88,15 @@ METHODS = {name: preset() | {"H": 2} for name, preset in tw.PRESETS.items()} | {
     "late": tw.isoloco(H=2) | {"late": 2},
     "fragments": tw.isoloco(H=2) | {"late": 1, "fragments": 2},
     "buffers": tw.isoloco(H=2) | {"buffers": "average"},
+    "by tensor": tw.isoloco(H=2) | {"compressor": {"0": tw.Identity(), "*": tw.Sign()}},
     "all-reduce": {"H": 2, "exchange": tw.AllReduce()},
     "ledger": tw.qsparse_local_sgd(H=2) | {"ledger": tw.Ledger()},
 }
 
 
 @pytest.mark.parametrize(
-    "names", [("late", "topk_sgd"), pytest.param(METHODS, marks=pytest.mark.exhaustive)]
+    "names",
+    [("late", "topk_sgd", "by tensor"), pytest.param(METHODS, marks=pytest.mark.exhaustive)],
 )
 def test_a_method_keeps_to_its_plan_and_ends_as_if_it_had_begun_on_the_card(tmp_path, names):
     methods = {name: METHODS[name] for name in names}

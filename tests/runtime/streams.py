@@ -89,6 +89,9 @@ class Card:
 
     memory_reserved = memory_allocated
 
+    def empty_cache(self) -> None:
+        """It has no cache."""
+
     def max_memory_allocated(self, device: Any) -> int:
         return self._tensors.peak
 

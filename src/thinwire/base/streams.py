@@ -43,6 +43,11 @@ def memory_of(device: torch.device) -> Memory:
     return Memory(usable, _cuda.max_memory_allocated(device), _cuda.memory_allocated(device))
 
 
+def empty_cache() -> None:
+    """Returns torch's free blocks to the devices."""
+    _cuda.empty_cache()
+
+
 def mark(device: torch.device, timed: bool = False) -> Any:
     """Returns an event that comes after all that this thread has queued on a device."""
     event = _cuda.Event(enable_timing=timed)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -14,7 +14,6 @@ from thinwire.base import host
 from thinwire.base.streams import has_streams, memory_of
 from thinwire.replica.site import is_sharded, local
 
-T = TypeVar("T")
 _OF_PROCESS: WeakSet[Room] = WeakSet()
 """A script with two optimizers has two workers, which must not count on the same memory."""
 
@@ -39,6 +38,7 @@ class Room:
     Attributes:
         cards: the cards that hold them.
         steps: how many steps were measured.
+        has_skipped: whether a gradient scaler has skipped one.
         is_open: whether runtime/placement.py has yet to divide it.
         overlaps: whether a late round fits.
     """
@@ -48,6 +48,12 @@ class Room:
         self.steps, self.is_open, self.overlaps = 0, bool(self.cards), True
         self._used = dict.fromkeys(self.cards, Bytes(0, 0))
         self._taken = self._left = 0
+        self.has_skipped = False
+
+    def step_is_skipped(self) -> None:
+        """Keeps this step from counting: the optimizer may have made none of its state yet."""
+        if self.is_open:
+            self.steps, self.has_skipped = self.steps - 1, True
 
     def step_ends(self) -> None:
         """Notes what a step has used; each time, since a script may reset torch's counters."""
@@ -87,10 +93,11 @@ def copy_to_host(tensor: Tensor) -> Tensor:
     return tensor.clone() if is_sharded(tensor) else tensor.to(host.CPU, copy=True)
 
 
-def copied(value: T, copier: Callable[[Tensor], Tensor]) -> T:
-    """Returns a deep copy, whose tensors are where `Room.copier` puts them."""
-    moved = _on_cards(value) if copier is copy_to_host else ()
-    return copy.deepcopy(value, {id(t): copier(t.detach()) for t in moved})
+def copied(state: dict[str, Any], copier: Callable[[Tensor], Tensor]) -> dict[str, Any]:
+    """Returns a deep copy of an optimizer's state, with its moments where `copier` puts them."""
+    # Not the tensors of its groups, such as a rate: torch would not move those back in a load.
+    moved = _on_cards(state.get("state")) if copier is copy_to_host else ()
+    return copy.deepcopy(state, {id(t): copier(t.detach()) for t in moved})
 
 
 def bytes_on_cards(value: Any) -> int:

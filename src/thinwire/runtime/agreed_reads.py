@@ -121,9 +121,8 @@ class Reads:
         whole, entries = self._worker.copies.of(tensor), self._model.layout.get(id(tensor))
         if whole is None and entries is None:
             agreed = (self.buffers() if buffers is None else buffers).get(id(tensor))
-            return (
-                agreed if agreed is None or self._block.aside is None else tensor.detach().clone()
-            )
+            if agreed is None or self._block.aside is None:
+                return agreed
         own = values = local(tensor).detach()
         if self._block.aside is None:
             values = self._worker.agreed[entries].view(own.shape) if whole is None else whole

@@ -14,10 +14,14 @@ from collections import Counter
 from math import prod
 from typing import NamedTuple
 
+import torch
+
 from thinwire.algorithm.evening import BATCH
 from thinwire.base import host
 from thinwire.base.log import LOG
+from thinwire.base.streams import empty_cache
 from thinwire.base.units import format_size
+from thinwire.compress import ByTensor
 from thinwire.exchange import Server
 from thinwire.outer import Evened, hidden_in, is_stack
 from thinwire.replica.room import Bytes, bytes_on_cards
@@ -59,11 +63,14 @@ def place(worker: Worker) -> CommCoroutine[None]:
     taken += drift * drift_fits
     wanted = max(needs(worker, allowed[0]))
     room.divide(taken, max(0, free.at_peak - taken), plan.overlaps)
-    worker.move(worker.card if plan.on_card else host.CPU, plan.narrow)
-    worker.drift.move(on_host=bool(drift) and not drift_fits)
+    if plan.on_card:
+        empty_cache()  # Else the state would split the free blocks that activations need again.
+    with torch.inference_mode(False):  # A program may call `sync()` while it evaluates.
+        worker.move(worker.card if plan.on_card else host.CPU, plan.narrow)
+        worker.drift.move(on_host=bool(drift) and not drift_fits)
     if worker.site.rank == 0 and (worker.members.speaks_for_machine or plan != allowed[0]):
         LOG.info(
-            "rank %d: the steps leave %s of GPU memory, and rounds would use up to %s. %s",
+            "rank %d: the script's peak leaves %s of GPU memory, and rounds would use up to %s. %s",
             worker.members.rank, format_size(min(info["free"] for info in infos)),
             format_size(wanted + drift), _described(worker, plan),
         )  # fmt: skip
@@ -86,7 +93,9 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     turns = 1 if worker.members.catches_up else len(worker.parts)
     part = d if turns == 1 else max(each.spans.d for each in worker.parts)
     # Counted on the simulated device: frames and tiles, or else about ten whole vectors.
-    frames = 3 if settings.compressor.settled.sparsifier.drops else 8
+    C = settings.compressor.settled
+    used = [run.compressor for run in C.runs(worker.spans)] if isinstance(C, ByTensor) else [C]
+    frames = 3 if all(each.sparsifier.drops for each in used) else 8
     by_tiles = _works_in_place(worker) and not isinstance(settings.exchange, Server)
     round = part * (frames if by_tiles else 42)
     round += 2 * part if evens else 4 * min(part, BATCH["cuda"])
@@ -104,7 +113,7 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
 
 def _free(worker: Worker) -> Bytes:
     free = worker.room.free()
-    if worker.room.steps > 1 or worker.round:
+    if worker.room.steps > 1 or (worker.round and not worker.room.has_skipped):
         return free
     # The first step makes the optimizer's state and the gradients only after its peak.
     unseen = bytes_on_cards([worker.inner.state, [p for _, p in worker.named]])

@@ -286,6 +286,7 @@ class Attached(LocalSGD):
                 setattr(inner, name, None)
         params = [p for group in inner.param_groups for p in group["params"] if p.grad is not None]
         if found is not None and bool(found):
+            self.worker.room.step_is_skipped()
             # Without gradients a step changes nothing.
             self._left_out = [(p, p.grad) for p in params if p.grad is not None]
             for p in params:

@@ -330,7 +330,9 @@ def full_card(rank: int, N: int, args: Args, emit: Emit) -> None:
                 row = _in_little_room(rank, device, d, digest.update)
                 added = round(max(0, peak() / d - 24), 1)
             if rank == 0:
-                emit("row", free_bytes_a_parameter=free, used=added, **row, ok=True)
+                expected = {FREE[0]: device.type, FREE[-1]: "cpu"}.get(free, row["state_on"])
+                ok = args["small"] or row["state_on"] == expected
+                emit("row", free_bytes_a_parameter=free, used=added, **row, ok=ok)
     emit("end", digest=digest.hexdigest())
 
 
