@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from contextlib import nullcontext
@@ -11,6 +12,7 @@ from torch import nn
 
 from tests.groups.join_jobs import enter
 from thinwire.base.log import LOG
+from thinwire.bucket import notes
 from thinwire.machines.script import script
 
 
@@ -32,6 +34,7 @@ def run(me, size, left_out):
     from tests.ddp import idioms  # One of its imports warns, which would fail in pytest.
 
     machine, _ = enter(me, (size, size), H=8, own_data=True)
+    notes.SLOWER = math.inf  # The idioms compare warnings, and this one depends on the clock.
     idioms.MACHINE, idioms.MACHINES, sys.argv[1:] = machine, 2, [me.folder]
     idioms.rounds = lambda model: [each.round for each in script().rounds if model in each.models]
     if size == 1:

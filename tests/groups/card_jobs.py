@@ -153,7 +153,7 @@ def reads_in_forward_passes(me: Me) -> list[bool]:
 def skips_alone(me: Me, late: int, sends: bool, passes: int = 1) -> dict[str, Any]:
     """Single ranks skip steps that begin a round, that apply one, that do neither, and the last."""
     model, optimizer = machine_jobs.wrapped(me, normed(), H=4, late=late)
-    skipped = {1: (5, 11, 18, 19), 2: (7, 14, 23)}.get(me.process, ())
+    skipped = {1: (3, 5, 11, 18, 19), 2: (7, 14, 23)}.get(me.process, ())
     for step in range(24):
         for number in range(passes):
             batch = machine_jobs.rows(step, slice(me.process, me.process + 1))
@@ -176,7 +176,7 @@ def skips_alone_when_joined(me: Me) -> dict[str, Any]:
     for step, batch in enumerate(join_jobs.X.split(8)[me.rank :: 3][:18]):
         optimizer.zero_grad()
         model(batch).square().mean().backward()
-        if step not in ((5, 11), (7, 14, 15), ())[me.rank]:
+        if step not in ((3, 5, 11), (7, 14, 15), ())[me.rank]:
             optimizer.step()
     taken = script().rounds[0].taken
     script().end(60.0)

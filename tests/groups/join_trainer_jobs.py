@@ -26,6 +26,10 @@ class Model(pl.LightningModule):
 
     def forward(self, rows, return_loss=True):
         (SEEN if self.training else SCORED).extend(rows.tolist())
+        if self.training:
+            # As for a target without dropout: the step must go on with the weights that train.
+            before = next(self.parameters()).clone()
+            assert torch.equal(next(self.eval().train().parameters()), before)
         return {"loss": nn.functional.cross_entropy(self.net(X[rows]), Y[rows])}
 
     def training_step(self, batch, _):

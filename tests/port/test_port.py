@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from tests.port.forwarder import Forwarder
+from tests.ports import free_port
 from tests.waiting import until
 from thinwire.base.encryption import SharedKey, make_key_file
 from thinwire.base.store import Store, open_store
@@ -40,7 +41,7 @@ class Served:
     """A listener on loopback, with its folder and key."""
 
     def __init__(self, root: Path) -> None:
-        self.folder, self.file, self.port = root / "run", root / "key", 0
+        self.folder, self.file, self.port = root / "run", root / "key", free_port()
         self.key = make_key_file(self.file)
         self.start()
 
@@ -113,8 +114,9 @@ def test_a_frame_comes_once_without_a_request_and_ends_a_pause(
     driver, began = Driver(far, 1), time.monotonic()
     driver.drive(asking(Pause(0.01)))
     line.change["up"] = lambda _: b""
-    threading.Timer(0.05, near.create, ("rounds/0/0", frame)).start()
+    (writer := threading.Timer(0.05, near.create, ("rounds/0/0", frame))).start()
     assert driver.drive(asking(Pause(60))) - began < 30
+    writer.join()
     assert (far.get("rounds/0/0"), far.get("lists/0"), far.names("rounds")) == (frame, None, ["0"])
     assert len(frame) < line.passed["down"] < 1.2 * len(frame)
 

@@ -27,11 +27,12 @@ PATIENCE = 30.0
 
 
 class Posted(NamedTuple):
-    """A rank's meetings so far, its backward passes since the last one, and its collectives."""
+    """A rank's meetings, its backward passes since, its collectives, and where it last asked."""
 
     meetings: int
     passes: int
     collectives: int
+    asked: list[int]
 
 
 class SiteSteps:
@@ -58,6 +59,8 @@ class SiteSteps:
         self._others = [f"thinwire/steps/{name}/{rank}" for rank in site.ranks]
         self._own = self._others.pop(site.rank)
         self._meetings, self._passes_a_step, self._asks = 0, 1, True
+        self._asked: list[int] = []
+        skips.passes = 1  # It is made in the first step, after that step's backward pass.
         runner.on_meeting = self._meets
         self._post()
 
@@ -72,10 +75,13 @@ class SiteSteps:
         steps = runner.since_meeting + runner.until_meeting
         if not self._asks or passes < steps * self._passes_a_step:
             return
+        self._asked = [self._meetings, passes]
         self._post()
         began = time.monotonic()
         while (waited := time.monotonic() - began) < PATIENCE:
             others = self._read()
+            if all(each.asked == self._asked for each in others):
+                return  # They have asked here, too, although they may have stepped since.
             if any(each.meetings > self._meetings for each in others):
                 self._take_steps(runner.until_meeting)
                 return
@@ -97,7 +103,7 @@ class SiteSteps:
         return False
 
     def _post(self) -> None:
-        posted = Posted(self._meetings, self._skips.passes, self._in_step.collectives)
+        posted = Posted(self._meetings, self._skips.passes, self._in_step.collectives, self._asked)
         # If the rank with the store has ended, the round itself fails and says so.
         with suppress(RuntimeError):
             if is_known(group := self._in_step.group):

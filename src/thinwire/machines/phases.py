@@ -99,7 +99,9 @@ def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
 @cache
 def _driver() -> Driver:
     store = open_place(command_options()["join"]["where"], key=key_of_run(None))
-    return Driver(store, USUAL_PATIENCE)
+    driver = Driver(store, USUAL_PATIENCE)
+    driver.settled = True  # The command has tried the store, so a refusal means expired keys.
+    return driver
 
 
 def _announce(phase: Phase) -> StoreCoroutine[None]:

@@ -247,6 +247,7 @@ class Joined(Rounds):
         if not self.ended:
             super()._step_done()
         if self.ended:
+            self.skips.forget()
             self._return_to_run()
 
     def _add_state(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:

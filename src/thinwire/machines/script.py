@@ -187,6 +187,9 @@ class Script:
     def _number_of(self, optimizer: torch.optim.Optimizer) -> int:
         """Returns an optimizer's place among all; a script that resumes may skip the first ones."""
         saved = LOADED.get(optimizer, {}).get(OPTIMIZER, 0) if optimizer in LOADED else None
+        held = len(params_of(optimizer))
+        if saved and not self._made and not newest_phase(saved, held, *own_ranks()).trained:
+            saved = None  # The checkpoint is from another run, and here this one is the first.
         return max(self._made, default=-1) + 1 if saved is None or saved in self._made else saved
 
     def _join_newest(
@@ -218,6 +221,8 @@ class Script:
         if old.worker.site.rank == 0:
             trained = sorted({*phase.trained, *_places_of(training_in(optimizer), params)})
             founder = old.front.rank if old.front else phase.founder
+            if replaced:  # Perhaps no other machine has these weights.
+                founder = old.worker.members.rank
             Phase(phase.optimizer, phase.number + 1, old.taken, founder, trained).announce()
             why = "more tensors train" if grown else "the model has changed on other machines"
             LOG.info(

@@ -113,7 +113,8 @@ class Evaluation:
     def mode_is_eval(self, module: nn.Module) -> None:
         """Begins an evaluation, since the program has called `eval()` of a module."""
         for trained in self._owners(module):
-            if not (trained.in_graph or id(module) in trained.in_eval_mode):
+            # Unwatched, as in a trainer's step, no training pass would put the weights back.
+            if trained.watching and not (trained.in_graph or id(module) in trained.in_eval_mode):
                 trained.show(again=True)
 
     def trains(self, module: nn.Module) -> bool:
@@ -170,6 +171,7 @@ class _Trained:
         in_graph: whether a forward pass waits for its backward pass.
         frozen: whether the weights were frozen in that forward pass.
         scored: whether they were evaluated since the last step.
+        watching: whether the watchers run.
         undo: removes the hooks.
     """
 
@@ -179,7 +181,7 @@ class _Trained:
         self.watchers: dict[int, BeforeCall] = {}
         self.whole = set(map(id, models))
         self.in_eval_mode: set[int] = set()
-        self.in_graph = self.frozen = self.scored = self._watching = False
+        self.in_graph = self.frozen = self.scored = self.watching = False
         self._shown: ExitStack | None = None
         # Calls that may be evaluations: in this step, and in the last two. Those before the first
         # step are not known.
@@ -191,14 +193,14 @@ class _Trained:
 
     def watch(self) -> None:
         """Starts to watch the calls of all parts."""
-        self._watching = True
+        self.watching = True
         for watcher in self.watchers.values():
             watcher.start()
 
     def rest(self) -> None:
         """Puts back this rank's own weights, and stops watching, so that training is not slowed."""
-        if self._watching:
-            self._watching = False
+        if self.watching:
+            self.watching = False
             for watcher in self.watchers.values():
                 watcher.stop()
         self.put_back()
