@@ -40,9 +40,9 @@ loopback.
 
 ## Peak memory in each group
 
-Bytes a parameter beyond the model itself, with `isoloco`: the higher peak of two workers. A hub
-refuses that preset, and runs `qsparse_local_sgd`. The workers begin with different weights, so one
-receives the whole model. One worker of the bucket, a folder, also stores a state.
+Bytes a parameter beyond the model itself, with `qsparse_local_sgd`: the higher peak of two workers.
+They begin with different weights, so one receives the whole model. One worker of the bucket, a
+folder, also stores a state.
 
 {groups}
 

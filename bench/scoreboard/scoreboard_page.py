@@ -14,9 +14,7 @@ DDP to get there, with the schedule of the learning rate stretched to fit. The b
 all. There is one seed, and the machine is shared: an hour later, the same run can take half as
 long again. The ResNet's accuracy scatters by a point or two, which moves its steps by a third.
 
-**Compare times only within one line.** The rows at 20 Mbit/s are from the Xeon. The others are from
-the EPYC, which is about twice as fast, and there `isoloco` ran without its
-[lead and brake](../../docs/algorithms.md#why-the-gain-cannot-run-away).
+**Compare times only within one line.** All times are from the Xeon.
 
 - **thinwire** is `tw.DistributedDataParallel`, which is what `thinwire run` puts in DDP's place. It
   has DDP's learning rate, and no option.
