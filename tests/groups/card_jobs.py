@@ -55,7 +55,7 @@ def placed(me: Me, engine: str = other_engine.NAME, **settings: Any) -> dict[str
 
 
 def trains_over(me: Me, engine: str, dtype: torch.dtype, **settings: Any) -> dict[str, Any]:
-    """Returns the models on the way and at the end, and whether rows and parts went as frames."""
+    """Returns the models on the way and at the end, and what went in frames: rows, and parts."""
     model, optimizer = replica(dtype, **placed(me, engine, **settings))
     me.meet("joined")
     shown = []
@@ -68,7 +68,9 @@ def trains_over(me: Me, engine: str, dtype: torch.dtype, **settings: Any) -> dic
             optimizer.step()
             shown += [both_models(model)] if step in (6, 7) else []
         optimizer.sync()
-    return both_models(model) | {"shown": shown, "framed": (rows.called, parts.called)}
+    framed = rows.called, any(call.args[0].is_floating_point() for call in parts.call_args_list)
+    state = values([optimizer.anchor, optimizer.residual])
+    return both_models(model) | {"shown": shown, "state": state, "framed": framed}
 
 
 def trains_and_resumes(me: Me, dtype: torch.dtype, late: int) -> dict[str, Any]:
@@ -87,7 +89,7 @@ def trains_and_resumes(me: Me, dtype: torch.dtype, late: int) -> dict[str, Any]:
     return both_models(model) | {"rows": [r.get("in_rows") for r in saved[1].get("on_way", ())]}
 
 
-def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500)) -> dict[str, Any]:
+def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500), **more: Any) -> dict[str, Any]:
     """Counts a settled round of a narrow GPT-2 with its local steps; bytes are for a parameter."""
     from tests.runtime import impostor as fake
 
@@ -97,7 +99,7 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500)) -> dict[str,
     evening.orthogonalized = lambda X: evened.append(X.numel()) or polar(X)
     method = tw.isoloco(H=4)
     method |= {"compressor": method["compressor"].settled, "outer": tw.Evened(plain=("0", "1"))}
-    settings, shapes = placed(me, **method, late=late), fake.language_model(*size)
+    settings, shapes = placed(me, **method, late=late, **more), fake.language_model(*size)
     with fake.impostor(interpreted=False), fake.with_streams() as card:
         model = nn.ParameterList(nn.Parameter(Far(torch.zeros(shape))) for shape in shapes)
         inner, d = torch.optim.SGD(model.parameters(), lr=0.1), sum(p.numel() for p in model)

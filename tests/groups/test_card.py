@@ -62,8 +62,16 @@ def test_late_rounds_have_their_own_stream_outside_a_process_group(tmp_path, way
         found, _ = run.values(jobs.counts, late=2)
     assert (found["races"], found["streams"], found["step_waits"]) == ([], 2, [0, 0, 0])
     assert found["evened"] == 1 / each
-    # A rank of a bucket's site gets its half of anchor and residual from the first rank's host.
-    assert found["to_device"] < 0.2 + 4 * ((way, each) == ("bucket", 2)), found
+    # A rank of a bucket's site gets the changes of its anchor and residual, with a bit an entry.
+    assert found["to_device"] < 0.2 + 0.4 * ((way, each) == ("bucket", 2)), found
+
+
+@pytest.mark.slow
+def test_ranks_divide_the_evening_of_a_state_on_the_host(tmp_path) -> None:
+    pytest.importorskip("triton", minversion="3.6")
+    with run_of(variant(2), tmp_path) as run:
+        found, _ = run.values(jobs.counts, late=2, outer_on="cpu")
+    assert (found["evened"], found["races"]) == (0.5, [])
 
 
 @pytest.mark.slow
@@ -72,6 +80,7 @@ def test_late_rounds_have_their_own_stream_outside_a_process_group(tmp_path, way
     [
         ("bucket", torch.bfloat16, {}),
         ("bucket", torch.float32, {"late": 2}),
+        ("bucket", torch.bfloat16, {"late": 3, "residual": "bfloat16"}),
         pytest.param("elastic", torch.float32, {"late": 2}, marks=rare),
     ],
 )
@@ -82,7 +91,7 @@ def test_a_machines_engine_gives_the_bits_that_frames_give(tmp_path, way, dtype,
         with run_of(machines(way), tmp_path / engine) as run:
             found.append(run.values(jobs.trains_over, engine=engine, dtype=dtype, **settings)[0])
     parts = way == "bucket"
-    assert [f.pop("framed") for f in found] == [(True, parts), (False, parts and bool(settings))]
+    assert [f.pop("framed") for f in found] == [(True, parts), (False, "residual" in settings)]
     same = found[0] == found[1]
     assert same
 

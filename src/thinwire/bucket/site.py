@@ -5,11 +5,17 @@
 
 So a site makes one decision in each round, and sites of any size train together.
 
-Cost: the first rank compresses the whole model on the host, where it holds 16 bytes a parameter.
+A late round cannot use the site's engine, such as NCCL. So the update is gathered before its thread
+begins. Afterwards each rank adds its update to its own residual, and receives only the entries that
+the round has changed beyond that.
+
+Cost: the first rank compresses the whole model on the host, where it holds 16 bytes a parameter,
+and 8 more to find those entries.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -28,10 +34,11 @@ from thinwire.replica.connect import SiteGroup
 from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given, named_parameters
 from thinwire.replica.settings import Settings
-from thinwire.replica.site import all_in_site
+from thinwire.replica.site import BLOCK, all_in_site
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.whole import Parts, whole_model
 from thinwire.replica.worker import Worker
+from thinwire.runtime.consistency import compare_copies
 from thinwire.runtime.group import Group, Options, Share
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import Round
@@ -50,6 +57,10 @@ class BucketSite(Group):
         self._speaker: Worker | None = None
         self._parts: Parts
         self._place: dict[str, Any] = {}
+        # The whole update of a late round, by its number; None on all ranks but the first.
+        self._gathered: dict[int, Tensor | None] = {}
+        # False from the start of a round until the ranks hold its result, so also if it has failed.
+        self._in_step = False
 
     def __repr__(self) -> str:
         return repr(self._bucket)
@@ -109,22 +120,54 @@ class BucketSite(Group):
     def divides_evening(self, worker: Worker) -> bool:
         return True
 
-    def run(self, round: Round) -> CommCoroutine[None]:
+    def round_begins(self, round: Round) -> None:
+        """Gathers a late round's update now, if the site has an engine for it."""
+        super().round_begins(round)
+        if not (round.is_late and round.has_met):
+            return
+        worker, params = round.worker, [p for _, p in round.worker.named]
+        if worker.run_coroutine(worker.site.all_can_use_engine(params, worker.at_site)):
+            with round.took.running(), round.coding.running():
+                round.update, whole = worker.run_coroutine(self._gather(round))
+            self._gathered = {round.number: whole}
+
+    def _gather(self, round: Round) -> CommCoroutine[tuple[Tensor, Tensor | None]]:
+        """Returns this rank's part of the update, and on the first rank the whole one."""
         worker = round.worker
+        # The speaker's round has the weight of `Timed` itself.
+        own = replace(round.learned(), weight=1.0)
+        # Whether there is an evened update may differ after a write on one rank.
+        infos = yield from all_in_site({"is": own.evened is None}, worker.site, worker.at_site)
+        part = own[:] if own.evened is None or any(i["is"] for i in infos) else own.evened
+        return part, (yield from self._parts.gathered(part, worker.at_site))
+
+    def _expected(self, worker: Worker, update: Tensor | None) -> list[Tensor | None]:
+        """Returns the vectors that the ranks know without a round's result; whole on the first."""
+        # A residual in bfloat16 is rounded anew in each round, so all its entries may change.
+        exact = [v for v in _vectors(worker) if v.dtype == torch.float32 and self._in_step]
+        if self._speaker is None or update is None:
+            return [None] * len(exact)
+        known = [vector.clone() for vector in _vectors(self._speaker)[: len(exact)]]
+        for residual in known[1:]:
+            _add(residual, update)
+        return [*known]
+
+    def run(self, round: Round) -> CommCoroutine[None]:
+        worker, expected = round.worker, []
         report = RoundReport(round.number, round.local_steps, 0, 0, 0, False)
         with round.coding.running():
-            # The speaker's round has the weight of `Timed` itself.
-            own = replace(round.learned(), weight=1.0)
-            # Whether there is an evened update may differ after a write on one rank.
-            infos = yield from all_in_site({"is": own.evened is None}, worker.site, worker.at_site)
-            part = own[:] if own.evened is None or any(i["is"] for i in infos) else own.evened
-            update = yield from self._parts.gathered(part, worker.at_site)
+            if round.number in self._gathered:
+                expected = self._expected(worker, update := self._gathered.pop(round.number))
+            else:
+                update = (yield from self._gather(round))[1]
+            yield from compare_copies(worker, round.copies(), self._bucket.notes is not None)
+        self._in_step = False
         yield from worker.on_first(partial(self._speak, round, update))
-        del own, part, update
+        del update
         with round.coding.running():
             report = round.report or report
             told = yield from self._take_result(
-                worker, round, noted=round.noted, report=asdict(report)
+                worker, round, expected, noted=round.noted, report=asdict(report)
             )
             same = {name: told["report"][name] for name in ("round", "local_steps")}
             round.noted = told["noted"]
@@ -174,7 +217,11 @@ class BucketSite(Group):
         return worker.state
 
     def _take_result(
-        self, worker: Worker, round: Round | None, **told: Any
+        self,
+        worker: Worker,
+        round: Round | None,
+        expected: Sequence[Tensor | None] = (),
+        **told: Any,
     ) -> CommCoroutine[dict[str, Any]]:
         """Gives each rank its part of the speaker's state; returns what the first has `told`."""
         speaker, notes, at = self._speaker, self._bucket.notes, worker.at_site
@@ -184,28 +231,48 @@ class BucketSite(Group):
             told |= {"brake": [speaker.monitor.factors.tolist(), speaker.monitor.diverged]}
         told, *_ = yield from all_in_site(told, worker.site, at)
         buffers = yield from self._statistics(worker)
-        own = _vectors(worker)
-        # While local steps continue, another thread may read the state, and must find a whole one.
-        late = round is not None and round.is_late
-        came = [torch.empty(len(v), dtype=v.dtype, device=host.CPU) for v in own] if late else own
+        writes: list[Callable[[], object]] = []
 
         def read() -> RoundState:
-            for vector, values in zip(own, came, strict=True) if late else ():
-                vector.copy_(values)
+            while writes:
+                writes.pop(0)()
             return replace(worker.state, round=told["round"])
 
         with uninterrupted():
-            for n, part in enumerate(came):
-                yield from self._parts.scatter(_vectors(speaker)[n] if speaker else None, part, at)
+            writes += yield from self._hand_out(worker, round, expected)
             with worker.lock:
                 worker.restore(read(), buffers) if round is None else round.restore(read, buffers)
         worker.count_workers(told["present"])
         worker.monitor.follow(*told["brake"])
-        self._place = told["place"]
+        self._place, self._in_step = told["place"], True
         if notes is not None:
             notes.news = told["news"]
         yield from (round or worker).broadcast_in_site()
         return told
+
+    def _hand_out(
+        self, worker: Worker, round: Round | None, expected: Sequence[Tensor | None]
+    ) -> CommCoroutine[list[Callable[[], object]]]:
+        """Sends each rank its part of anchor and residual; returns the writes that remain.
+
+        While local steps continue, another thread may read the state, and must find a whole one.
+        """
+        parts, at = self._parts, worker.at_site
+        writes: list[Callable[[], object]] = []
+        for n, own in enumerate(_vectors(worker)):
+            whole = _vectors(self._speaker)[n] if self._speaker else None
+            if round is None or not round.is_late:
+                yield from parts.scatter(whole, own, at)
+            elif n < len(expected):
+                assert round.update is not None
+                writes += [partial(_add, own, round.update)] if n else []
+                both = [vector for vector in (expected[n], whole) if vector is not None]
+                writes += yield from parts.scatter_changes(both, own, at)
+            else:
+                came = torch.empty(len(own), dtype=own.dtype, device=host.CPU)
+                yield from parts.scatter(whole, came, at)
+                writes.append(partial(own.copy_, came))
+        return writes
 
     def _statistics(self, worker: Worker) -> CommCoroutine[Tensor]:
         """Returns the speaker's running statistics, on all ranks."""
@@ -217,3 +284,9 @@ class BucketSite(Group):
 
 def _vectors(worker: Worker) -> list[Tensor]:
     return [worker.anchor, worker.state.exchange_state["residual"]]
+
+
+def _add(residual: Tensor, update: Tensor) -> None:
+    # In pieces, since a CPU first copies the update to float32.
+    for low in range(0, len(residual), BLOCK):
+        residual[low : low + BLOCK].add_(update[low : low + BLOCK])

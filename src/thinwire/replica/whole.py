@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from math import prod
+from operator import getitem
 from typing import Any, cast
 
 import torch
@@ -15,6 +17,7 @@ from torch import Tensor, nn
 
 from thinwire.base import flat, host
 from thinwire.internals.torch import own_parameters, saved_buffers
+from thinwire.replica.news import changes_of, write_changes
 from thinwire.replica.parameters import Given, tensors_of
 from thinwire.replica.site import (
     BLOCK,
@@ -130,6 +133,40 @@ class Parts:
     def scatter(self, whole: Tensors | None, own: Tensors, at: Address) -> CommCoroutine[None]:
         """Copies `whole`, which the first rank gives, into each rank's `own` parts."""
         return self._copy(own, whole, at, gathers=False)
+
+    def scatter_changes(
+        self, wholes: Sequence[Tensor], own: Tensor, at: Address
+    ) -> CommCoroutine[list[Callable[[], None]]]:
+        """Like `scatter` in frames, but sends only the entries that have changed.
+
+        Args:
+            wholes: on the first rank, the old vector and the new one.
+            own: this rank's part of the old one.
+            at: this rank's address in the site.
+
+        Returns:
+            Functions that write the changes into `own`.
+        """
+        site, both = self._site, [_shaped(whole, self._shapes) for whole in wholes]
+        mine = _shaped(own, [_shape_of(cells) for cells in self._cells[site.rank]])
+        writes: list[Callable[[], None]] = []
+        for rank in [site.rank] if site.rank else range(site.size):
+            cells = self._cells[rank]
+            for block, _ in _blocks(cells, [own.dtype] * len(cells)):
+                if site.rank:
+                    yield from at_site(_receive(length := host.ints([0]), 0, at))
+                    yield from at_site(
+                        _receive(body := host.empty(int(length), torch.uint8), 0, at)
+                    )
+                else:
+                    views = (list(map(getitem, each[block], cells[block])) for each in both)
+                    body = changes_of(*(packed(each, own.dtype, host.CPU) for each in views))
+                if rank != site.rank:
+                    yield from at_site(_send(host.ints([len(body)]), rank, at))
+                    yield from at_site(_send(body, rank, at))
+                elif len(body):
+                    writes.append(partial(write_changes, body, mine[block]))
+        return writes
 
     def _copy(
         self, own: Tensors, whole: Tensors | None, at: Address, gathers: bool

@@ -42,9 +42,9 @@ from thinwire.wire.frame import WATCH_PART, Address
 DRIFT = (
     "the ranks of this machine are one worker, but their copies of {!r} differ after local steps, "
     "so each round keeps only a part of what every rank has learned. Call the DDP wrapper and not "
-    "its module, end no_sync() before each step, and give all ranks the same learning rate. Or "
-    "make each rank a worker: ranks_per_worker=1, or thinwire run --ranks-per-worker 1"
+    "its module, end no_sync() before each step, and give all ranks the same learning rate"
 )
+ONE_EACH = ". Or make each rank a worker: ranks_per_worker=1, or thinwire run --ranks-per-worker 1"
 
 
 def decide_together(
@@ -151,7 +151,7 @@ def compares_copies(round: int) -> bool:
     return not round & (round - 1)
 
 
-def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
+def compare_copies(worker: Worker, copies: Named, joined: bool = False) -> CommCoroutine[None]:
     """Raises a ConfigError if this site's copies of a tensor differ after local steps.
 
     Each rank sends only its own rows, so what the others have learned about them would be lost.
@@ -161,15 +161,16 @@ def compare_copies(worker: Worker, copies: Named) -> CommCoroutine[None]:
     Args:
         worker: this worker.
         copies: the tensors of which each rank of the site holds a copy, by name.
+        joined: whether the site is a machine under `--join`, which counts as formed.
     """
     if worker.site.size == 1 or not copies or not compares_copies(worker.round):
         return
     own = {"held": [fingerprint(p) for _, p in copies]}
     infos = yield from all_in_site(own, worker.site, worker.at_site)
     for (name, _), *hashes in zip(copies, *(info["held"] for info in infos), strict=True):
-        if len(set(hashes)) > 1 and worker.site.formed:
+        if len(set(hashes)) > 1 and (joined or worker.site.formed):
             if worker.site.rank == 0:
-                warn_once(DRIFT.format(name))
+                warn_once(DRIFT.format(name) + ONE_EACH * (not joined))
             return
         if len(set(hashes)) > 1:
             raise ConfigError(

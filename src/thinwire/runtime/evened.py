@@ -11,12 +11,12 @@ import numpy as np
 from isal.isal_zlib import crc32
 from torch import Tensor
 
-from thinwire.algorithm.evening import Gain, LocalSteps, Team, Trained, evened
+from thinwire.algorithm.evening import BATCH, Gain, LocalSteps, Team, Trained, evened
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.sample import PerTensor
-from thinwire.base import flat
+from thinwire.base import flat, host, piecewise
 from thinwire.outer import RAMP, Evened, hidden_in, is_stack
-from thinwire.replica.site import Named, local
+from thinwire.replica.site import Named, local, packed
 from thinwire.replica.whole import cells_in_site
 from thinwire.replica.worker import Worker
 from thinwire.runtime.shards import Sharded, even_whole, is_cut
@@ -84,7 +84,7 @@ def _team(worker: Worker, divided: bool) -> Team:
     site = worker.site
     if site.size == 1 or not site.all_hold([p for _, p in worker.named]):
         return Team()
-    engine = site.can_use_engine([worker.anchor])
+    engine = site.can_use_engine([p for _, p in worker.named])
     # A card evens out a matrix sooner than frames would bring it.
     pays = engine or worker.named[0][1].device.type != "cuda"
     if not (divided and pays):
@@ -99,7 +99,17 @@ def _in_site(worker: Worker, coroutine: CommCoroutine[R]) -> R:
 
 
 def _take_from(worker: Worker, engine: bool, root: int, tensor: Tensor) -> None:
-    _in_site(worker, worker.site.take_from(root, tensor, engine, worker.members.site_run))
+    site, card, run = worker.site, worker.named[0][1].device, worker.members.site_run
+    if not engine or tensor.device == card:
+        _in_site(worker, site.take_from(root, tensor, engine, run))
+        return
+    # The state is on the host, since the card has little room.
+    for piece in piecewise.pieces(tensor.view(-1), BATCH["cpu"]):
+        sends = site.rank == root
+        there = host.to_device(piece, card) if sends else packed([piece], piece.dtype, card, False)
+        _in_site(worker, site.take_from(root, there, engine, run))
+        if not sends:
+            piece.copy_(host.to_cpu(there))
 
 
 def _with_shards(worker: Worker, named: Named, trained: list[Trained], leads: bool) -> Tensor:

@@ -121,6 +121,7 @@ class Round:
     Attributes:
         params: if it is late, copies of the parameters that it reads; at its end, its result.
         whole: if it is late, the result for each of `tensors`, without the local steps since.
+        has_met: whether the ranks of its site have run `meet`.
         in_rows: whether `begun` and `whole` have only this rank's rows.
         earlier: the late rounds that were still on their way when it began.
         taken: local steps since it began.
@@ -152,6 +153,7 @@ class Round:
     shared: Tensor | None = None
     params: list[Tensor] = field(default_factory=list)
     whole: list[Tensor] = field(default_factory=list)
+    has_met: bool = False
     in_rows: bool = False
     earlier: list[Round] = field(default_factory=list)
     taken: int = 0
@@ -232,6 +234,7 @@ class Round:
         infos = yield from all_in_site(own | {"lacks": worker.lead.released}, site, worker.at_site)
         if any(info["lacks"] for info in infos):
             yield from worker.share_residual()
+        self.has_met = True
         self._divided = plain and all(info["round"] == own["round"] for info in infos)
         # One rank alone may have found a write, as after its own score. If the others were late
         # and it were not, their copies would differ from then on.
