@@ -356,14 +356,6 @@ def of_a_field(me, sizes, field, **given):
     return field(SimpleNamespace(rank=machine, process=rank), **given)
 
 
-def uneven(me):
-    enter(me, (2,))
-    optimizer = torch.optim.AdamW((model := wrapped("ddp")).parameters())
-    with model.join():
-        for _ in range(1 + 8 * me.rank):
-            step(model, optimizer, torch.arange(BATCH))
-
-
 def by_hand(me):
     enter(me, (1,))
     model = net()

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from tests.groups import field_jobs
+from tests.groups import join_ddp_jobs as ddp_jobs
 from tests.groups import join_jobs as jobs
 from tests.groups.ways import Job, Run
 from thinwire.base.store import open_store
@@ -194,8 +195,70 @@ def test_steps_that_one_machine_skips_count(machines) -> None:
     assert first["position"] == 24
 
 
-def test_uneven_inputs_inside_a_machine_are_refused(machines) -> None:
-    assert "run out of data inside join()" in machines((2,)).start(jobs.uneven, enough=1)[0].error
+def test_steps_that_a_sharded_machine_skips_count(machines) -> None:
+    one_model(run := machines((2, 1)), ends := run.values(ddp_jobs.shards_skip))
+    assert [end["taken"] for end in ends] == [18] * 3
+
+
+def with_and_without(folder, job, flag: str, **given):
+    for value in (True, False):
+        (folder / str(value)).mkdir()
+        yield (run := Run("bucket", 3, folder / str(value))).values(job, **given, **{flag: value})
+        assert "differ" not in "".join(run.logs)
+
+
+@pytest.mark.parametrize("H", [4, [[0, 4, 3, 0]]])
+def test_a_rank_without_inputs_trains_as_one_without_a_loss(tmp_path, H) -> None:
+    joined, even = with_and_without(tmp_path, ddp_jobs.uneven, "joins", H=H)
+    assert [end["taken"] for end in joined] == [[33, 33]] * 3
+    same = joined == even
+    assert same
+
+
+@pytest.mark.parametrize("how", ["lone skip", "sharded optimizer", "new phase"])
+def test_uneven_inputs_end_with_one_model(machines, how) -> None:
+    one_model(run := machines((2, 2)), ends := run.values(ddp_jobs.in_blocks, how=how))
+    assert [end["taken"] for end in ends] == [[26]] * 4
+    assert ends[0]["own"] == ends[1]["own"]
+    assert all(end["last"] == ends[0]["last"] for end in ends)
+    assert "written to" not in "".join(run.logs)
+
+
+def test_the_options_of_join_end_with_its_block(machines) -> None:
+    assert machines((2,)).values(ddp_jobs.after_a_block) == [(1.0, 8)] * 2
+
+
+@pytest.mark.parametrize(
+    ("wrappers", "batches", "words"), [(2, 1, "Wrap the models"), (1, 0, "at least one batch")]
+)
+def test_a_rank_that_cannot_follow_says_why(machines, wrappers, batches, words) -> None:
+    given = {"wrappers": wrappers, "batches": batches}
+    assert words in machines((2,)).start(ddp_jobs.cannot_follow, enough=1, **given)[0].error
+
+
+def test_one_rank_may_score_through_its_wrapper(tmp_path) -> None:
+    looked, plain = with_and_without(tmp_path, ddp_jobs.scores_alone, "looks")
+    assert looked[0]["same"] == [True] * 3
+    assert all(end["end"] == plain[0]["end"] for end in looked)
+
+
+def test_ranks_that_drift_apart_are_named_once(machines) -> None:
+    one_model(run := machines((2, 1)), run.values(ddp_jobs.drifts))
+    assert [log.count("differ after local steps") for log in run.logs] == [1, 0, 0]
+    assert "--ranks-per-worker" not in run.logs[0]
+
+
+def test_a_checkpoint_that_the_run_does_not_continue_is_refused_or_named(machines) -> None:
+    run = machines((1, 1))
+    run.values(ddp_jobs.resumes, place="a", files=["", ""], steps=5)
+    run.values(ddp_jobs.resumes, place="b", files=["a", "a"], steps=5)
+    assert "loaded a checkpoint" not in "".join(run.logs)
+    run.values(ddp_jobs.resumes, place="c", files=["a", "b"], steps=1)
+    assert "machine 1 has loaded a checkpoint of step 10, but" in run.logs[1]
+    for own in ("", "d"):
+        first, second = run.start(ddp_jobs.resumes, place="d", files=[own, "b"], steps=1)
+        assert not first.error
+        assert "a checkpoint of another run" in second.error
 
 
 def test_weights_that_no_optimizer_steps_are_refused(machines) -> None:

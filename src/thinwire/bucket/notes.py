@@ -149,13 +149,16 @@ class Notes:
 
     Attributes:
         own: what it says in its next round.
+        origin: that of the checkpoint which its script has loaded; see `opening.compare`. It is ""
+            if the checkpoint names none, and None without a checkpoint.
         news: as plain data, the last list's "front" and "stages", and whether the run has "ended".
             Also whether a machine is behind or away ("apart"), whether this one had an "other
-            start" than the run, and the "next" phase, for which others have left.
+            start" than the run, the run's "origin", and the "next" phase, for which others left.
     """
 
     def __init__(self, rank: int) -> None:
         self._rank, self.own = rank, Note()
+        self.origin: str | None = None
         self.news: dict[str, Any] = {}
         self._slow: Counter[int] = Counter()
         self._named: set[int] = set()

@@ -204,6 +204,8 @@ class ListedRounds(Group):
         if run is not None:
             worker.resume_as(run["settings"])
         own = proposal(worker, self.N, self.notes is not None)
+        if self.notes is not None:
+            own["origin"] = own["name"] if self.notes.origin is None else self.notes.origin
         run = yield from self._open(own, run)
         terms, created = self._terms, run["name"] == own["name"]
         self._statistics = PostedStatistics(worker, self.rank, terms.run)
@@ -218,6 +220,7 @@ class ListedRounds(Group):
         yield from self._life.begin()
         if self.notes is not None:
             self.notes.news["other start"] = own["start"] != run["start"]
+            self.notes.news["origin"] = run.get("origin", "")
             roll = yield from roll_of(worker.round, self._lists.last)
             if has_ended({self.rank: self.notes.own}, self._lists.last, roll.left):
                 self.notes.news["ended"] = True

@@ -34,7 +34,6 @@ from thinwire.trainers.attach import PluggedIn
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.stepping import wrappers_around
-from thinwire.trainers.wrapper import site_join_of
 
 OF_INNER = ("inner", "state", "param_groups")
 """The keys of a `LocalSGD`'s state that repeat the inner optimizer's."""
@@ -126,6 +125,14 @@ class Rounds(PluggedIn):
         for _ in range(self.skips.stepped() * self.worker.members.fixed):
             self.runner.local_step_done()
 
+    def pass_counts(self) -> list[int]:
+        """Returns the counts by which skipped steps are found."""
+        return self.skips.counts()
+
+    def take_pass_counts(self, counts: Sequence[int]) -> None:
+        """Continues from the `pass_counts` of the ranks that have taken a step."""
+        self.skips.take(*counts[:2])
+
     def _stamp_now(self) -> int:
         return sum(version_of(p) + local(p).data_ptr() for _, p in self.worker.named)
 
@@ -150,7 +157,7 @@ class Rounds(PluggedIn):
         if self._site_steps is None or self.is_stepping or self._in_outer or is_capturing():
             return
         # Under `join()` the ranks tell each other of every step.
-        if (wrapper := self._wrapper()) is not None and site_join_of(wrapper) is None:
+        if self._wrapper() is not None and self._site_join() is None:
             self._site_steps.ask()
 
     def _look_for_skips(self) -> None:

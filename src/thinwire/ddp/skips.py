@@ -7,12 +7,14 @@ its rounds would come later than the others', and it would evaluate and save ano
 from __future__ import annotations
 
 from collections import deque
-from typing import ClassVar
+from collections.abc import Callable
+from typing import Any, ClassVar
 from weakref import ref
 
 from torch import Tensor
 
 from thinwire.internals.torch import never_compiled
+from thinwire.replica.site import is_sharded
 
 
 class Skips:
@@ -36,18 +38,40 @@ class Skips:
         self._last: int | None = None
         self._cleared: int | None = None
         self._usual: deque[int] = deque(maxlen=4)
-        self.remove = watched.register_hook(never_compiled(self._backward)).remove  # type: ignore[no-untyped-call]
+        self._gradient: Callable[[], Tensor | None] = lambda: None
+        # FSDP2 sets the gradient of a shard itself, and then calls only the hooks that come after.
+        hook: Any = watched.register_hook
+        if sharded := is_sharded(watched):
+            hook = watched.register_post_accumulate_grad_hook
+        self.remove = hook(never_compiled(self._after if sharded else self._before)).remove
 
     def forward_begins(self, syncs: bool = True) -> None:
         """Notes a training pass through the wrapper, which under DDP all ranks run."""
         self._wrapped, self._syncs = True, syncs
 
-    def _backward(self, _: Tensor) -> None:
-        if self._wrapped and (p := self._watched()) is not None:
-            if p.grad is None and self._last == Skips._steps and self._cleared is not None:
+    def _before(self, _: Tensor) -> None:
+        if (p := self._watched()) is not None:
+            self._backward(cleared=p.grad is None)
+
+    def _after(self, p: Tensor) -> None:
+        if p.grad is not None:
+            self._backward(cleared=p.grad is not self._gradient())
+            self._gradient = ref(p.grad)
+
+    def _backward(self, cleared: bool) -> None:
+        if self._wrapped:
+            if cleared and self._last == Skips._steps and self._cleared is not None:
                 self._cleared += 1
             self._last, self._wrapped = Skips._steps, False
             self.passes += self._syncs
+
+    def counts(self) -> list[int]:
+        """Returns what it has counted, for `take` on a rank that has not run these passes."""
+        return [self.passes, -1 if self._cleared is None else self._cleared]
+
+    def take(self, passes: int, cleared: int) -> None:
+        """Continues from the `counts` of another rank."""
+        self.passes, self._cleared = passes, None if cleared < 0 else cleared
 
     def forget(self) -> None:
         """Counts nothing until the next step, since this rank has caught up in another way."""

@@ -68,15 +68,17 @@ PATCHES = {
             "machines.data:install machines.data:follow_accelerator internals.torch:filter_loaders",
         ),
         Patch(
-            "`Optimizer.__init__`, `torch.autograd.backward`",
+            "`__init__` of `Optimizer` and DDP, `torch.autograd.backward`",
             "notice training",
-            "machines.prefix:install",
+            "machines.prefix:install machines.prefix:_after_init",
         ),
         Patch("`sys.exit`", "notices a failure", "base.ending:watch_exit"),
+        Patch("`Module.eval`", "shows the agreed model", "machines.script:_watch_modules"),
         Patch(
-            "`Module.eval`, DDP's `join_hook`",
-            "show the agreed model; refuse uneven inputs",
-            "machines.script:_watch_modules",
+            "DDP's `_pre_forward`, `_post_forward` and `join_hook`; `Join.__enter__`, `__exit__`",
+            "let a rank evaluate alone, or run out of inputs",
+            "internals.torch:around_ddp_forward machines.ddp:__init__ machines.ddp:_block_begins "
+            "machines.ddp:_copy_the_rest machines.ddp:_in_forward",
         ),
         Patch(
             "the trainer's `training_step`; Lightning's `setup_data`",

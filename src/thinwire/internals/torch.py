@@ -281,7 +281,35 @@ def comm_hooks(wrapper: nn.Module) -> list[Any]:
 
 def rebuild_buckets(wrapper: Any) -> None:
     """Makes DDP sort its buckets by the order of its first backward pass, unless it has done so."""
-    TORCH.need(wrapper.reducer, "_rebuild_buckets", "let one rank evaluate alone")()
+    if (reducer := getattr(wrapper, "reducer", None)) is not None:
+        TORCH.need(reducer, "_rebuild_buckets", "let one rank evaluate alone")()
+
+
+def divide_by_all_ranks(wrapper: Any, ended: Any) -> None:
+    """Makes DDP forget how many ranks had inputs in its last pass; `ended` is any finished work."""
+    if (reducer := getattr(wrapper, "reducer", None)) is not None:
+        TORCH.need(reducer, "_set_forward_pass_work_handle", "handle uneven inputs")(ended, True)
+
+
+def is_compiled_whole(wrapper: nn.Module) -> bool:
+    """Returns whether DDP leaves its all-reduce to the compiler; its forward pass sends nothing."""
+    return getattr(wrapper, "_use_python_reducer", False)
+
+
+def around_ddp_forward(context: Callable[[Any, bool], AbstractContextManager[None]]) -> None:
+    """Puts a context around what DDP does before it calls its module (True), and after (False)."""
+
+    def inside(method: Callable[..., Any], before: bool) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def call(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
+            with context(wrapper, before):
+                return method(wrapper, *args, **kwargs)
+
+        return never_compiled(call)
+
+    kind = nn.parallel.DistributedDataParallel
+    for name, before in (("_pre_forward", True), ("_post_forward", False)):
+        setattr(kind, name, inside(TORCH.need(kind, name, "let one rank evaluate alone"), before))
 
 
 def ignored_by_ddp(module: nn.Module) -> Sequence[str]:
@@ -650,6 +678,16 @@ def make_group(ranks: Sequence[int], name: str, like: Any) -> Any:
         world.bound_device_id = bound
     numbers[group] = {rank: number for number, rank in enumerate(ranks)}
     return group
+
+
+def handles_uneven_inputs(wrapper: nn.Module) -> bool:
+    """Returns whether a `Join` has made DDP count the ranks with inputs in each forward pass."""
+    return bool(TORCH.need(wrapper, "_join_config", "handle uneven inputs").enable)
+
+
+def ends_with_first_rank(join: Any) -> bool:
+    """Returns whether a `Join` raises an error on all ranks once one has run out of inputs."""
+    return bool(TORCH.need(join, "_throw_on_early_termination", "handle uneven inputs"))
 
 
 def hooks_of_join(join: Any) -> Sequence[Any]:

@@ -69,14 +69,20 @@ def install() -> None:
     passes.install()
     if given["machines"] > 1 and not given["own_data"]:
         Division(_share, passes.scripts_seed, lambda: passes.count).install(given["machine"])
-    init = torch.optim.Optimizer.__init__
+    _after_init(torch.optim.Optimizer, "optimizer_made")
+    _after_init(torch.nn.parallel.DistributedDataParallel, "wrapper_made")
+
+
+def _after_init(kind: Any, method: str) -> None:
+    """Shows each new object of a class to a method of the `Script`."""
+    init = kind.__init__
 
     @functools.wraps(init)
-    def made(optimizer: Any, *args: Any, **kwargs: Any) -> None:
-        init(optimizer, *args, **kwargs)
-        import_module("thinwire.machines.script").script().optimizer_made(optimizer)
+    def made(self: Any, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **kwargs)
+        getattr(import_module("thinwire.machines.script").script(), method)(self)
 
-    torch.optim.Optimizer.__init__ = made  # type: ignore[method-assign, assignment]
+    kind.__init__ = made
 
 
 def _share(reading: Reading) -> Share:

@@ -7,6 +7,8 @@ of the furthest script, and when that one has finished, it keeps the finished mo
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from math import inf
 from typing import Any
@@ -26,8 +28,14 @@ from thinwire.ddp.ending import all_agree
 from thinwire.ddp.in_step import InStep
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.ddp.rounds import Rounds, switched
-from thinwire.internals.torch import default_store, is_capturing
+from thinwire.internals.torch import (
+    default_store,
+    handles_uneven_inputs,
+    is_capturing,
+    rebuild_buckets,
+)
 from thinwire.machines.data import Division
+from thinwire.machines.ddp import Wrappers
 from thinwire.machines.phases import Phase
 from thinwire.machines.place import Machine, own_ranks
 from thinwire.replica.held import params_of, steps_taken
@@ -35,8 +43,9 @@ from thinwire.replica.parameters import Part
 from thinwire.replica.site import local
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.rollouts import tensors_in
+from thinwire.trainers.site_join import SiteJoin
 
-STEPS, OPTIMIZER = "steps_of_script", "optimizer_of_script"
+STEPS, OPTIMIZER, RUN = "steps_of_script", "optimizer_of_script", "run_of_script"
 """The keys that a checkpoint gains."""
 SELDOM = 64
 """Weights that a script replaces again within so many steps are a part of its training."""
@@ -70,13 +79,15 @@ class Joined(Rounds):
         front: the furthest script, as of the last round.
         ended: whether that one has finished, while this one is behind.
         phase: of the run.
+        origin: tells the run's checkpoints from those of others; "" if that is not known.
         replaced_at: the step before which the script has last replaced the weights.
     """
 
     def __init__(
         self, part: Part, optimizer: torch.optim.Optimizer, evaluation: Evaluation, machine: Machine
     ) -> None:
-        self.taken: int = LOADED.pop(optimizer, {}).get(STEPS, steps_taken(optimizer))
+        loaded = LOADED.pop(optimizer, {})
+        self.taken: int = loaded.get(STEPS, steps_taken(optimizer))
         self.models, self.phase, self.replaced_at = part.wrapped, machine.phase, -inf
         self._first_taken = self.taken
         self._known = set(map(id, training_in(optimizer)))
@@ -86,6 +97,7 @@ class Joined(Rounds):
         self._to_compare = COMPARED
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
         self._notes.own = Note(step=self.taken + 1)
+        self._notes.origin = loaded.get(RUN, "" if self.taken or self.phase.number else None)
         site = dist.group.WORLD if own_ranks()[1] > 1 else None
         super().__init__(part, optimizer, (), evaluation, group=machine, site=site)
         name = f"machine/{self.phase.optimizer}/{self.phase.number}"
@@ -94,8 +106,15 @@ class Joined(Rounds):
         self.runner.on_begin.append(self._write_note)
         self.runner.on_applied.append(lambda _: self._take_news())
         self._take_news()
-        other = self._notes.news["other start"]
-        if other and not (self.round or self.taken) and self.worker.members.is_first:
+        other, self.origin = self._notes.news["other start"], self._notes.news["origin"]
+        warns = other and not self.round and self.worker.members.is_first
+        if warns and self.taken and not self.phase.number:
+            LOG.warning(
+                "%s has loaded a checkpoint of step %d, but this new run begins with the weights "
+                "of another machine. To continue from that checkpoint, copy it to all machines, "
+                "and give a new folder", machine.name, self.taken,
+            )  # fmt: skip
+        elif warns and not self.taken:
             LOG.warning(
                 "%s began with other weights than the run, and now receives the run's. A copy made "
                 "before, such as a teacher or an average, still differs between machines. Build "
@@ -198,9 +217,34 @@ class Joined(Rounds):
                 name, self.front.rank, self.front.step, self.taken,
             )  # fmt: skip
 
-    def _begin_step(self, call: str) -> None:
+    def _unfrozen(self) -> AbstractContextManager[None]:
         # A tensor that is frozen now stays in the rounds, which still send what it has learned.
-        with switched([p for _, p in self.worker.named if not p.requires_grad]):
+        return switched([p for _, p in self.worker.named if not p.requires_grad])
+
+    def follow_step(self, receive: Callable[[], None]) -> None:
+        """Like `Rounds.follow_step`."""
+        with self._unfrozen():
+            super().follow_step(receive)
+
+    def pass_counts(self) -> list[int]:
+        """Returns those of `Rounds`, and the samples of this round."""
+        return [*super().pass_counts(), self._samples]
+
+    def take_pass_counts(self, counts: Sequence[int]) -> None:
+        """Like `Rounds.take_pass_counts`."""
+        super().take_pass_counts(counts)
+        self._samples = counts[2]
+
+    def _site_join(self) -> SiteJoin | None:
+        return Wrappers.block
+
+    def _sort_buckets(self) -> None:
+        for model in self.models:
+            if isinstance(model, Wrapper) and not handles_uneven_inputs(model):
+                rebuild_buckets(model)
+
+    def _begin_step(self, call: str) -> None:
+        with self._unfrozen():
             super()._begin_step(call)
         front = self.front
         if front is None or front.step <= self.taken or self._own_rates:
@@ -253,4 +297,6 @@ class Joined(Rounds):
     def _add_state(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
         later = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
-        return {**state, KEY: {STEPS: self.taken, **later}} if self.taken else state
+        return (
+            {**state, KEY: {STEPS: self.taken, RUN: self.origin, **later}} if self.taken else state
+        )

@@ -12,7 +12,7 @@ import inspect
 import os
 from collections.abc import Callable
 from threading import current_thread, main_thread
-from typing import Any, NoReturn
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -30,12 +30,18 @@ from thinwire.ddp.lost import shorten_losses
 from thinwire.ddp.script import before_scaler_step, note_successor
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.python import when_main_thread_ends
-from thinwire.internals.torch import before_destroy, never_compiled, unseen_by_autograd
+from thinwire.internals.torch import (
+    before_destroy,
+    is_compiled_whole,
+    never_compiled,
+    unseen_by_autograd,
+)
 from thinwire.machines.by_hand import ByHand
+from thinwire.machines.ddp import Wrappers
 from thinwire.machines.model import is_container, models_of
 from thinwire.machines.phases import Phase, newest_phase
 from thinwire.machines.place import Machine, own_ranks, sizes_of_machines
-from thinwire.machines.rounds import OPTIMIZER, STEPS, Joined, training_in
+from thinwire.machines.rounds import OPTIMIZER, RUN, STEPS, Joined, training_in
 from thinwire.optimizer import only_makes_state, rounds_of
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part
@@ -49,10 +55,6 @@ PATIENCE = 1024
 NO_STEP = (
     "no torch.optim optimizer has stepped a module's parameters, so this machine trains alone. "
     "Step them with a subclass of torch.optim.Optimizer that holds the parameters, not copies"
-)
-UNEVEN = (
-    "this rank has run out of data inside join(), but the ranks of a machine run each round "
-    "together. Give them equally many batches, as a DistributedSampler does"
 )
 EARLY = 8
 """The models of so many new optimizers are watched before the first step; each costs a search."""
@@ -76,6 +78,7 @@ class Script:
         # The number of each optimizer that has had rounds.
         self._made: list[int] = []
         self._by_hand: ByHand | None = ByHand()
+        self._wrappers: Wrappers | None = None
         self._process = os.getpid()
         self._unrelated: WeakSet[torch.optim.Optimizer] = WeakSet()
         # The script's lines that step no module, as an attack does with a new optimizer each time.
@@ -91,8 +94,8 @@ class Script:
         ON_ROUNDS.append(_refuse_others)
 
     def _watch_modules(self) -> None:
-        """Makes a model's `eval()` begin an evaluation, and DDP refuse uneven inputs."""
-        to_eval, join_hook = nn.Module.eval, Wrapper.join_hook
+        """Makes a model's `eval()` begin an evaluation."""
+        to_eval = nn.Module.eval
 
         @functools.wraps(to_eval)
         def evaluates(module: nn.Module) -> Any:
@@ -102,14 +105,12 @@ class Script:
                     self.evaluation.mode_is_eval(module)
             return result
 
-        @functools.wraps(join_hook)
-        def only_even(wrapper: Wrapper, **kwargs: Any) -> Any:
-            hook = join_hook(wrapper, **kwargs)  # type: ignore[no-untyped-call]
-            if wrapper.training:
-                hook.main_hook = _refuse_uneven
-            return hook
+        nn.Module.eval = evaluates  # type: ignore[method-assign, assignment]
 
-        nn.Module.eval, Wrapper.join_hook = evaluates, only_even  # type: ignore[method-assign, assignment]
+    def wrapper_made(self, wrapper: Wrapper) -> None:
+        """Patches DDP, now that the script uses it."""
+        if self._wrappers is None and not is_compiled_whole(wrapper):
+            self._wrappers = Wrappers(lambda: self.rounds)
 
     def optimizer_made(self, optimizer: torch.optim.Optimizer) -> None:
         """Watches its models, since a policy's first rollout comes before its first step."""
@@ -179,6 +180,8 @@ class Script:
                 )
             self._unrelated.add(optimizer)
             return
+        if Wrappers.block is not None:
+            Wrappers.block.first_step_begins()
         for old in older:
             note_successor(optimizer, old.inner)
             self.release(old, finish=True)
@@ -210,6 +213,8 @@ class Script:
 
     def _changes_phase(self, old: Joined) -> bool:
         """Moves an optimizer to a later phase if one is due, and returns whether it was."""
+        if Wrappers.block is not None and Wrappers.block.has_idle_ranks:
+            return False  # New rounds need a step of every rank, so they wait for the next block.
         optimizer, phase, params = old.inner, old.phase, params_of(old.inner)
         replaced, grown = old.were_replaced(), False
         if old.began_to_train():
@@ -233,7 +238,7 @@ class Script:
             old.worker.summary.what = "a phase"
             old.worker.summary.forget_start()  # A short phase is no run that was too short.
         self.release(old, finish=(replaced or grown) and not old.ended, written=replaced)
-        LOADED[optimizer] = {STEPS: old.taken}
+        LOADED[optimizer] = {STEPS: old.taken, RUN: old.origin}
         new = self._join_newest(optimizer, phase.optimizer, [])
         new.replaced_at = old.replaced_at
         return new.phase.number > phase.number
@@ -320,10 +325,6 @@ def _part_of(models: list[Any], optimizer: torch.optim.Optimizer, first: bool) -
 def _places_of(some: list[torch.Tensor], params: list[torch.Tensor]) -> list[int]:
     chosen = set(map(id, some))
     return [place for place, p in enumerate(params) if id(p) in chosen]
-
-
-def _refuse_uneven() -> NoReturn:
-    raise ConfigError(UNEVEN)
 
 
 def _refuse_others(rounds: object) -> None:

@@ -24,7 +24,13 @@ from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import KEEPS_GRADIENTS, Wrapper, wrappers_of, wraps
 from thinwire.base.log import warn
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import comm_hooks, has_overflowed, never_compiled, set_handles_scaling
+from thinwire.internals.torch import (
+    comm_hooks,
+    has_overflowed,
+    never_compiled,
+    rebuild_buckets,
+    set_handles_scaling,
+)
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Given
@@ -36,6 +42,7 @@ from thinwire.runtime.state_dict import marked
 from thinwire.trainers.accelerate import accelerator_of, hooks_of_accelerator, sent_model
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.site_ddp import average_others, inside_of
+from thinwire.trainers.site_join import SiteJoin
 from thinwire.trainers.sites import ARGUMENT, check_size, process_group_of, with_sites
 from thinwire.trainers.stepping import is_in_step, wrappers_around
 from thinwire.trainers.wrapper import in_place_of, is_plain, site_join_of, tell_joined_ranks
@@ -186,14 +193,21 @@ class Attached(LocalSGD):
             self._idle = False
         self._agreed.stepped()
 
-    def follow_step(self, receive: Callable[[Attached], None]) -> None:
+    def follow_step(self, receive: Callable[[], None]) -> None:
         """Counts a step that other ranks of this site have taken; `receive` gets their weights."""
         for call in self.before_step:
             call()
         self.runner.notice_changes()
-        receive(self)
+        receive()
         self.worker.inner_watch.count_decay(of_all=True)
         self._step_done()
+
+    def pass_counts(self) -> list[int]:
+        """Returns what it counts of forward and backward passes, for ranks that only follow."""
+        return []
+
+    def take_pass_counts(self, counts: Sequence[int]) -> None:
+        """Continues from the `pass_counts` of the ranks that have taken a step."""
 
     def compare_with(self, hooks: Sequence[Any]) -> None:
         """Makes `stats` compare with a DDP that has these communication hooks."""
@@ -342,11 +356,22 @@ class Attached(LocalSGD):
         for wrapper in filter(None, (each() for each in self._wrappers)):
             # Programs register hooks right after the DDP line, which may come after `attach`.
             self.compare_with(comm_hooks(wrapper) if first else ())
-            if (joining := site_join_of(wrapper)) is not None:
-                joining.stepped(self)
-            elif (inside := inside_of(wrapper)) is not None:
-                inside.stepped()
+        if (joining := self._site_join()) is not None:
+            joining.stepped(self)
+        else:
+            self._sort_buckets()
         self._step_done()
+
+    def _site_join(self) -> SiteJoin | None:
+        """Returns the `join()` block that this rank's site is in, if it is in one."""
+        wrappers = filter(None, (each() for each in self._wrappers))
+        return next(filter(None, map(site_join_of, wrappers)), None)
+
+    def _sort_buckets(self) -> None:
+        """Sends now what DDP sends in its second pass, which may be one rank's evaluation."""
+        for wrapper in filter(None, (each() for each in self._wrappers)):
+            if (inside := inside_of(wrapper)) is not None:
+                rebuild_buckets(inside)
 
     def _step_done(self) -> None:
         self.runner.local_step_done()

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.join import Joinable
 
 from thinwire.base.heap import KEEPS_GRADIENTS
-from thinwire.internals.torch import never_compiled, rebuild_buckets
+from thinwire.internals.torch import never_compiled
 from thinwire.replica.site import Site
 from thinwire.trainers.patch import replaced
 
@@ -138,11 +138,6 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
             with replaced(self, "require_forward_param_sync", False):
                 return _Unchanged.forward(self, *inputs, **kwargs)
         return _Unchanged.forward(self, *inputs, **kwargs)
-
-    def stepped(self) -> None:
-        """Sends now what DDP sends in its second pass, which may be one rank's evaluation."""
-        if self._reduced is not None:
-            rebuild_buckets(self)
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         # A copy of the program's wrapper, such as a moving average, averages no gradients.

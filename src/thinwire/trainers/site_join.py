@@ -1,14 +1,16 @@
 """`join()` inside a site: a rank that has run out of inputs follows the ranks that have not.
 
 It answers DDP's collectives, as under DDP. But it also exchanges a part of the model in each round,
-so after every step it receives the weights, and counts the step. Once no rank of the site has
-inputs left, they all wait for the other sites in torch's own loop; see `wrapper.UnevenInputs`.
+so after every step it receives the weights, and counts the step. So does a rank that has skipped
+a step alone. `wrapper.UnevenInputs` begins and ends a block; under `--join`, machines/ddp.py does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -16,47 +18,70 @@ from torch import Tensor
 from torch.distributed.algorithms.join import Join, Joinable
 
 from thinwire.errors import ConfigError
-from thinwire.replica.held import params_of
-from thinwire.trainers.site_ddp import SiteDDP
+from thinwire.internals.torch import divide_by_all_ranks
 
 if TYPE_CHECKING:
     from thinwire.trainers.attach import Attached
 
-DONE, FORWARD, STEP, FIRST_STEP = range(4)
-"""What a rank tells its site: it has no inputs left, or what it does next."""
+DONE, FORWARD, FIRST_STEP = 0, 1, 1 << 20
+"""What a rank tells its site: it has no inputs left, or what it does next. The highest counts."""
+STEP = FIRST_STEP - 1
+"""It has stepped the first optimizer; one less for each further one."""
+COUNTS = 3
+"""The most numbers that `pass_counts` returns."""
 NO_STEP = (
     "this rank has taken no step inside join(), so it has no rounds in which to follow the others. "
     "Give every rank at least one batch"
 )
 
 
+class Told(NamedTuple):
+    """What a site does next, a global rank that does it, whether others do not, and its counts."""
+
+    what: int
+    source: int
+    uneven: bool
+    counts: list[int]
+
+
 class SiteJoin:
     """One `with model.join():` block of a site.
 
-    Cost: a sum of three numbers in the site before each forward pass and after each step. While
+    Cost: a maximum of five numbers in the site before each forward pass and after each step. While
     some rank has run out of inputs, also a broadcast of the model after each step.
 
     Args:
-        ddp: averages the site's gradients.
+        ddp: torch's DDP, which averages the site's gradients.
+        group: the site's ranks.
         options: the keyword arguments of `Join`.
+        rounds: returns the rounds that need all these ranks, in the same order on each.
+
+    Attributes:
+        has_idle_ranks: whether some rank had run out of inputs at the last forward pass.
+        is_idle: whether this one had.
     """
 
-    def __init__(self, ddp: SiteDDP, options: Mapping[str, Any]) -> None:
-        self._ddp, self._site, self._options = ddp, ddp.site, options
+    def __init__(
+        self,
+        ddp: Any,
+        group: dist.ProcessGroup | None,
+        options: Mapping[str, Any],
+        rounds: Callable[[], Sequence[Attached]],
+    ) -> None:
+        self.ddp, self._group, self._options, self._rounds = ddp, group, options, rounds
         self._device = next(ddp.parameters()).device
-        # The global rank from which the others have received the last step, if any has.
-        self._source: int | None = None
-        if ddp.prepare():
-            self.reducer_is_new()
-        ddp.joining = self
+        self.has_idle_ranks = self.is_idle = False
+        # For each optimizer, the global rank from which others have last received a step.
+        self._sources: dict[Attached, int] = {}
+        self._work: Any = None
 
     def reducer_is_new(self) -> None:
         """Sets DDP up for uneven inputs; the constructor of `Join` does so."""
-        Join([self._ddp], **self._options)
+        Join([self.ddp], **self._options)
 
     def forward_begins(self) -> None:
         """Tells the ranks without inputs to answer the collectives of a pass."""
-        self._tell(FORWARD)
+        self.has_idle_ranks = self._follow_until(FORWARD).uneven
 
     def first_step_begins(self) -> None:
         """Tells them that rounds are made, which they cannot do without a step of their own."""
@@ -64,62 +89,93 @@ class SiteJoin:
 
     def stepped(self, rounds: Attached) -> None:
         """Sends them the weights after a local step."""
-        _, source, some_are_done = self._tell(STEP)
-        if some_are_done:
-            self._send_weights(rounds, source)
+        told = self._follow_until(STEP - self._rounds().index(rounds), rounds.pass_counts())
+        if told.uneven:
+            self._rates(rounds, told.source)
+            self._send_step(rounds, told)
 
-    def follow(self, rounds: Callable[[], list[Attached]]) -> None:
+    def follow(self) -> None:
         """Follows the site's other ranks until none has inputs left.
 
         Raises:
             ConfigError: this rank has no rounds yet.
         """
-        ddp = self._ddp
-        while (told := self._tell(DONE))[0] != DONE:
-            if told[0] == FORWARD:
-                # DDP counts the ranks that have inputs.
-                dist.all_reduce(torch.zeros(1, device=self._device), group=self._site.group)
-                ddp.join_hook(**self._options).main_hook()
-            elif told[0] == FIRST_STEP or not rounds():
-                raise ConfigError(NO_STEP)
-            else:
-                rounds()[0].follow_step(lambda own: self._send_weights(own, told[1]))
-        if self._source is not None:
-            self._send_moments(rounds()[0].inner, self._source)
+        self._follow_until(DONE)
+        for rounds, source in self._sources.items():
+            self._send_moments(rounds, source)
 
     def end(self) -> None:
         """Lets DDP run as it does outside the block."""
-        self._ddp.joining = None
-        Joinable.__init__(self._ddp)
+        Joinable.__init__(self.ddp)
+        if self._work is not None:
+            divide_by_all_ranks(self.ddp, self._work)
 
-    def _tell(self, what: int) -> list[int]:
-        """Returns what the ranks with inputs do, the last of them, and whether some have none."""
-        own = [what, -1 if what == DONE else dist.get_rank(), what == DONE]
+    def _follow_until(self, what: int, counts: Sequence[int] = ()) -> Told:
+        """Follows what other ranks do before this one's next pass or step."""
+        while (told := self._tell(what, counts)).what != what:
+            if told.what == FORWARD:
+                self.is_idle = self.has_idle_ranks = True
+                # DDP counts the ranks that have inputs.
+                dist.all_reduce(torch.zeros(1, device=self._device), group=self._group)
+                self.ddp.join_hook(**self._options).main_hook()
+                continue
+            if told.what == FIRST_STEP or not self._rounds():
+                raise ConfigError(NO_STEP)
+            rounds = self._rounds()[STEP - told.what]
+            # Its own scheduler has stopped, but weight decay is counted by the rate.
+            with _with_rates(rounds.inner, self._rates(rounds, told.source)):
+                rounds.follow_step(partial(self._send_step, rounds, told))
+        return told
+
+    def _tell(self, what: int, counts: Sequence[int] = ()) -> Told:
+        size = dist.get_world_size()
+        own = [what * size + dist.get_rank(), -what, *counts, *[-1] * (COUNTS - len(counts))]
         told = torch.tensor(own, device=self._device)
-        dist.all_reduce(told, dist.ReduceOp.MAX, self._site.group)
-        return told.tolist()
+        self._work = dist.all_reduce(told, dist.ReduceOp.MAX, self._group, async_op=True)
+        self._work.wait()
+        highest, lowest, *counts = told.tolist()
+        return Told(highest // size, highest % size, highest // size != -lowest, counts)
 
-    def _send_weights(self, rounds: Attached, source: int) -> None:
-        self._source = source
+    def _from(self, source: int, value: Any) -> Any:
+        dist.broadcast_object_list(held := [value], source, self._group, self._device)
+        return held[0]
+
+    def _rates(self, rounds: Attached, source: int) -> Any:
+        rates = (group.get("lr") for group in rounds.inner.param_groups)
+        return self._from(source, [rate if rate is None else float(rate) for rate in rates])
+
+    def _send_step(self, rounds: Attached, told: Told) -> None:
+        self._sources[rounds] = told.source
+        rounds.take_pass_counts(told.counts)
         for _, p in rounds.worker.named:
             sent = p.detach().contiguous()
-            dist.broadcast(sent, source, self._site.group)
+            dist.broadcast(sent, told.source, self._group)
             if sent.data_ptr() != p.data_ptr():
                 p.detach().copy_(sent)
 
-    def _send_moments(self, inner: torch.optim.Optimizer, source: int) -> None:
-        """Gives all ranks the state of the optimizer that has taken all steps.
+    def _send_moments(self, rounds: Attached, source: int) -> None:
+        """Gives all ranks the state of the optimizer that has taken the last step.
 
         With their own they would take different steps in the next epoch.
         """
-        params = params_of(inner)
-        # On the host: a pickled tensor would return to the device of its sender.
-        sent: list[Any] = [None]
-        if dist.get_rank() == source:
-            states = (inner.state.get(p, {}).items() for p in params)
-            sent = [[{n: v.cpu() if isinstance(v, Tensor) else v for n, v in s} for s in states]]
-        dist.broadcast_object_list(sent, source, self._site.group)
-        for p, theirs in zip(params, sent[0], strict=True):
-            for name, value in theirs.items():
-                device = getattr(inner.state[p].get(name), "device", p.device)
-                inner.state[p][name] = value.to(device) if isinstance(value, Tensor) else value
+        state, sends = rounds.inner.state, dist.get_rank() == source
+        for _, p in rounds.worker.named:
+            # On the host: a pickled tensor would return to the device of its sender.
+            own = state.get(p, {}).items() if sends else ()
+            sent = self._from(source, {n: v.cpu() if isinstance(v, Tensor) else v for n, v in own})
+            for name, value in () if sends else sent.items():
+                device = getattr(state[p].get(name), "device", p.device)
+                state[p][name] = value.to(device) if isinstance(value, Tensor) else value
+
+
+@contextmanager
+def _with_rates(inner: torch.optim.Optimizer, rates: Sequence[float | None]) -> Iterator[None]:
+    pairs = zip(inner.param_groups, rates, strict=True)
+    changed = [(group, group["lr"], rate) for group, rate in pairs if rate is not None]
+    for group, _, rate in changed:
+        group["lr"] = rate
+    try:
+        yield
+    finally:
+        for group, own, _ in changed:
+            group["lr"] = own

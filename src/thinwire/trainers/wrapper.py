@@ -123,15 +123,19 @@ class UnevenInputs(JoinHook):
     def block_begins(self) -> None:
         """Lets the ranks of a site tell each other which of them have inputs."""
         if (inside := inside_of(self.wrapper)) is not None:
-            SiteJoin(inside, self._options)
+            has_reducer = inside.prepare()
+            inside.joining = SiteJoin(inside, inside.site.group, self._options, self._rounds)
+            if has_reducer:
+                inside.joining.reducer_is_new()
 
     def block_ends(self, failed: bool) -> None:
         """Follows the ranks of this site that still have inputs, before torch waits for all."""
         if (joining := site_join_of(self.wrapper)) is not None:
             try:
                 if not failed:
-                    joining.follow(self._rounds)
+                    joining.follow()
             finally:
+                joining.ddp.joining = None
                 joining.end()
 
     def main_hook(self) -> None:
