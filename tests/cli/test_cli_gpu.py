@@ -68,7 +68,7 @@ def test_a_script_runs_and_resumes_beside_a_stand_in_for_nccl(layout: str, monke
 def test_the_script_joins_two_machines_beside_a_stand_in_for_nccl() -> None:
     rows: list[dict[str, Any]] = []
     script.joined(0, 1, SMALL, lambda event, **row: rows.append(row))
-    assert [row["fault"] for row in rows] == [""]
+    assert [row["fault"] for row in rows] == ["", ""]
 
 
 @pytest.mark.parametrize(

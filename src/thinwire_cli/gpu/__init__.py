@@ -55,7 +55,7 @@ PARTS = (
     Part("mixed", "A rank on the device and one on the host", 60, 2),
     Part("nccl", "Two cards by NCCL", 60, 2),
     Part("script", "A script for DDP under thinwire run, over NCCL, and its resume", 180),
-    Part("joined", "The same script on two machines, with --join", 120),
+    Part("joined", "The same script on two machines with --join, also under FSDP2", 180),
     Part("overlap", "Late rounds on their own stream; waits in a local step", 60, 2),
     Part("full_card", "A card that is nearly full, beside one with room", 120, 2),
     Part("evening", "Evening, compared with a matrix product and with the host", 30),

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -40,27 +41,31 @@ def script(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
 
 def joined(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
     """Runs the script on a machine of two ranks and on one of one, which share a folder."""
-    with tempfile.TemporaryDirectory(prefix="thinwire-join-") as folder:
-        try:
-            ends = _run_joined(Path(folder), args["device"])
-            (first, last), models = ends[0]["scores"], {each["digest"] for each in ends}
-            fault = "the machines end with different models" * (len(models) > 1)
-            fault = fault or f"the loss went from {first:.3g} to {last:.3g}" * (
-                not last < first / 2
-            )
-        except ThinwireError as error:
-            fault = str(error)
-    emit("row", layout="machines of two ranks and of one", ok=not fault, fault=fault)
+    # FSDP2 is public from torch 2.6 on.
+    has_fsdp2 = hasattr(import_module("torch.distributed.fsdp"), "fully_shard")
+    for inside in ("DDP", "FSDP2")[: 1 + has_fsdp2]:
+        with tempfile.TemporaryDirectory(prefix="thinwire-join-") as folder:
+            try:
+                ends = _run_joined(Path(folder), args["device"], inside.lower())
+                (first, last), models = ends[0]["scores"], {each["digest"] for each in ends}
+                fault = "the machines end with different models" * (len(models) > 1)
+                if not (fault or last < first / 2):
+                    fault = f"the loss went from {first:.3g} to {last:.3g}"
+            except ThinwireError as error:
+                fault = str(error)
+        emit(
+            "row", layout=f"{inside} on machines of two ranks and of one", ok=not fault, fault=fault
+        )
 
 
-def _run_joined(folder: Path, device: str) -> list[dict[str, Any]]:
+def _run_joined(folder: Path, device: str, inside: str) -> list[dict[str, Any]]:
     launches: list[Launch] = []
     for machine, ranks in enumerate((2, 1)):
         (own := folder / str(machine)).mkdir()
-        join = ["--H", "8", "--join", folder / "run", "--machine", f"{machine}/2", "--own-data"]
+        join = ["--H", STAGES, "--join", folder / "run", "--machine", f"{machine}/2", "--own-data"]
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", ranks]
         torchrun += ["--master-addr", "127.0.0.1", "--master-port", _free_port()]
-        launches.append(([*PREFIX, *join, *torchrun, SCRIPT, own, device], {}))
+        launches.append(([*PREFIX, *join, *torchrun, SCRIPT, own, device, inside], {}))
     _logs_of(launches, folder, "machine")
     return [json.loads(file.read_text()) for file in sorted(folder.glob("*/end-*.json"))]
 
