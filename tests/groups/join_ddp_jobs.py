@@ -109,9 +109,41 @@ def scores_alone(me, looks):
         step(model, optimizer, rows_of(me, number))
         if looks and me.rank == 0 and number in (0, 3, 5, 10):
             (plain := net()).load_state_dict(model.module.state_dict())
-            with torch.set_grad_enabled(number % 2 == 0):
+            with torch.set_grad_enabled(number % 2 == 1):
                 same.append(torch.equal(model.eval()(X), plain.eval()(X)))
     return ended(model) | {"same": same[1:]}
+
+
+class Centred(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(()))
+
+    def forward(self, x):
+        if self.training:
+            self.mean.lerp_(x.detach().mean(), 0.5)
+        return x - self.mean
+
+
+def all_score(me, centred):
+    """Epochs end amid an accumulation, and each step moves a scheduler. Returns their scores."""
+    enter(me, (2,))
+    model, scores = DDP(nn.Sequential(net(), Centred()) if centred else net()), []
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    for batches, joins in ((6, False), (3, False), (6, True), (4 + 5 * me.rank, True), (18, True)):
+        model.train().zero_grad()
+        with model.join(enable=joins):
+            for number in range(batches):
+                loss_of(me, model, number).backward()
+                if number % 2:
+                    optimizer.step()
+                    schedule.step()
+                    optimizer.zero_grad()
+        with torch.no_grad():
+            scored = model.module if joins else model
+            scores.append(float(scored.eval()(X).sum()))
+    return scores, script().rounds[0].taken
 
 
 def drifts(me):

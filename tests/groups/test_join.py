@@ -242,6 +242,13 @@ def test_one_rank_may_score_through_its_wrapper(tmp_path) -> None:
     assert all(end["end"] == plain[0]["end"] for end in looked)
 
 
+@pytest.mark.parametrize("centred", [False, True])
+def test_the_ranks_of_a_machine_score_alike(machines, centred) -> None:
+    first, second = (run := machines((2,))).values(ddp_jobs.all_score, centred=centred)
+    assert first == second
+    assert "differ" not in run.logs[0]
+
+
 def test_ranks_that_drift_apart_are_named_once(machines) -> None:
     one_model(run := machines((2, 1)), run.values(ddp_jobs.drifts))
     assert [log.count("differ after local steps") for log in run.logs] == [1, 0, 0]

@@ -133,6 +133,10 @@ class Rounds(PluggedIn):
         """Continues from the `pass_counts` of the ranks that have taken a step."""
         self.skips.take(*counts[:2])
 
+    def forget_skips(self) -> None:
+        """Counts no skipped step until the next step."""
+        self.skips.forget()
+
     def _stamp_now(self) -> int:
         return sum(version_of(p) + local(p).data_ptr() for _, p in self.worker.named)
 

@@ -6,9 +6,8 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, ClassVar, NoReturn
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
-import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join, JoinHook
 
@@ -40,6 +39,8 @@ class Wrappers:
 
     block: ClassVar[SiteJoin | None] = None
     """The `join()` block in which ranks without inputs follow the others."""
+    stepped: ClassVar[WeakSet[Wrapper]] = WeakSet()
+    """The wrappers that have run no training pass since their last step."""
 
     def __init__(self, rounds: Callable[[], Sequence[Attached]]) -> None:
         self._rounds = rounds
@@ -63,10 +64,11 @@ class Wrappers:
             return self._block_ends(block, hooks[0], failed=kind is not None)
 
         Wrapper.join_hook, Join.__enter__, Join.__exit__ = noted, begins, ends  # type: ignore[method-assign, assignment]
-        around_ddp_forward(_in_forward)
+        around_ddp_forward(self._in_forward)
 
     def _block_begins(self, join: Join) -> None:
         hooks = hooks_of_join(join)
+        Wrappers.stepped.clear()  # A rank without inputs runs no pass.
         own = [hook for hook in hooks if hook in self._options]
         # The hook of ZeroRedundancyOptimizer steps on a rank without inputs, too.
         all_step = any(hasattr(hook, "zero") for hook in hooks)
@@ -83,7 +85,6 @@ class Wrappers:
         try:
             if not failed:
                 block.follow()
-            if not failed and block.has_idle_ranks:
                 hook.post_hook(not block.is_idle)
         finally:
             Wrappers.block = None
@@ -94,25 +95,32 @@ class Wrappers:
 
         That is equal already, and a copy would count as other weights that the script has put in.
         """
-        workers, module = [rounds.worker for rounds in self._rounds()], wrapper.module
-        moved = {id(t) for w in workers for t in (*(p for _, p in w.named), *w.shared.whole)}
-        named = (*module.named_parameters(), *module.named_buffers())
+        module, moved = wrapper.module, self._moved()
+        # Passes after the last step have given each rank statistics of its own.
+        amid = Wrappers.block is not None and Wrappers.block.is_amid_step
+        named = (*module.named_parameters(), *(() if amid else module.named_buffers()))
         ignored = {*wrapper.parameters_to_ignore, *(name for name, t in named if id(t) in moved)}
         with replaced(wrapper, "parameters_to_ignore", ignored):
             post_hook(last)
 
+    def _moved(self) -> set[int]:
+        workers = (rounds.worker for rounds in self._rounds())
+        return {id(t) for w in workers for t in (*(p for _, p in w.named), *w.shared.whole)}
 
-@contextmanager
-def _in_forward(wrapper: Any, begins: bool) -> Iterator[None]:
-    if begins and Wrappers.block is not None and Wrappers.block.ddp is wrapper:
-        Wrappers.block.forward_begins()
-    if handles_uneven_inputs(wrapper) or (wrapper.module.training and torch.is_grad_enabled()):
-        yield
-        return
-    # It may be an evaluation on this rank alone. So it must not broadcast the buffers, nor change
-    # whether the next pass does.
-    with replaced(wrapper, "require_forward_param_sync", False):
-        yield
+    @contextmanager
+    def _in_forward(self, wrapper: Any, begins: bool) -> Iterator[None]:
+        if begins and Wrappers.block is not None and Wrappers.block.ddp is wrapper:
+            Wrappers.block.forward_begins()
+        if wrapper.module.training or handles_uneven_inputs(wrapper):
+            Wrappers.stepped.discard(wrapper)
+        due = wrapper in Wrappers.stepped and wrapper.will_sync_module_buffers()
+        # Ranks need the broadcast to score alike, unless rounds have agreed on all buffers.
+        if not (due and self._moved().issuperset(map(id, wrapper.module.buffers()))):
+            yield
+            return
+        # This rank may evaluate alone. So it sends nothing, and leaves the next pass as it is.
+        with replaced(wrapper, "require_forward_param_sync", False):
+            yield
 
 
 def _refuse_uneven() -> NoReturn:

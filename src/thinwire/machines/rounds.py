@@ -30,9 +30,7 @@ from thinwire.ddp.loads import KEY, LOADED
 from thinwire.ddp.rounds import Rounds, switched
 from thinwire.internals.torch import (
     default_store,
-    handles_uneven_inputs,
     is_capturing,
-    rebuild_buckets,
 )
 from thinwire.machines.data import Division
 from thinwire.machines.ddp import Wrappers
@@ -238,10 +236,8 @@ class Joined(Rounds):
     def _site_join(self) -> SiteJoin | None:
         return Wrappers.block
 
-    def _sort_buckets(self) -> None:
-        for model in self.models:
-            if isinstance(model, Wrapper) and not handles_uneven_inputs(model):
-                rebuild_buckets(model)
+    def _let_one_evaluate(self) -> None:
+        Wrappers.stepped.update(model for model in self.models if isinstance(model, Wrapper))
 
     def _begin_step(self, call: str) -> None:
         with self._unfrozen():

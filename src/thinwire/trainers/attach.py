@@ -209,6 +209,9 @@ class Attached(LocalSGD):
     def take_pass_counts(self, counts: Sequence[int]) -> None:
         """Continues from the `pass_counts` of the ranks that have taken a step."""
 
+    def forget_skips(self) -> None:
+        """Counts no skipped step until the next step."""
+
     def compare_with(self, hooks: Sequence[Any]) -> None:
         """Makes `stats` compare with a DDP that has these communication hooks."""
         for name in (getattr(hook, "__name__", "") for hook in hooks):
@@ -359,7 +362,7 @@ class Attached(LocalSGD):
         if (joining := self._site_join()) is not None:
             joining.stepped(self)
         else:
-            self._sort_buckets()
+            self._let_one_evaluate()
         self._step_done()
 
     def _site_join(self) -> SiteJoin | None:
@@ -367,7 +370,7 @@ class Attached(LocalSGD):
         wrappers = filter(None, (each() for each in self._wrappers))
         return next(filter(None, map(site_join_of, wrappers)), None)
 
-    def _sort_buckets(self) -> None:
+    def _let_one_evaluate(self) -> None:
         """Sends now what DDP sends in its second pass, which may be one rank's evaluation."""
         for wrapper in filter(None, (each() for each in self._wrappers)):
             if (inside := inside_of(wrapper)) is not None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -33,6 +34,8 @@ NO_STEP = (
     "this rank has taken no step inside join(), so it has no rounds in which to follow the others. "
     "Give every rank at least one batch"
 )
+_FOLLOWED: WeakSet[Attached] = WeakSet()
+"""Rounds in which a rank has missed a step. Its scheduler or its `GradScaler` may lag for good."""
 
 
 class Told(NamedTuple):
@@ -47,8 +50,8 @@ class Told(NamedTuple):
 class SiteJoin:
     """One `with model.join():` block of a site.
 
-    Cost: a maximum of five numbers in the site before each forward pass and after each step. While
-    some rank has run out of inputs, also a broadcast of the model after each step.
+    Cost: a maximum of five numbers in the site before each forward pass and after each step. Once
+    a rank has run out of inputs, also a broadcast of the model after each step of any block.
 
     Args:
         ddp: torch's DDP, which averages the site's gradients.
@@ -59,6 +62,7 @@ class SiteJoin:
     Attributes:
         has_idle_ranks: whether some rank had run out of inputs at the last forward pass.
         is_idle: whether this one had.
+        is_amid_step: whether some rank has run a forward pass since the last step.
     """
 
     def __init__(
@@ -70,7 +74,7 @@ class SiteJoin:
     ) -> None:
         self.ddp, self._group, self._options, self._rounds = ddp, group, options, rounds
         self._device = next(ddp.parameters()).device
-        self.has_idle_ranks = self.is_idle = False
+        self.has_idle_ranks = self.is_idle = self.is_amid_step = False
         # For each optimizer, the global rank from which others have last received a step.
         self._sources: dict[Attached, int] = {}
         self._work: Any = None
@@ -90,7 +94,7 @@ class SiteJoin:
     def stepped(self, rounds: Attached) -> None:
         """Sends them the weights after a local step."""
         told = self._follow_until(STEP - self._rounds().index(rounds), rounds.pass_counts())
-        if told.uneven:
+        if told.uneven or rounds in _FOLLOWED:
             self._rates(rounds, told.source)
             self._send_step(rounds, told)
 
@@ -103,6 +107,10 @@ class SiteJoin:
         self._follow_until(DONE)
         for rounds, source in self._sources.items():
             self._send_moments(rounds, source)
+        for rounds in self._rounds() if self.has_idle_ranks else ():
+            # Only some ranks may have run passes after the last step.
+            rounds.take_pass_counts(self._tell(DONE, rounds.pass_counts()).counts)
+            rounds.forget_skips()
 
     def end(self) -> None:
         """Lets DDP run as it does outside the block."""
@@ -134,7 +142,10 @@ class SiteJoin:
         self._work = dist.all_reduce(told, dist.ReduceOp.MAX, self._group, async_op=True)
         self._work.wait()
         highest, lowest, *counts = told.tolist()
-        return Told(highest // size, highest % size, highest // size != -lowest, counts)
+        what, source = divmod(highest, size)
+        if what != DONE:
+            self.is_amid_step = what == FORWARD
+        return Told(what, source, what != -lowest, counts)
 
     def _from(self, source: int, value: Any) -> Any:
         dist.broadcast_object_list(held := [value], source, self._group, self._device)
@@ -146,6 +157,7 @@ class SiteJoin:
 
     def _send_step(self, rounds: Attached, told: Told) -> None:
         self._sources[rounds] = told.source
+        _FOLLOWED.add(rounds)
         rounds.take_pass_counts(told.counts)
         for _, p in rounds.worker.named:
             sent = p.detach().contiguous()
