@@ -20,6 +20,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -32,8 +33,8 @@ import torch
 from isal.isal_zlib import crc32
 
 import thinwire as tw
-from tests.groups import room_jobs
-from tests.groups.contract import variant
+from tests.groups import card_jobs, room_jobs
+from tests.groups.contract import Variant, variant
 from tests.groups.ways import run_of
 from tests.runtime.impostor import (
     OneOnDevice,
@@ -239,11 +240,29 @@ def record_memory() -> None:
     stored_tables.record("gpu_model", "memory", "python bench/gpu_model.py", lines)
 
 
+def record_machines() -> None:
+    """Counts a settled round on two machines of eight ranks."""
+    lines = [
+        "| group | late | bytes to the device | waits | waits in a step | share of the evening "
+        "| bytes held |"
+    ]
+    for way, late in product(("process group", "bucket"), (0, 2)):
+        (machines := Variant(way)).each = 8
+        with TemporaryDirectory() as folder, run_of(machines, Path(folder)) as run:
+            found, _ = run.values(card_jobs.counts, late=late, size=(96, 8, 4096))
+        lines.append(
+            f"| {way} | {late} | {found['to_device']:.2f} | {found['waits']} | "
+            f"{max(found['step_waits'])} | {found['evened']:.3f} | {found['held']:.1f} |"
+        )
+    stored_tables.record("gpu_model", "machines", "python bench/gpu_model.py", lines)
+
+
 def main() -> None:
     argparse.ArgumentParser(description=__doc__.partition("\n")[0]).parse_args()
     torch.set_num_threads(1)
     cpu.warm()
     record_memory()
+    record_machines()
     record_the_preset()
     print("\n".join(line for C in (SPARSE, DENSE) for line in table(C)))
 

@@ -229,7 +229,7 @@ def groups(given: argparse.Namespace) -> list[str]:
         "|---|---|---|",
     ]
     for way in given.ways:
-        method, lates = "qsparse_local_sgd", (0,) if way == "hub" else (0, H)
+        method, lates = ("qsparse_local_sgd", (0,)) if way == "hub" else ("isoloco", (0, H))
         peaks = [f"{ranks(2, size, method, way, late)['peak']:.1f}" for late in lates]
         peaks += ["refused"] * (way == "hub")
         lines.append(f"| {WAYS[way]} | {' | '.join(peaks)} |")

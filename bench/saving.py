@@ -32,7 +32,7 @@ def worker(millions: int) -> tuple[nn.Module, tw.LocalSGD]:
     shapes = shapes_of(millions)
     model = nn.ParameterDict({name: torch.full(shape, 0.1) for name, shape in shapes.items()})
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
-    return model, tw.LocalSGD(model, inner, **tw.qsparse_local_sgd(H=H))
+    return model, tw.LocalSGD(model, inner, **tw.isoloco(H=H))
 
 
 def measure(rank: int, folder: Path, millions: int) -> None:

@@ -40,16 +40,16 @@ loopback.
 
 ## Peak memory in each group
 
-Bytes a parameter beyond the model itself, with `qsparse_local_sgd`: the higher peak of two workers.
-They begin with different weights, so one receives the whole model. One worker of the bucket, a
-folder, also stores a state.
+Bytes a parameter beyond the model itself, with `isoloco`: the higher peak of two workers. A hub
+refuses that preset, and runs `qsparse_local_sgd`. The workers begin with different weights, so one
+receives the whole model. One worker of the bucket, a folder, also stores a state.
 
 {groups}
 
 ## Memory for saving and loading
 
 How far the peak resident memory rises during each operation, on the worker of two where it rises
-more. They run plain SGD and `qsparse_local_sgd`, and are one local step past a round.
+more. They run plain SGD and `isoloco`, and are one local step past a round.
 
 {saving}
 
@@ -86,6 +86,14 @@ Counts are for one worker, and bytes are for each parameter. The peak is device 
 model, the anchor and the residual. Launches include torch's operations.
 
 {counts}
+
+## Two machines of eight ranks
+
+A settled round with its four local steps, on the first rank, under DDP. Bytes are for each
+parameter, and "held" is what the card has beside the model during a step. In a bucket, as under
+`--join`, that rank also compresses for its machine on the host.
+
+{machines}
 
 ## Milliseconds
 
