@@ -261,8 +261,8 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__.partition("\n")[0]).parse_args()
     torch.set_num_threads(1)
     cpu.warm()
-    record_memory()
     record_machines()
+    record_memory()
     record_the_preset()
     print("\n".join(line for C in (SPARSE, DENSE) for line in table(C)))
 

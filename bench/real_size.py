@@ -181,8 +181,9 @@ def one_rank(size: int, method: str) -> dict[str, Any]:
     if group is not None or late:
         # Only the peak counts here, and the first rounds make it: they send the most entries.
         for _ in range(FIRST + 1):
-            optimizer.step()
-            own.change()  # After a step: between two rounds it would count as loading weights.
+            # Inside a step: between two steps it would count as a write by the program.
+            with optimizer.inner.register_step_post_hook(lambda *_: own.change()):
+                optimizer.step()
             for _ in range(H - 1):
                 optimizer.step()
         optimizer.sync()

@@ -50,7 +50,7 @@ def measure(rank: int, folder: Path, millions: int) -> None:
         host.trim()  # Memory that the allocator keeps would hide the rise.
         rise = watch_peak()
         yield
-        found[operation] = rise() / d
+        found[operation] = max(0, rise()) / d
 
     with tw.Snapshots(folder / "run", every=1000) as snapshots:
         snapshots.resume(model, optimizer)

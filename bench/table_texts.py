@@ -49,7 +49,8 @@ receives the whole model. One worker of the bucket, a folder, also stores a stat
 ## Memory for saving and loading
 
 How far the peak resident memory rises during each operation, on the worker of two where it rises
-more. They run plain SGD and `isoloco`, and are one local step past a round.
+more. They run plain SGD and `isoloco`, and are one local step past a round. `resume` includes the
+residual's 4 bytes, which a new worker has not touched yet.
 
 {saving}
 
@@ -204,8 +205,6 @@ trip of 50 ms. With so small a model, a round costs round trips and coding, but 
 clock runs from the end of the first step to the end of the last round.
 
 {speed}
-
-Other work shared the cores, which slows the coding of rounds. A run under more load gave 1.70x.
 
 ## The commands
 
