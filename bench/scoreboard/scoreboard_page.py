@@ -14,7 +14,8 @@ DDP to get there, with the schedule of the learning rate stretched to fit. The b
 all. There is one seed, and the machine is shared: an hour later, the same run can take half as
 long again. The ResNet's accuracy scatters by a point or two, which moves its steps by a third.
 
-**Compare times only within one line.** All times are from the Xeon.
+**Compare times only within one line.** The ResNet's times at 20 and 100 Mbit/s are from the EPYC,
+and all others from the slower Xeon.
 
 - **thinwire** is `tw.DistributedDataParallel`, which is what `thinwire run` puts in DDP's place. It
   has DDP's learning rate, and no option.
