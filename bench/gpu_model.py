@@ -34,7 +34,7 @@ from isal.isal_zlib import crc32
 
 import thinwire as tw
 from tests.groups import card_jobs, room_jobs
-from tests.groups.contract import Variant, variant
+from tests.groups.contract import variant
 from tests.groups.ways import run_of
 from tests.runtime.impostor import (
     OneOnDevice,
@@ -247,8 +247,7 @@ def record_machines() -> None:
         "| bytes held |"
     ]
     for way, late in product(("process group", "bucket"), (0, 2)):
-        (machines := Variant(way)).each = 8
-        with TemporaryDirectory() as folder, run_of(machines, Path(folder)) as run:
+        with TemporaryDirectory() as folder, run_of(variant(8, way), Path(folder)) as run:
             found, _ = run.values(card_jobs.counts, late=late, size=(96, 8, 4096))
         lines.append(
             f"| {way} | {late} | {found['to_device']:.2f} | {found['waits']} | "

@@ -74,10 +74,10 @@ class Variant(str):
     each = 1
 
 
-def variant(each: int) -> Variant:
-    way = Variant(WAYS[0])
-    way.each = each
-    return way
+def variant(each: int, way: str = WAYS[0]) -> Variant:
+    made = Variant(way)
+    made.each = each
+    return made
 
 
 def cell(row: str) -> Callable[[Any], Any]:

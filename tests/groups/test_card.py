@@ -7,7 +7,7 @@ import torch
 
 import thinwire as tw
 from tests.groups import card_jobs as jobs
-from tests.groups.contract import Variant, variant
+from tests.groups.contract import variant
 from tests.groups.ways import Job, run_of
 from thinwire.trainers.start import _judge_start
 
@@ -45,12 +45,6 @@ def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, late, co
     assert found["held"] < held, found
 
 
-def machines(way: str, each: int = 2) -> Variant:
-    made = Variant(way)
-    made.each = each
-    return made
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "each"),
@@ -58,7 +52,7 @@ def machines(way: str, each: int = 2) -> Variant:
 )
 def test_late_rounds_have_their_own_stream_outside_a_process_group(tmp_path, way, each) -> None:
     pytest.importorskip("triton", minversion="3.6")
-    with run_of(machines(way, each), tmp_path) as run:
+    with run_of(variant(each, way), tmp_path) as run:
         found, _ = run.values(jobs.counts, late=2)
     assert (found["races"], found["streams"], found["step_waits"]) == ([], 2, [0, 0, 0])
     assert found["evened"] == 1 / each
@@ -88,7 +82,7 @@ def test_a_machines_engine_gives_the_bits_that_frames_give(tmp_path, way, dtype,
     found = []
     for engine in ("gloo", "other"):
         (tmp_path / engine).mkdir()
-        with run_of(machines(way), tmp_path / engine) as run:
+        with run_of(variant(2, way), tmp_path / engine) as run:
             found.append(run.values(jobs.trains_over, engine=engine, dtype=dtype, **settings)[0])
     parts = way == "bucket"
     assert [f.pop("framed") for f in found] == [(True, parts), (False, "residual" in settings)]

@@ -91,9 +91,9 @@ class Wrappers:
             block.end()
 
     def _copy_the_rest(self, wrapper: Any, post_hook: Callable[[bool], None], last: bool) -> None:
-        """Lets torch end a block with a copy of the last rank's module, but for what rounds move.
+        """Runs torch's final broadcast of the module, without the tensors that rounds move.
 
-        That is equal already, and a copy would count as other weights that the script has put in.
+        These are equal already, and the broadcast would count as a write by the script.
         """
         module, moved = wrapper.module, self._moved()
         # Passes after the last step have given each rank statistics of its own.

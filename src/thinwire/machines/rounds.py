@@ -28,10 +28,7 @@ from thinwire.ddp.ending import all_agree
 from thinwire.ddp.in_step import InStep
 from thinwire.ddp.loads import KEY, LOADED
 from thinwire.ddp.rounds import Rounds, switched
-from thinwire.internals.torch import (
-    default_store,
-    is_capturing,
-)
+from thinwire.internals.torch import default_store, is_capturing
 from thinwire.machines.data import Division
 from thinwire.machines.ddp import Wrappers
 from thinwire.machines.phases import Phase

@@ -172,8 +172,11 @@ class Attached(LocalSGD):
             self.runner.on_begin.append(self._tell_joined_ranks)
         self._wrappers.append(ref(wrapper))
 
+    def _live_wrappers(self) -> list[nn.Module]:
+        return [wrapper for each in self._wrappers if (wrapper := each()) is not None]
+
     def _tell_joined_ranks(self) -> None:
-        for wrapper in () if self._idle else filter(None, (each() for each in self._wrappers)):
+        for wrapper in () if self._idle else self._live_wrappers():
             tell_joined_ranks(wrapper)
 
     def idle_round(self) -> None:
@@ -356,7 +359,7 @@ class Attached(LocalSGD):
             p, grad = self._left_out.pop()
             p.grad = grad
         first, self._first_step = self._first_step, False
-        for wrapper in filter(None, (each() for each in self._wrappers)):
+        for wrapper in self._live_wrappers():
             # Programs register hooks right after the DDP line, which may come after `attach`.
             self.compare_with(comm_hooks(wrapper) if first else ())
         if (joining := self._site_join()) is not None:
@@ -367,12 +370,11 @@ class Attached(LocalSGD):
 
     def _site_join(self) -> SiteJoin | None:
         """Returns the `join()` block that this rank's site is in, if it is in one."""
-        wrappers = filter(None, (each() for each in self._wrappers))
-        return next(filter(None, map(site_join_of, wrappers)), None)
+        return next(filter(None, map(site_join_of, self._live_wrappers())), None)
 
     def _let_one_evaluate(self) -> None:
         """Sends now what DDP sends in its second pass, which may be one rank's evaluation."""
-        for wrapper in filter(None, (each() for each in self._wrappers)):
+        for wrapper in self._live_wrappers():
             if (inside := inside_of(wrapper)) is not None:
                 rebuild_buckets(inside)
 

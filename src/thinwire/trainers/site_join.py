@@ -50,8 +50,8 @@ class Told(NamedTuple):
 class SiteJoin:
     """One `with model.join():` block of a site.
 
-    Cost: a maximum of five numbers in the site before each forward pass and after each step. Once
-    a rank has run out of inputs, also a broadcast of the model after each step of any block.
+    Cost: an all-reduce of five numbers before each forward pass and after each step. Once a rank
+    has run out of inputs, also a broadcast of the model after each step of any block.
 
     Args:
         ddp: torch's DDP, which averages the site's gradients.
@@ -95,7 +95,7 @@ class SiteJoin:
         """Sends them the weights after a local step."""
         told = self._follow_until(STEP - self._rounds().index(rounds), rounds.pass_counts())
         if told.uneven or rounds in _FOLLOWED:
-            self._rates(rounds, told.source)
+            self._send_rates(rounds, told.source)
             self._send_step(rounds, told)
 
     def follow(self) -> None:
@@ -131,7 +131,7 @@ class SiteJoin:
                 raise ConfigError(NO_STEP)
             rounds = self._rounds()[STEP - told.what]
             # Its own scheduler has stopped, but weight decay is counted by the rate.
-            with _with_rates(rounds.inner, self._rates(rounds, told.source)):
+            with _with_rates(rounds.inner, self._send_rates(rounds, told.source)):
                 rounds.follow_step(partial(self._send_step, rounds, told))
         return told
 
@@ -151,7 +151,7 @@ class SiteJoin:
         dist.broadcast_object_list(held := [value], source, self._group, self._device)
         return held[0]
 
-    def _rates(self, rounds: Attached, source: int) -> Any:
+    def _send_rates(self, rounds: Attached, source: int) -> Any:
         rates = (group.get("lr") for group in rounds.inner.param_groups)
         return self._from(source, [rate if rate is None else float(rate) for rate in rates])
 
