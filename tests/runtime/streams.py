@@ -95,6 +95,9 @@ class Card:
     def max_memory_allocated(self, device: Any) -> int:
         return self._tensors.peak
 
+    def set_device(self, device: Any) -> None:
+        """It is the only card."""
+
     def current_stream(self, device: Any = None) -> Stream:
         return getattr(self.thread, "stream", self.streams[0])
 

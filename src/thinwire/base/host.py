@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from thinwire.base.streams import in_own_thread
 from thinwire.base.units import LINE
 
 T = TypeVar("T")
@@ -173,7 +174,7 @@ def streams() -> Callable[[], AbstractContextManager[Any]]:
     def followed() -> Iterator[None]:
         with ExitStack() as stack:
             for stream in aside:
-                stack.enter_context(torch.cuda.stream(stream))
+                stack.enter_context(in_own_thread(stream))
             yield
 
     return followed

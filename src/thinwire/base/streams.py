@@ -55,6 +55,17 @@ def mark(device: torch.device, timed: bool = False) -> Any:
     return event
 
 
+def in_own_thread(stream: Any) -> AbstractContextManager[Any]:
+    """Returns a context in which one of thinwire's threads works on a stream.
+
+    The thread stays on the stream's card. It has begun on card 0, and torch would select that one
+    again when the context ends. Every rank would then open a CUDA context on card 0.
+    """
+    _cuda.set_device(stream.device)
+    context: AbstractContextManager[Any] = _cuda.stream(stream)
+    return context
+
+
 class StreamLock:
     """A reentrant lock. Once there is a second stream, it orders the device's work, too."""
 
@@ -97,7 +108,7 @@ class StreamLock:
 
         @contextmanager
         def beside() -> Iterator[None]:
-            with _cuda.stream(stream):
+            with in_own_thread(stream):
                 stream.wait_event(begun)
                 try:
                     yield
