@@ -76,7 +76,11 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
 
 def plan_of(worker: Worker, round: int, steps: LocalSteps) -> int:
     """Returns a checksum of all that decides which matrices are evened out, and in which order."""
-    each = [(id(p) in steps.written, steps.decays.get(id(p), 0.0)) for _, p in worker.named]
+    # One rank may have moved its model to the host to save it, and would then divide otherwise.
+    each = [
+        (id(p) in steps.written, steps.decays.get(id(p), 0.0), p.device.type)
+        for _, p in worker.named
+    ]
     return crc32(repr((gains_of(worker, round), each, worker.device.type)).encode())
 
 
