@@ -7,17 +7,22 @@ a collective, or at the script's end, while the others wait for it in a round.
 So a rank that waits for a round posts that in the store, with the number of collectives that it has
 begun. A rank that waits in a later collective, and has not begun that round, knows that neither can
 continue. It takes part in the round without further steps.
+
+NCCL connects inside the first collective of each kind, and that call returns only when all ranks
+have made it. A rank could notice nothing meanwhile, so the ranks first meet in the store.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from thinwire.internals.torch import is_known, store_of
+from torch import Tensor
+
+from thinwire.internals.torch import is_known, store_of, timeout_of
 from thinwire.transport.board import NEVER
 from thinwire.transport.waits import waiting, waits_of_this_process
 
@@ -83,6 +88,47 @@ class InStep:
             return collectives < self.collectives and self._join(optimizer, round)
         finally:
             self._joins = False
+
+
+class Arrival:
+    """Posts that this rank has come to a collective; `wait_for` takes it as it does a `Work`."""
+
+    def __init__(self, group: Any, key: str) -> None:
+        self._group, self._key, self._began = group, key, time.monotonic()
+        self._timeout = timeout_of(group)
+        self._all_came = self._add(1)
+
+    def is_completed(self) -> bool:
+        """Returns whether all ranks have come, or else the collective is left to fail by itself."""
+        late = self._timeout and time.monotonic() - self._began > self._timeout.total_seconds()
+        self._all_came = self._all_came or self._add(0)
+        return bool(self._all_came or late)
+
+    def _add(self, ranks: int) -> bool:
+        try:
+            return bool(store_of(self._group).add(self._key, ranks) >= self._group.size())
+        except RuntimeError:
+            return True  # The rank with the store has ended, and the collective will say so.
+
+
+class FirstCollectives:
+    """Finds the collectives in which a process group may still have to connect.
+
+    Args:
+        name: tells the group from all others in the store.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._key, self._seen = f"thinwire/connects/{name}", set[str]()
+
+    def arrive(self, group: Any, method: str, arguments: Sequence[Any]) -> Arrival | None:
+        """Posts this rank's arrival, if it is the first call of this method on such a device."""
+        held = (t for each in arguments for t in (each if isinstance(each, list) else [each]))
+        device = next((t.device.type for t in held if isinstance(t, Tensor)), "")
+        if (kind := f"{method}/{device}") in self._seen:
+            return None
+        self._seen.add(kind)
+        return Arrival(group, f"{self._key}/{kind}")
 
 
 def wait_for(work: Any, function: str, wrappers: list[InStep]) -> None:

@@ -24,7 +24,7 @@ from thinwire.base.heap import objects_of
 from thinwire.base.log import LOG, show_log, warn
 from thinwire.ddp import loads, takeover
 from thinwire.ddp.ending import AT_DESTROY, AT_EXIT, all_can_finish
-from thinwire.ddp.in_step import FIRST_STEP, InStep, wait_for
+from thinwire.ddp.in_step import FIRST_STEP, FirstCollectives, InStep, wait_for
 from thinwire.ddp.lost import shorten_losses
 from thinwire.ddp.rounds import Rounds
 from thinwire.errors import ConfigError, ThinwireError
@@ -33,6 +33,7 @@ from thinwire.internals.torch import (
     before_destroy,
     default_store,
     in_backward,
+    is_capturing,
     never_compiled,
     unseen_by_autograd,
     watch_collectives,
@@ -203,6 +204,8 @@ class Script:
         self._unrelated: WeakKeyDictionary[torch.optim.Optimizer, int] = WeakKeyDictionary()
         # Modules whose optimizer has loaded a checkpoint on other ranks, and not on this one.
         self._behind: list[Wrapped] = []
+        # These outlive their wrappers, which ranks may drop at different times.
+        self._first: WeakKeyDictionary[Any, FirstCollectives] = WeakKeyDictionary()
         meet = never_compiled(self._meet)
         register_optimizer_step_pre_hook(lambda optimizer, *_: meet(optimizer))
         before_scaler_step(meet)
@@ -251,6 +254,8 @@ class Script:
             if everyone is wrapped.process_group:
                 join = functools.partial(self._join, ref(wrapped))
                 wrapped.in_step = InStep(everyone, wrapped.name, join)
+                if everyone.name() != "gloo":  # Gloo has connected when its group was made.
+                    self._first.setdefault(everyone, FirstCollectives(wrapped.name))
         self.evaluation.watch_early(wrapped.module)
         self.wrapped.append(wrapped)
         self._unrelated.clear()
@@ -266,14 +271,22 @@ class Script:
             for optimizer in _optimizers_of(self._behind.pop(0)):
                 self._meet(optimizer)
 
-    def _collective_begins(self, group: Any, method: str, _: Any) -> Waiter | None:
+    def _collective_begins(self, group: Any, method: str, arguments: Any) -> Waiter | None:
         """Counts a collective of all ranks of a wrapper, and returns what waits for it."""
+        if method.startswith(("send", "recv")):
+            return None
+        first = self._first.get(group)
+        arrival = None if first is None else first.arrive(group, method, arguments)
         own = [w.in_step for w in self.wrapped if w.in_step and w.process_group is group]
-        if not own or method.startswith(("send", "recv")) or current_thread() is not main_thread():
+        if not own or current_thread() is not main_thread():
             return None
         for each in own:
             each.collective_begins()
-        return None if in_backward() else functools.partial(wait_for, wrappers=own)
+        if in_backward():
+            return None
+        if arrival is not None and not is_capturing():
+            wait_for(arrival, method, own)
+        return functools.partial(wait_for, wrappers=own)
 
     def _join(self, weak: ref[Wrapped], number: int, round: int) -> bool:
         """Takes part in a round of a wrapper's optimizer, if this rank has not begun it."""

@@ -1,0 +1,69 @@
+"""Scripts beside an engine that has one of NCCL's limits; Gloo does its work."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import thinwire as tw
+from tests.groups.ways import Me, net
+from tests.programs import other_engine
+
+
+def connect_lazily() -> None:
+    """Makes each first collective of a kind return only when all ranks have called it."""
+    connected = set()
+
+    def lazy(name: str, method: Any) -> Any:
+        def call(group: Any, *given: Any, **named: Any) -> Any:
+            if group is dist.group.WORLD and name not in connected:
+                store = dist.distributed_c10d._get_default_store()
+                store.set(f"{name}/{group.rank()}", "")
+                store.wait([f"{name}/{r}" for r in range(group.size())], timedelta(seconds=20))
+                connected.add(name)
+            return method(group, *given, **named)
+
+        return call
+
+    for name in ("barrier", "allreduce"):
+        setattr(dist.ProcessGroup, name, lazy(name, getattr(dist.ProcessGroup, name)))
+
+
+def stops_before_first_collectives(me: Me) -> dict[str, Any]:
+    connect_lazily()
+    other_engine.init_process_group(
+        f"file://{me.folder}/store", timedelta(seconds=60), me.N, me.rank, engine=other_engine.NAME
+    )
+    model = tw.DistributedDataParallel(net(), H=2)
+    optimizer, total = torch.optim.SGD(model.parameters(), lr=0.1), torch.ones(1)
+    torch.manual_seed(me.rank)
+    for collective in (dist.barrier, lambda: dist.all_reduce(total)):
+        for _ in range(2 - me.rank):
+            optimizer.zero_grad()
+            model(torch.randn(4, 16)).sum().backward()
+            optimizer.step()
+        collective()
+    return {"rounds": model.rounds[0].round, "total": float(total)}
+
+
+def one_rank_is_on_the_host(me: Me) -> list[float]:
+    """As in the last round of a script that has called `model.cpu()` on rank 0 to save it."""
+    from tests.runtime.impostor import Far, impostor
+
+    dist.get_backend_config = lambda group: "cuda:gloo"  # As after NCCL has stopped.
+    place = Far if me.process else torch.clone
+    # The ranks of a site choose alike where their state is.
+    settings = me.placed(**tw.isoloco(H=2), outer_on="cpu")
+    torch.manual_seed(me.rank)
+    with impostor(interpreted=False):
+        params = [nn.Parameter(place(torch.zeros(64, 64))) for _ in range(4)]
+        optimizer = tw.LocalSGD(params, torch.optim.SGD(params, lr=0.1, foreach=False), **settings)
+        for _ in range(4):
+            for p in params:
+                p.grad = place(torch.randn(64, 64))
+            optimizer.step()
+    return optimizer.anchor.tolist()

@@ -1,0 +1,25 @@
+"""What NCCL and cards do otherwise than Gloo and the host, shown on a CPU."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.groups import nccl_jobs as jobs
+from tests.groups.contract import variant
+from tests.groups.ways import run_of
+
+pytestmark = pytest.mark.network
+
+
+def test_a_rank_takes_part_in_rounds_from_a_collective_that_has_yet_to_connect(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        found = run.values(jobs.stops_before_first_collectives)
+    assert found == [{"rounds": 2, "total": 2.0}] * 2
+
+
+def test_a_round_ends_although_one_rank_has_moved_its_model_to_the_host(tmp_path) -> None:
+    pytest.importorskip("triton", minversion="3.6")
+    with run_of(variant(2), tmp_path) as run:
+        first, second = run.values(jobs.one_rank_is_on_the_host)
+    assert first == second
+    assert any(first)
