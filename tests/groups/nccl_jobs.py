@@ -12,6 +12,7 @@ from torch import nn
 import thinwire as tw
 from tests.groups.ways import Me, net
 from tests.programs import other_engine
+from thinwire.snapshots import export
 
 
 def connect_lazily() -> None:
@@ -67,3 +68,22 @@ def one_rank_is_on_the_host(me: Me) -> list[float]:
                 p.grad = place(torch.randn(64, 64))
             optimizer.step()
     return optimizer.anchor.tolist()
+
+
+def shards_are_on_the_host(me: Me) -> dict[str, Any]:
+    """As FSDP2's CPU offload leaves them, beside an engine that serves only cards."""
+    from torch.distributed.tensor import DTensor, Shard
+
+    dist.Backend.register_backend("cards", dist.ProcessGroupGloo, devices=["cuda"])
+    store = f"file://{me.folder}/store-{me.rank}"
+    dist.init_process_group("cards", store, timedelta(seconds=60), me.each, me.local)
+    mesh, model = dist.device_mesh.DeviceMesh.from_group(dist.group.WORLD, "cpu"), nn.Module()
+    whole = torch.arange(7.0 * 4).view(7, 4)
+    for name, trains in (("weight", True), ("frozen", False)):
+        rows = whole.chunk(2)[me.local].clone()
+        shard = DTensor.from_local(rows, mesh, [Shard(0)], shape=whole.shape, stride=(4, 1))
+        model.register_parameter(name, nn.Parameter(shard, trains))
+    inner = torch.optim.SGD([model.weight], lr=0.1)
+    optimizer = tw.LocalSGD(model, inner, group=me.group(), site=dist.group.WORLD, **me.method())
+    exported = optimizer.runner.run_coroutine(export.agreed_now(model, optimizer))
+    return {"equal": [torch.equal(tensor, whole) for tensor in exported.values()]}

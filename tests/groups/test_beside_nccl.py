@@ -23,3 +23,8 @@ def test_a_round_ends_although_one_rank_has_moved_its_model_to_the_host(tmp_path
         first, second = run.values(jobs.one_rank_is_on_the_host)
     assert first == second
     assert any(first)
+
+
+def test_shards_on_the_host_join_and_export_beside_an_engine_for_cards(tmp_path) -> None:
+    with run_of(variant(2, "bucket"), tmp_path, N=1) as run:
+        assert run.values(jobs.shards_are_on_the_host) == [{"equal": [True, True]}]

@@ -97,7 +97,7 @@ class BucketSite(Group):
         worker.run_coroutine(join_site(worker))
         self._parts = worker.run_coroutine(Parts.of(worker.named, worker.site, worker.at_site))
         whole, bucket, settings = (
-            whole_model(worker.given, worker.site),
+            worker.run_coroutine(whole_model(worker.given, worker.site, worker.at_site)),
             self._bucket,
             worker.settings,
         )

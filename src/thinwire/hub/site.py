@@ -85,7 +85,7 @@ class HubSite(Group):
         """Joins the hub; the parameters of all ranks become the hub's, and so does their H."""
         worker.run_coroutine(join_site(worker))
         self._parts = worker.run_coroutine(Parts.of(worker.named, worker.site, worker.at_site))
-        whole = whole_model(list(worker.named), worker.site)
+        whole = worker.run_coroutine(whole_model(list(worker.named), worker.site, worker.at_site))
         if isinstance(worker.given, nn.Module):
             self.hub.files = files_beside(worker.given)
         self.hub.layout = layout_of(layers_of(worker.given))

@@ -208,7 +208,7 @@ class Site:
                     yield from at_site(self._share(block, copies, at))
 
     def whole(self, p: Tensor, piece: Tensor, at: Address) -> CommCoroutine[Tensor]:
-        """Returns a whole tensor, put together from the pieces of all ranks of the site.
+        """Returns a tensor that is laid out as `p`, from the pieces of all ranks of the site.
 
         Args:
             p: the tensor whose shape and layout it has.
@@ -221,8 +221,7 @@ class Site:
         own = self.piece(p, held)
         own.copy_(piece.view(own.shape))
         yield from self.broadcast_in_site([p], at, [held])
-        made = held_as(p, held)
-        return cast("DTensor", made).full_tensor() if is_sharded(p) else made
+        return held_as(p, held)
 
     def _share_by_engine(self, block: list[_Copy], at: Address) -> CommCoroutine[None]:
         device, dtype = block[0][0].device, block[0][1].dtype
@@ -471,6 +470,11 @@ def held_as(p: Tensor, held: Tensor) -> Tensor:
     if not is_sharded(p):
         return torch.view_as_complex(held.contiguous().clone()) if p.is_complex() else held
     sharded = cast("DTensor", p)
+    if local(p).device.type != sharded.device_mesh.device_type:
+        # With CPU offload the shards are on the host, and `from_local` would copy to the card.
+        offloaded = torch.empty_like(p, dtype=held.dtype, requires_grad=False)
+        local(offloaded).copy_(held)
+        return offloaded
     made = module_of_dtensor().DTensor.from_local(
         held, sharded.device_mesh, sharded.placements, run_check=False, shape=p.shape,
         stride=p.stride(),

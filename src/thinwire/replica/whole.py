@@ -78,19 +78,34 @@ def _empty_like(module: nn.Module) -> nn.Module:
     return nn.Embedding(0, 0, _weight=host.empty(0).view(0, 0))
 
 
-def whole_model(given: Given, site: Site) -> Given:
+def assembled(t: Tensor, site: Site, at: Address) -> CommCoroutine[Tensor | None]:
+    """Returns a whole DTensor on the host of a site's first rank; all its ranks must call this.
+
+    `full_tensor` needs the engine of its mesh, and NCCL serves no shards that are on the host.
+    """
+    if type(local(t)) is not Tensor:  # Only its own class can put a quantized tensor together.
+        made: Tensor = cast(Any, t).detach().full_tensor()
+        return None if site.rank else made.to(host.CPU)
+    parts = yield from Parts.of([("", t)], site, at)
+    whole = yield from parts.gathered(site.piece(t).detach().flatten(), at)
+    return None if whole is None else whole.view(t.shape)
+
+
+def whole_model(given: Given, site: Site, at: Address) -> CommCoroutine[Given]:
     """Returns the whole model on a site's first rank; all its ranks must call this.
 
     Memory: on that rank's host, a copy of all tensors but the frozen ones that are not sharded.
     """
+    sharded = {}
+    for t in (t for _, t in tensors_of(given) if is_sharded(t)):
+        sharded[id(t)] = yield from assembled(t, site, at)
 
     def whole(t: Tensor) -> Tensor | None:
-        held: Tensor = cast(Any, t).detach().full_tensor() if is_sharded(t) else t
-        if site.rank:
+        if (held := sharded.get(id(t), t)) is None or site.rank:
             return None
         if held is t and isinstance(t, nn.Parameter) and not t.requires_grad:
             return t
-        held = held.detach().to(host.CPU, copy=True)
+        held = held.detach().to(host.CPU, copy=held is t)
         is_weight = isinstance(t, nn.Parameter) or t.requires_grad
         return nn.Parameter(held, t.requires_grad) if is_weight else held
 

@@ -14,7 +14,7 @@ import logging
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, Literal, cast
 
 import torch
 from torch import Tensor, nn
@@ -28,6 +28,8 @@ from thinwire.exchange import Exchange
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.site import is_sharded, real_shape
 from thinwire.replica.statistics import STATISTICS
+from thinwire.replica.whole import assembled
+from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.snapshots.beside import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NOTES, files_beside
 from thinwire.snapshots.content import frozen_of, head_of, state_of
@@ -35,9 +37,6 @@ from thinwire.snapshots.folder import File, Folder, folder_of
 from thinwire.snapshots.frozen import quantized_keys
 from thinwire.snapshots.shards import BY_ROWS, entries_of, is_part
 from thinwire.transport.base import CommCoroutine
-
-if TYPE_CHECKING:
-    from torch.distributed.tensor import DTensor
 
 LOG = logging.getLogger("thinwire")
 Kind = Literal["safetensors", "dcp"]
@@ -106,6 +105,7 @@ def agreed_now(model: nn.Module, optimizer: LocalSGD) -> CommCoroutine[Model]:
     for name, p in worker.named:
         end = at + worker.site.piece(p).numel()
         whole = yield from worker.site.whole(p, agreed[at:end], worker.at_site)
+        whole = yield from _unsharded(whole, worker)
         if worker.members.is_first:
             trained[name] = whole.cpu()
         at = end
@@ -113,15 +113,19 @@ def agreed_now(model: nn.Module, optimizer: LocalSGD) -> CommCoroutine[Model]:
     for name in quantized_keys(model, state):
         del state[name]
     for name, value in state.items():
-        whole = cast("DTensor", value).full_tensor() if is_sharded(value) else value
-        if worker.members.is_first:
-            # Only a gathered tensor must leave the device: most others are replaced by the anchor.
-            held[name] = whole.cpu() if is_sharded(value) else whole
+        # Only a gathered tensor leaves the device: most others are replaced by the anchor.
+        held[name] = yield from _unsharded(value, worker)
     if not worker.members.is_first:
         return {}
     if worker.ahead:
         held = with_statistics(held, worker.shared.state_dict(copies=False))
     return Exported(with_trained(held, trained), files_beside(model))
+
+
+def _unsharded(value: Any, worker: Worker) -> CommCoroutine[Any]:
+    if not is_sharded(value):
+        return value
+    return (yield from assembled(value, worker.site, worker.at_site))
 
 
 def newest(there: Folder, step: int | None) -> File:

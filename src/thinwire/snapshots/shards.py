@@ -14,8 +14,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import module_of_dtensor
-from thinwire.replica.site import is_sharded, span_of
+from thinwire.replica.site import held_as, is_sharded, local, span_of
 
 State = dict[str, Any]
 ENTRIES = "entries "
@@ -42,11 +41,7 @@ def spread(value: Any, like: Tensor) -> Any:
         like: a DTensor of the same shape, if there are pieces.
     """
     if is_part(value):
-        model = cast(Any, like)
-        held = value["shard"].to(model.to_local().device)
-        return module_of_dtensor().DTensor.from_local(
-            held, model.device_mesh, model.placements, shape=model.shape, stride=model.stride()
-        )
+        return held_as(like, value["shard"].to(local(like).device))
     if isinstance(value, dict):
         return {name: spread(each, like) for name, each in value.items()}
     return value
