@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from datetime import timedelta
 from typing import Any
 
@@ -10,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
+from tests.groups import join_jobs
 from tests.groups.ways import Me, net
 from tests.programs import other_engine
 from thinwire.snapshots import export
@@ -87,3 +89,20 @@ def shards_are_on_the_host(me: Me) -> dict[str, Any]:
     optimizer = tw.LocalSGD(model, inner, group=me.group(), site=dist.group.WORLD, **me.method())
     exported = optimizer.runner.run_coroutine(export.agreed_now(model, optimizer))
     return {"equal": [torch.equal(tensor, whole) for tensor in exported.values()]}
+
+
+def seeds_its_card(me: Me) -> list[int]:
+    """Returns the seed of a card: at the start, and after each backward pass."""
+    card, seeds = torch.Generator(), []
+    card.seed()
+    os.environ["RANK"] = "0"  # Else the name of this process would count.
+    torch.cuda.default_generators, torch.cuda.manual_seed_all = (card,), card.manual_seed
+    _, rank = join_jobs.enter(me, (1, 2))
+    seeds.append(card.initial_seed())
+    torch.manual_seed(0)
+    for own in (100 + rank, None, 5):
+        if own is not None:
+            card.manual_seed(own)
+        torch.ones(1, requires_grad=True).sum().backward()
+        seeds.append(card.initial_seed())
+    return seeds

@@ -6,7 +6,7 @@ import pytest
 
 from tests.groups import nccl_jobs as jobs
 from tests.groups.contract import variant
-from tests.groups.ways import run_of
+from tests.groups.ways import Run, run_of
 
 pytestmark = pytest.mark.network
 
@@ -28,3 +28,11 @@ def test_a_round_ends_although_one_rank_has_moved_its_model_to_the_host(tmp_path
 def test_shards_on_the_host_join_and_export_beside_an_engine_for_cards(tmp_path) -> None:
     with run_of(variant(2, "bucket"), tmp_path, N=1) as run:
         assert run.values(jobs.shards_are_on_the_host) == [{"equal": [True, True]}]
+
+
+def test_each_machines_cards_draw_their_own_numbers_from_the_scripts_seeds(tmp_path) -> None:
+    first, second, third = Run("bucket", 3, tmp_path).values(jobs.seeds_its_card)
+    assert first == [second[0], 100, 100, 5]
+    assert len({100, 101, second[1], third[1]}) == 4
+    assert (second[2], third[2]) == (second[1], third[1])
+    assert second[3] == third[3] != 5

@@ -17,6 +17,7 @@ import torch
 
 from thinwire.base.command import command_options
 from thinwire.base.log import show_log
+from thinwire.internals.torch import is_capturing
 from thinwire.machines.data import Division
 from thinwire.machines.share import Reading, Share
 
@@ -26,6 +27,7 @@ class Passes:
 
     def __init__(self) -> None:
         self.count, self.seed, self._own_seed = 0, 0, -1
+        self._of_cards: dict[torch.Generator, int] = {}
 
     def install(self) -> None:
         """Begins to count."""
@@ -53,7 +55,16 @@ class Passes:
                 drawn = int(torch.randint(1 << 62, (), device="cpu"))
                 _seed_all(machine, drawn, np.random.random(), random.random())
             self._own_seed = torch.initial_seed()
+        if (machine := command_options()["join"]["machine"]) and not is_capturing():
+            self._seed_cards(machine)
         import_module("thinwire.machines.script").script().backward_begins(self.count, losses)
+
+    def _seed_cards(self, machine: int) -> None:
+        """Seeds each card from its own state, since a script may have seeded its ranks apart."""
+        for card in torch.cuda.default_generators:  # There are none until the script uses CUDA.
+            if card.initial_seed() != self._of_cards.get(card):
+                card.manual_seed(_mixed(machine, card.get_state().tolist()))
+                self._of_cards[card] = card.initial_seed()
 
 
 def install() -> None:
@@ -63,7 +74,7 @@ def install() -> None:
     # A script that sets no seed must still split its data alike on all machines.
     rank = os.environ.get("RANK") or import_module("multiprocessing").current_process().name
     seed = _mixed(given["seed"], "0" if rank == "MainProcess" else rank)
-    torch.default_generator.manual_seed(seed)
+    torch.manual_seed(seed)
     np.random.seed(seed)
     random.seed(seed)
     passes.install()
@@ -92,7 +103,11 @@ def _share(reading: Reading) -> Share:
 
 def _seed_all(machine: int, of_torch: int, of_numpy: float, of_python: float) -> None:
     """Seeds each generator from its own draw, so ranks that drew alike still do."""
-    torch.manual_seed(_mixed(machine, of_torch))
+    # Not `torch.manual_seed`, which would overwrite the generators of CUDA, too.
+    seed = _mixed(machine, of_torch)
+    torch.default_generator.manual_seed(seed)
+    torch.mps.manual_seed(seed)
+    torch.xpu.manual_seed_all(seed)
     np.random.seed(_mixed(machine, of_numpy))
     random.seed(_mixed(machine, of_python))
 
