@@ -10,6 +10,7 @@ import torch
 
 import thinwire as tw
 from tests.optimizers import KINDS, HiddenMasters, Normalized, classifier, loss_of
+from thinwire.replica.inner import InnerWatch
 from thinwire.replica.probe import probe
 
 MORE = {"Adam": torch.optim.Adam, "RMSprop": torch.optim.RMSprop, "hidden": HiddenMasters}
@@ -157,3 +158,46 @@ def test_writes_that_differ_between_workers_leave_one_model() -> None:
     pair = Pair("AdamW", **METHODS["default"])
     end = pair.train(18, lambda model: model[0].weight.data.add_(1e-3 * torch.randn(64, 32)))
     assert torch.equal(end, pair.models[1].state_dict()["0.weight"])
+
+
+def test_an_optimizer_of_another_library_gets_tensors_of_the_models_device_only() -> None:
+    launched = set()
+
+    class Unchecked(torch.optim.Optimizer):
+        def step(self, closure=None):
+            launched.update(p.device.type for p in self.param_groups[0]["params"])
+
+    probe(Unchecked([torch.zeros(4, 4, device="meta", requires_grad=True)], {"lr": 1e-3}))
+    assert launched == {"meta"}
+
+
+def test_an_optimizer_that_looks_up_the_weights_of_layers_is_measured() -> None:
+    class LookingUp(torch.optim.AdamW):
+        def step(self, closure=None):
+            trained, frozen = (layer.weight for layer in self.layers)
+            assert trained is self.param_groups[0]["params"][0]
+            assert isinstance(frozen, torch.Tensor)
+            super().step()
+
+    layers = [torch.nn.Embedding(100, 100), torch.nn.Embedding(100, 100, _freeze=True)]
+    optimizer, before = LookingUp(layers[0].parameters()), layers[0].weight.detach().clone()
+    optimizer.layers = layers
+    found = probe(optimizer)
+    assert (found.doubt, found.adaptive) == ("", True)
+    assert torch.equal(layers[0].weight, before)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "fused", "share", "counts"),
+    [
+        (torch.bfloat16, False, 2**-10, False), (torch.bfloat16, False, 2**-7, True),
+        (torch.bfloat16, True, 2**-10, True), (torch.float16, False, 2**-10, True),
+        (torch.float16, False, 2**-13, False), (torch.float32, False, 2**-13, True),
+    ],
+)  # fmt: skip
+def test_decay_that_16_bits_round_away_is_not_counted(dtype, fused, share, counts) -> None:
+    weight = torch.nn.Parameter(torch.ones(8, 8, dtype=dtype))
+    weight.grad = torch.zeros_like(weight)
+    watch = InnerWatch(torch.optim.AdamW([weight], 0.5, weight_decay=2 * share, fused=fused), False)
+    watch.count_decay()
+    assert watch.decayed == {id(weight): share * counts}

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host, piecewise
-from thinwire.replica.held import Pairs, are_weights, held_by, like
+from thinwire.replica.held import Pairs, are_weights, held_by, like, params_of
 from thinwire.replica.probe import Behaviour, kinds_of, names_in, probe
 from thinwire.replica.room import Room
 from thinwire.replica.site import Named, local
@@ -74,14 +74,15 @@ class InnerWatch:
             return probe(inner)
         held = (vars(inner), *inner.param_groups)
         settings = [{n: v for n, v in e.items() if isinstance(v, int | float | str)} for e in held]
-        known, key = _SIMULATED.setdefault(type(inner), {}), repr((settings, {*kinds_of(inner)}))
+        kinds = {*zip(kinds_of(inner), (p.dtype for p in params_of(inner)), strict=True)}
+        known, key = _SIMULATED.setdefault(type(inner), {}), repr((settings, kinds))
         if key not in known:
             known[key] = probe(inner)
         return known[key]
 
     def count_decay(self, of_all: bool = False) -> None:
         """Adds the decay of the last step: of parameters with a gradient, or of all."""
-        decays, decayed = self.behaviour.decays, self.decayed
+        decays, rounds, decayed = self.behaviour.decays, self.behaviour.rounds_decay, self.decayed
         for n, group in enumerate(self._inner.param_groups) if decays else ():
             if group.get("lr") is None or not group.get("weight_decay"):
                 continue
@@ -89,7 +90,10 @@ class InnerWatch:
             share = group["lr"] * group["weight_decay"]
             for p in group["params"]:
                 if (of_all or p.grad is not None) and (n, p.dim()) in decays:
-                    decayed[id(p)] = decayed.get(id(p), 0.0) + share
+                    # To count a decay that rounding has undone would make the weights grow.
+                    rounded = p.element_size() == 2 and (n, p.dim()) in rounds
+                    taken = share * (share >= torch.finfo(p.dtype).eps / 2) if rounded else share
+                    decayed[id(p)] = decayed.get(id(p), 0.0) + taken
 
     def take_decays(self, named: Named) -> dict[int, float]:
         """Returns `decayed`, and counts from zero for these tensors, whose round begins."""

@@ -73,10 +73,20 @@ def miniature(
             return torch.zeros(small_shape(value), dtype=dtype, device=there)
         return value.detach().to(there, copy=True) if value.numel() <= SMALL else object()
 
+    def of_module(module: nn.Module) -> Any:
+        # bitsandbytes looks up the weights of the embeddings that a Trainer has named, even frozen.
+        own = {
+            name: made[id(p)] if id(p) in identities else torch.zeros(small_shape(p), device=device)
+            for name, p in module.named_parameters(recurse=False, remove_duplicate=False)
+        }
+        return type("Layer", (), own)()
+
     def of_object(value: Any, depth: int) -> Any:
         kind = type(value)
+        if isinstance(value, nn.Module):
+            return of_module(value)
         # A copy of an object that frees something would free the real one's.
-        if isinstance(value, nn.Module) or hasattr(kind, "__del__") or kind.__new__ is not _NEW:
+        if hasattr(kind, "__del__") or kind.__new__ is not _NEW:
             return object()
         new = made[id(value)] = object.__new__(kind)
         if fresh and isinstance(value, torch.optim.Optimizer) and id(value.state) not in made:

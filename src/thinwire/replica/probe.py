@@ -3,6 +3,7 @@
     with longer gradients          are its steps as long as before?          adaptive
     with gradients that vanish     do its steps go on?                       persists
     with weight decay              does a step take lr x weight_decay?       decays
+    with little decay, in 16 bits  does rounding take it all back?           rounds_decay
     with its own weights moved     does the model follow them?               moves
     with the model moved           are the next steps the same?              doubt
 
@@ -34,6 +35,8 @@ FADED = 28
 LR, DECAY, GRADIENT = 2.0**-7, 0.5, 2.0**-5
 NO_DECAY = 2.0**-20
 """Not 0, for which optimizers such as LAMB take another rule."""
+TOO_LITTLE = torch.finfo(torch.bfloat16).eps / 8 / LR
+"""A decay that moves no weight in bfloat16 by itself, and tips the rounding of many steps."""
 FOLLOWS = 0.25
 """The model follows other weights if it makes this share of their move by the last step."""
 Kind = tuple[int, int]
@@ -53,6 +56,8 @@ class Behaviour:
         undoes: whether its steps undo a move of the model all the same; None if it is not known.
         trails: whether the model follows weights that run ahead, as in schedule-free methods.
         persists: whether its steps stay long when the gradients have become small.
+        rounds_decay: those of `decays` that it rounds to the model's 16 bits before the rest of a
+            step, as torch's AdamW does unless it is fused. A small decay then changes no weight.
     """
 
     doubt: str = ""
@@ -63,6 +68,7 @@ class Behaviour:
     undoes: bool | None = False
     trails: bool = False
     persists: bool = False
+    rounds_decay: frozenset[Kind] = frozenset()
 
 
 def kinds_of(inner: torch.optim.Optimizer) -> Iterator[Kind]:
@@ -86,11 +92,18 @@ def probe(inner: torch.optim.Optimizer) -> Behaviour:
         >>> [sorted(probe(kind(params)).decays) for kind in (torch.optim.AdamW, torch.optim.Adam)]
         [[(0, 2)], []]
     """
-    for device in dict.fromkeys((host.CPU, params_of(inner)[0].device)):
+    devices = [params_of(inner)[0].device]
+    # The host is quicker, but only torch's optimizers are known to check where a tensor is. Others
+    # may give its address to a CUDA kernel, whose fault ends all CUDA work of the process.
+    if type(inner).__module__.startswith("torch.optim."):
+        devices.insert(0, host.CPU)
+    for device in dict.fromkeys(devices):
         for fresh, sparse in ((True, False), (False, False), (True, True)):
             try:
                 trials = _Trials(inner, device, fresh, sparse)
-                return replace(trials.behaviour(), persists=trials.persists())
+                seen = trials.behaviour()
+                rounded = trials.rounded_away(seen.decays)
+                return replace(seen, persists=trials.persists(), rounds_decay=rounded)
             except _Searches:
                 return Behaviour("it computes several gradients in one step")
             except Exception as error:
@@ -184,6 +197,20 @@ class _Trials:
         each = torch.split(steps, [self._start[t].numel() for t in self._tried], 1)
         return any(own[-4:].norm() > 0.5 * own[STEPS - 4 : STEPS].norm() for own in each)
 
+    def rounded_away(self, decays: frozenset[Kind]) -> frozenset[Kind]:
+        """Returns those of these kinds in which a small decay changes no weight of 16 bits."""
+        if not decays or all(p.element_size() > 2 for p in params_of(self._inner)):
+            return frozenset()
+        try:
+            none, little = (self._run(d, dtype=torch.bfloat16) for d in (NO_DECAY, TOO_LITTLE))
+        except Exception as error:
+            # Its state is in float32, so it computes a step in that, and rounds once.
+            LOG.debug("a miniature in bfloat16 has failed: %r", error)
+            return frozenset()
+        each = torch.split(none != little, [self._start[t].numel() for t in self._tried], 1)
+        moved = {self._kinds[t] for t, own in zip(self._tried, each, strict=True) if own.any()}
+        return decays - moved
+
     def _decays(self, plain: Tensor, decayed: Tensor) -> frozenset[Kind]:
         expected = LR * DECAY * decayed[:-1].sum(0)
         both = torch.stack([plain[-1] - decayed[-1] - expected, expected])
@@ -211,6 +238,7 @@ class _Trials:
         moved: Container[str] = (),
         model: bool = False,
         faded: int = 0,
+        dtype: torch.dtype = torch.float32,
     ) -> Tensor:
         """Returns the tried parameters before each step and after the last, (steps + 1, n).
 
@@ -220,8 +248,9 @@ class _Trials:
             moved: the places of tensors that are moved uphill after `HALF` steps.
             model: moves these and the model downhill instead, as a round does.
             faded: further steps, with far smaller gradients.
+            dtype: of the parameters.
         """
-        small: list[Tensor] = [nn.Parameter(each.clone()) for each in self._start]
+        small: list[Tensor] = [nn.Parameter(each.to(dtype, copy=True)) for each in self._start]
         path = []
         with isolated(self._device):
             self._last = optimizer = miniature(self._inner, small, self._weights, self._fresh)
@@ -244,7 +273,7 @@ class _Trials:
                     for t, gradients in self._gradients.items():
                         gradient = (
                             GRADIENT * (scale if n < STEPS else scale / 16) * gradients[n % STEPS]
-                        )
+                        ).to(dtype)
                         small[t].grad = gradient.to_sparse() if self._sparse else gradient
                     step()
         return host.to_cpu(torch.stack(path))
