@@ -234,3 +234,15 @@ def in_trainer(me, sizes, stages, late=False, stop=None, resume=None):
     scores = [each["eval_loss"] for each in trainer.state.log_history if "eval_loss" in each]
     end = saved(trainer.model_wrapped, folder / "end")
     return {"end": end, "scores": scores, "rate": trainer.model_wrapped.get_lr()}
+
+
+def ends_by_destroying(me):
+    """torch stops NCCL before the last round, and a later collective raises."""
+    enter(me, (2, 1))
+    _, _, step = made(3)
+    for rows in islice(batches("sampler"), 5):
+        step(rows)
+    dist.ProcessGroup.allreduce = dist.ProcessGroup.alltoall_base = None
+    (rounds,) = script().rounds
+    dist.destroy_process_group()
+    return rounds.round

@@ -106,6 +106,11 @@ def test_saving_gathered_weights_is_warned_of(machines) -> None:
     assert run.logs[0].count("inside GatheredParameters") == 1
 
 
+def test_the_last_round_needs_no_collective_once_the_group_is_destroyed(machines) -> None:
+    assert (run := machines((2, 1))).values(job("ends_by_destroying")) == [2] * 3
+    assert not any("did not run" in log for log in run.logs)
+
+
 def test_a_pipeline_is_refused_at_the_first_step(machines) -> None:
     (ended,) = machines((1,)).start(job("pipeline"))
     assert "do not work with DeepSpeed's pipeline parallelism" in ended.error, ended.trace

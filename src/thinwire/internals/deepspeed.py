@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import functools
+from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -80,6 +82,12 @@ def masters_of(optimizer: Any) -> list[tuple[Tensor, Tensor]]:
     return [(m.data, copy.data) for m, copy in pairs if m.data_ptr() != copy.data_ptr()]
 
 
+def device_of_masters(optimizer: Any) -> torch.device:
+    """Returns where an engine's optimizer steps: on the host if it is offloaded."""
+    first = _lists(optimizer)[1][0]
+    return (first if isinstance(first, Tensor) else first[0]).device
+
+
 def partition_of(p: Tensor) -> Tensor:
     """Returns this rank's entries of a parameter of ZeRO-3; padding makes all equally long."""
     held: Tensor = _need(p, "ds_tensor").data
@@ -93,10 +101,32 @@ def layout_of(p: Tensor) -> tuple[tuple[int, ...], dist.ProcessGroup]:
     return tuple(_need(p, "ds_shape")), group
 
 
+_GATHERED: Counter[int] = Counter()
+"""By the identity of each parameter, the open blocks of `GatheredParameters` that hold it."""
+
+
+def watch_gathering(kind: type) -> None:
+    """Follows the blocks of `GatheredParameters`; DeepSpeed marks them only from 0.19.4 on."""
+
+    def held(block: Any) -> Counter[int]:
+        return Counter(map(id, _need(block, "params") if _need(block, "enabled") else ()))
+
+    def begins(block: Any, enter: Callable[[], Any]) -> Any:
+        entered = enter()
+        _GATHERED.update(held(block))
+        return entered
+
+    def ends(block: Any, leave: Callable[[], Any]) -> Any:
+        _GATHERED.subtract(held(block))
+        return leave()
+
+    around(kind, "__enter__", begins)
+    around(kind, "__exit__", ends)
+
+
 def is_gathered(p: Tensor) -> bool:
     """Returns whether the script holds a parameter in `GatheredParameters`."""
-    # It has no such attribute outside the block.
-    return bool(getattr(p, "_ds_z3_gathered_param_context_depth", 0))
+    return _GATHERED[id(p)] > 0
 
 
 def gather_anew(optimizer: Any, params: Sequence[Any]) -> None:

@@ -86,7 +86,7 @@ PATCHES = {
             "machines.trainers:on_train_begin machines.trainers:_count_whole",
         ),
         Patch(
-            "DeepSpeed's setup, step, saving and loading; its loader's length",
+            "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",
             "run rounds, and save the agreed model",
             "internals.deepspeed:around machines.zero:take_step machines.stand_in:_measured",
         ),

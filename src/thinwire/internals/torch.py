@@ -106,11 +106,23 @@ def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
         getattr(first, method)(*others)
 
 
+_OF_DTENSOR = ("torch.distributed.tensor", "torch.distributed._tensor")
+"""The module with DTensor; before torch 2.5 it has the second of these names."""
+
+
 def module_of_dtensor() -> Any:
     """Returns torch's module with DTensor, or None if the program has not imported it."""
-    # Importing it takes a second. Before torch 2.5 it has the second of these names.
-    modules = map(sys.modules.get, ("torch.distributed.tensor", "torch.distributed._tensor"))
+    # Importing it takes a second.
+    modules = map(sys.modules.get, _OF_DTENSOR)
     return next((module for module in modules if hasattr(module, "DTensor")), None)
+
+
+def import_dtensor() -> Any:
+    """Returns torch's module with DTensor, which it imports if the program has not."""
+    for module in map(import_module, _OF_DTENSOR):
+        if hasattr(module, "DTensor"):
+            return module
+    raise TORCH.error("torch.distributed.tensor.DTensor", "train a sharded model")
 
 
 def local_shape_and_offset(shape: Sequence[int], mesh: Any, placements: Sequence[Any]) -> Any:

@@ -9,7 +9,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from thinwire.internals.deepspeed import GATHER_STATE, MAKE_OPTIMIZER, MODEL_STEP, around
+from thinwire.internals.deepspeed import (
+    GATHER_STATE,
+    MAKE_OPTIMIZER,
+    MODEL_STEP,
+    around,
+    watch_gathering,
+)
 
 METHODS = {
     MAKE_OPTIMIZER: "make_optimizer",
@@ -26,6 +32,7 @@ def install(module: Any) -> None:
     for method, function in METHODS.items():
         around(module.DeepSpeedEngine, method, partial(_in_rounds, function))
     around(module.DeepSpeedDataLoader, "__len__", _length)
+    watch_gathering(import_module("deepspeed.runtime.zero").GatheredParameters)
 
 
 def _in_rounds(function: str, engine: Any, call: Callable[[], Any]) -> Any:

@@ -15,9 +15,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.tensor import DTensor, Shard
 
 from thinwire.internals import deepspeed
+from thinwire.internals.torch import import_dtensor
 from thinwire.replica.site import local
 from thinwire.replica.whole import Mirror
 
@@ -27,14 +27,15 @@ class Rows:
 
     Args:
         p: the parameter.
-        mesh: the ranks that share it.
+        mesh: the ranks that share it, on the device of its partition.
+        device: the one whose tensors these ranks can send.
 
     Attributes:
         shown: a parameter of the real shape that holds these rows.
     """
 
-    def __init__(self, p: Tensor, mesh: DeviceMesh) -> None:
-        self._p, self._mesh, ranks = p, mesh, mesh.size()
+    def __init__(self, p: Tensor, mesh: DeviceMesh, device: torch.device) -> None:
+        self._p, self._mesh, self._device, ranks = p, mesh, device, mesh.size()
         shape, held = deepspeed.layout_of(p)[0], deepspeed.partition_of(p)
         entries, width = math.prod(shape), math.prod(shape[1:])
         self._flat = _cut(entries, len(held), ranks)
@@ -46,8 +47,10 @@ class Rows:
         own = held[:n] if self._rows == self._flat else held.new_empty(n)
         own = own.view((n // max(width, 1), *shape[1:]) if shape else ())
         if shape and ranks > 1:
-            like = torch.empty(shape, device="meta")
-            own = DTensor.from_local(own, mesh, [Shard(0)], shape=like.shape, stride=like.stride())
+            like, module = torch.empty(shape, device="meta"), import_dtensor()
+            own = module.DTensor.from_local(
+                own, mesh, [module.Shard(0)], shape=like.shape, stride=like.stride()
+            )
         self.shown = nn.Parameter(own, p.requires_grad)
         self.read()
 
@@ -67,14 +70,14 @@ class Rows:
     ) -> None:
         if has == wants and source.data_ptr() == target.data_ptr():
             return
-        rank, device = self._mesh.get_local_rank(), self._mesh.device_type
+        rank = self._mesh.get_local_rank()
         sent = [_overlap(source, has[rank], other) for other in wants]
         places = [_overlap(target, wants[rank], other) for other in has]
         places[rank].copy_(sent[rank])
         if has == wants:
             return
         sent[rank], places[rank] = source[:0], target[:0]
-        sizes, out = list(map(len, places)), torch.cat(sent).to(device)
+        sizes, out = list(map(len, places)), torch.cat(sent).to(self._device)
         received = out.new_empty(sum(sizes))
         dist.all_to_all_single(received, out, sizes, list(map(len, sent)), self._mesh.get_group())
         for place, values in zip(places, received.split_with_sizes(sizes), strict=True):
@@ -93,8 +96,11 @@ class Partitions:
 
     def __init__(self, engine: Any) -> None:
         self._engine, self._params = engine, list(engine.module.parameters())
-        mesh = DeviceMesh.from_group(deepspeed.layout_of(self._params[0])[1], engine.device.type)
-        self._all = {id(p): Rows(p, mesh) for p in self._params}
+        # A DTensor moves to its mesh's device, and with `offload_param` partitions are on the host.
+        group = deepspeed.layout_of(self._params[0])[1]
+        kinds = {id(p): deepspeed.partition_of(p).device.type for p in self._params}
+        meshes = {kind: DeviceMesh.from_group(group, kind) for kind in set(kinds.values())}
+        self._all = {id(p): Rows(p, meshes[kinds[id(p)]], engine.device) for p in self._params}
         self._trained = [rows for rows in self._all.values() if rows.shown.requires_grad]
         self.model = Mirror(engine.module, self.shown)
 

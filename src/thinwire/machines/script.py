@@ -278,6 +278,11 @@ class Script:
         self.rounds.remove(rounds)
         try:
             rounds.finish(written=written) if finish else rounds.keep_saved_model()
+        except (ThinwireError, RuntimeError):
+            if self.is_ending:  # The others would else wait for a script that has finished.
+                rounds.leave()
+            raise
+        else:
             rounds.leave()
         finally:
             rounds.detach()

@@ -26,6 +26,7 @@ class StandIn(torch.optim.Optimizer):
     Args:
         real: the optimizer inside DeepSpeed's.
         groups: for each of its groups, the model's tensors.
+        device: where the real optimizer computes.
 
     Attributes:
         stands_for: what the real optimizer does.
@@ -34,12 +35,14 @@ class StandIn(torch.optim.Optimizer):
         ConfigError: it keeps weights of its own.
     """
 
-    def __init__(self, real: torch.optim.Optimizer, groups: Sequence[Sequence[Tensor]]) -> None:
+    def __init__(
+        self, real: torch.optim.Optimizer, groups: Sequence[Sequence[Tensor]], device: torch.device
+    ) -> None:
         super().__init__([{"params": list(params)} for params in groups], {})
         # In a function, since rounds search an optimizer's attributes for weights.
         self._real_groups: Callable[[], list[dict[str, Any]]] = lambda: real.param_groups
         self.take_rates()
-        seen = _measured(real)
+        seen = _measured(real, device)
         if any(seen.moves.values()):
             raise ConfigError(
                 f"{type(real).__name__} keeps weights of its own, which rounds cannot move inside "
@@ -67,9 +70,9 @@ class StandIn(torch.optim.Optimizer):
                 group["lr"] = rate
 
 
-def _measured(real: Any) -> Behaviour:
+def _measured(real: Any, device: torch.device) -> Behaviour:
     # Between its steps, ZeRO-3 leaves the groups empty.
-    small = [{**g, "params": [nn.Parameter(host.zeros(8))]} for g in real.param_groups]
+    small = [{**g, "params": [nn.Parameter(host.zeros(8).to(device))]} for g in real.param_groups]
     if type(real).__name__ in ("FusedAdam", "DeepSpeedCPUAdam"):
         # A miniature would share the state that their kernels keep. torch's have the same rule.
         kind = torch.optim.AdamW if real.adam_w_mode else torch.optim.Adam

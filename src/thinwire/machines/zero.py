@@ -13,12 +13,14 @@ from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from thinwire.base import host, piecewise
 from thinwire.ddp.loads import LOADED
 from thinwire.errors import ConfigError
 from thinwire.internals import deepspeed, warn_once
+from thinwire.internals.torch import is_running
 from thinwire.machines.partitions import Partitions
 from thinwire.machines.place import Machine
 from thinwire.machines.rounds import STEPS, Joined
@@ -111,7 +113,9 @@ class InEngine(Joined):
         """Like `Joined.finish`."""
         with self._writing():
             super().finish(written=written)
-        if script().is_ending:  # All ranks have come after all.
+        # All ranks have come after all. But `destroy_process_group()` has stopped NCCL by now, and
+        # then nobody can gather the partitions again.
+        if script().is_ending and is_running(dist.group.WORLD):
             self._write()
 
     def keep_saved_model(self) -> None:
@@ -263,7 +267,8 @@ def _attach(engine: Any) -> InEngine | None:
         partitions = Partitions(engine)
         model, groups = partitions.model, [list(map(partitions.shown, g)) for g in groups]
     # The log names an optimizer by its class.
-    optimizer = type(type(real).__name__, (StandIn,), {})(real, groups)
+    kind = type(type(real).__name__, (StandIn,), {})
+    optimizer = kind(real, groups, deepspeed.device_of_masters(engine.optimizer))
     script().attach([model], optimizer, partial(InEngine, engine, partitions))
     return _rounds_of(engine)
 
