@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest gpu dist lint warm table clean
+.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu dist lint warm table clean
 
 demo: .venv/demo ## a plain DDP script, under DDP and under `thinwire run`: accuracy and bytes
 	@$(BIN)/python -m thinwire_cli.demo.script examples/ddp.py
@@ -47,6 +47,11 @@ newest: .venv-newest/ready ## each extra alone from the wheel, then the quick te
 	.venv-newest/bin/thinwire doctor --warm
 	.venv-newest/bin/python -m pytest -n 2 -m "$(QUICK)" -W default
 
+# About 6 GB, once. It needs Linux, a C compiler and no card. TESTS="-k zero" chooses among the tests.
+cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of the cards: tests/cuda/README.md
+	.venv-cuda/bin/thinwire doctor --warm
+	TEST_CARDS=mock .venv-cuda/bin/python -m pytest tests/cuda $(TESTS)
+
 # Where torch and the other requirements are there already: PYTHONPATH=src python -m thinwire_cli doctor --gpu
 gpu: .venv/ready ## all that only a GPU can tell, in ten minutes: thinwire-gpu.json and thinwire-gpu.md
 	$(BIN)/thinwire doctor --gpu
@@ -82,7 +87,7 @@ table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the I
 	$(BIN)/python recipes/mnist/run.py --data $(MNIST)
 
 clean:
-	rm -rf .venv .venv-oldest .venv-newest .venv-docs build/docs dist
+	rm -rf .venv .venv-oldest .venv-newest .venv-cuda .venv-docs build/docs dist
 
 # uv is five times as fast as pip, but ignores pip's settings, which may point to a CPU build of torch
 # or to a mirror. So pip installs torch, and takes over if uv fails. No bytecode is compiled here:
@@ -105,6 +110,17 @@ endef
 .venv/ready: pyproject.toml constraints.txt
 	$(PYTHON) -m venv --clear .venv
 	$(install)
+
+# The versions of constraints.txt, but for torch and the Triton that it brings.
+CUDA_PIP := .venv-cuda/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
+CUDA_REST := -c .venv-cuda/constraints.txt -r tests/cuda/requirements.txt -e ".[export,hf,lightning,port,test]"
+.venv-cuda/ready: pyproject.toml constraints.txt tests/cuda/requirements.txt
+	@echo "installing into .venv-cuda, which takes some minutes"
+	$(PYTHON) -m venv --clear .venv-cuda
+	grep -v -E '^(torch|triton)==' constraints.txt > .venv-cuda/constraints.txt
+	$(CUDA_PIP) -c tests/cuda/requirements.txt torch uv
+	.venv-cuda/bin/uv pip install --quiet --python .venv-cuda $(CUDA_REST) || $(CUDA_PIP) $(CUDA_REST)
+	touch $@
 
 OLDEST ?= $(firstword $(foreach p,python3.10 $(wildcard $(HOME)/.pyenv/versions/3.10.*/bin/python3) python3.11 python3.12 \
 	python3.13 python3,$(shell $(p) -c "" 2>/dev/null && echo $(p))))

@@ -4,8 +4,9 @@ A new Python takes seconds to import torch and load the kernels. Put `forked.pyt
 command in place of `sys.executable`. The program gets the command's arguments, environment, folder,
 open files, network namespace and signals, and the command ends as the program does.
 
-Keep `sys.executable` for `thinwire run`, for what happens during imports or depends on variables
-that they read, and where a test needs the program's process id or sends it SIGSTOP.
+Keep `sys.executable` for what happens during imports or depends on variables that they read, and
+where a test needs the program's process id or sends it SIGSTOP. That holds for tests of
+`thinwire run` itself: a fork gets its patches only after the server's imports.
 """
 
 from __future__ import annotations

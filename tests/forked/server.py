@@ -24,6 +24,7 @@ from types import ModuleType
 import numpy as np
 import torch
 
+from thinwire.ddp.startup import thinwire_startup
 from thinwire.kernels import cpu
 
 ALWAYS = ("torch._dynamo", "torch.distributed.run", "thinwire.optimizer")
@@ -78,14 +79,23 @@ def take_over(request: bytes, files: list[int]) -> list[str]:
     for file, number in zip(moved, numbers, strict=True):
         os.dup2(file, number)
         os.close(file)
-    assert "THINWIRE_RUN" not in environment, "`thinwire run` needs sys.executable"
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
     # Ranks must not agree merely because they have one parent.
     torch.seed()
     np.random.seed()
+    if "THINWIRE_RUN" in environment:
+        patch_as_the_prefix_does()
     return arguments
+
+
+def patch_as_the_prefix_does() -> None:
+    """Does for the modules that are imported already what `thinwire run` does at their import."""
+    thinwire_startup.install()
+    for name in thinwire_startup.AWAITED:
+        if name in sys.modules:
+            thinwire_startup._act(name, sys.modules[name])
 
 
 def run(first: str, *rest: str) -> None:
