@@ -663,6 +663,11 @@ def rounds_of(inner: torch.optim.Optimizer) -> LocalSGD | None:
     return None if found is None or found.worker.reads_own else found
 
 
+def note_restored(optimizer: LocalSGD) -> None:
+    """Notes that the model holds its worker's own weights again, and none that a program chose."""
+    optimizer._agreed.model.writes.note(optimizer.worker.named)
+
+
 def trained_with_rounds() -> set[int]:
     """Returns the identities of all tensors of this process that some rounds share or watch."""
     workers = [found.worker for inner in list(_NEWEST) if (found := rounds_of(inner)) is not None]

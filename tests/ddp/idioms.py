@@ -463,6 +463,25 @@ def an_average_is_loaded_and_taken_out():
 
 
 @idiom
+def an_average_keeps_the_tensors_of_one_state():
+    """As Ultralytics' does, from the first step on; a second stage has an optimizer of its own."""
+    model, live, current = DDP(net()), {}, []
+    average = copy.deepcopy(model.module).eval()
+
+    def after(_):
+        live.update(live or model.module.state_dict())
+        for mean, now in zip(average.state_dict().values(), live.values(), strict=True):
+            if mean.is_floating_point():
+                mean.lerp_(now, 0.3)
+
+    untrained = score(average)
+    for steps in (range(24), range(24, 48)):
+        train(model, adam(model), steps, after)
+        current.append((vector(live.values()), saved(model)))
+    return {"scores": (untrained, score(average)), "stages": current}
+
+
+@idiom
 def training_continues_from_other_weights():
     def in_place(model, state):
         for p, weights in zip(model.parameters(), state.values(), strict=True):

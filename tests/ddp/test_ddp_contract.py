@@ -182,6 +182,19 @@ def test_what_the_script_wrote_is_what_it_scores_and_saves(ran, way: str) -> Non
 
 
 @also_late
+def test_tensors_that_are_kept_from_a_state_follow_the_model(ran, way: str) -> None:
+    first, second = ran(way, "an_average_keeps_the_tensors_of_one_state")
+    untrained, trained = first["scores"]
+    assert trained < 0.5 * untrained
+    (earlier, _), (last, _) = first["stages"]
+    assert not torch.equal(earlier, last)
+    # A new state waits for the late round on its way, and a kept one gets it when it is applied.
+    assert way == "late" or all(torch.equal(kept, new) for kept, new in first["stages"])
+    # Under DDP each rank has the statistics of its own last batch.
+    assert way == "ddp" or (torch.equal(last, second["stages"][1][0]) and first["told"] == [])
+
+
+@also_late
 def test_training_continues_from_weights_that_were_loaded_amid_a_round(ran, way: str) -> None:
     for rank in ran(way, "training_continues_from_other_weights"):
         # The last two load the agreed model. Joined machines still add what they had not sent.

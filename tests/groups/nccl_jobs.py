@@ -12,7 +12,7 @@ from torch import nn
 
 import thinwire as tw
 from tests.groups import join_jobs
-from tests.groups.ways import Me, net
+from tests.groups.ways import H, Me, net
 from tests.programs import other_engine
 from thinwire.snapshots import export
 
@@ -88,7 +88,14 @@ def shards_are_on_the_host(me: Me) -> dict[str, Any]:
     inner = torch.optim.SGD([model.weight], lr=0.1)
     optimizer = tw.LocalSGD(model, inner, group=me.group(), site=dist.group.WORLD, **me.method())
     exported = optimizer.runner.run_coroutine(export.agreed_now(model, optimizer))
-    return {"equal": [torch.equal(tensor, whole) for tensor in exported.values()]}
+    equal, kept = [torch.equal(tensor, whole) for tensor in exported.values()], {}
+    for _ in range(2 * H):
+        model.weight.grad = torch.ones_like(model.weight)
+        optimizer.step()
+        kept = kept or model.state_dict()
+    now, held = (state["weight"].to_local() for state in (model.state_dict(), kept))
+    follows = torch.equal(held, now) and not torch.equal(now, whole.chunk(2)[me.local])
+    return {"equal": equal, "shown": (follows, held.data_ptr() != now.data_ptr())}
 
 
 def seeds_its_card(me: Me) -> list[int]:

@@ -25,9 +25,11 @@ def test_a_round_ends_although_one_rank_has_moved_its_model_to_the_host(tmp_path
     assert any(first)
 
 
-def test_shards_on_the_host_join_and_export_beside_an_engine_for_cards(tmp_path) -> None:
-    with run_of(variant(2, "bucket"), tmp_path, N=1) as run:
-        assert run.values(jobs.shards_are_on_the_host) == [{"equal": [True, True]}]
+def test_shards_on_the_host_join_export_and_follow_beside_an_engine_for_cards(tmp_path) -> None:
+    with run_of(variant(2, "bucket"), tmp_path) as run:
+        first, second = run.values(jobs.shards_are_on_the_host)
+    assert first["equal"] == [True, True]
+    assert first["shown"] == second["shown"] == (True, True)
 
 
 def test_each_machines_cards_draw_their_own_numbers_from_the_scripts_seeds(tmp_path) -> None:

@@ -88,10 +88,14 @@ def a_state_is_the_agreed_one() -> Any:
     kept = copy.deepcopy(state)
     with rounds.agreed_model():
         inside = model.state_dict()
-    train(made, 6, 9)
-    # What was read is nobody's memory any more.
+    train(made, 6, 7)
+    # No local step reaches what was read, and the next round does.
     assert torch.equal(kept["first.weight"], inside["first.weight"])
     assert torch.equal(kept["first.weight"], state["first.weight"])
+    train(made, 7, 9)
+    assert not torch.equal(kept["first.weight"], state["first.weight"])
+    assert torch.equal(model.state_dict()["first.weight"], inside["first.weight"])
+    assert torch.equal(model.state_dict()["first.weight"], state["first.weight"])
     assert not torch.equal(own, vector(model))
     return [sum_of(tensor) for name, tensor in kept.items() if "norm.run" not in name]
 

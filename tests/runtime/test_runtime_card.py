@@ -12,7 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import thinwire as tw
 
 pytest.importorskip("triton", minversion="3.6")
-from tests.runtime.impostor import CUDA, Far, Impostor, with_streams
+from tests.runtime.impostor import CUDA, Far, Impostor, impostor, with_streams
 from thinwire.algorithm.evening import Gain, Trained, evened
 from thinwire.base import host
 from thinwire.base.schedules import Stages
@@ -98,3 +98,20 @@ def test_a_step_with_a_scaler_waits_as_often_as_without_thinwire(way, fused: boo
             scaler.update()
         found.append((reads.count, model.weight.tolist()))
     assert found[0] == found[1]
+
+
+def test_a_state_that_is_kept_on_the_card_follows_an_anchor_on_the_host() -> None:
+    with impostor(interpreted=False):
+        models = [torch.nn.ParameterList([Far(torch.zeros(4, 4))]) for _ in range(2)]
+        settings = {"H": 2, "late": 1, "outer_on": "cpu", "compressor": tw.Identity()}
+        workers = [
+            tw.LocalSGD(m, torch.optim.SGD(m.parameters(), 1.0), group=tw.Seat(n, 2), **settings)
+            for n, m in enumerate(models)
+        ]
+        both, kept = tw.LockStep(workers), {}
+        for _ in range(5):
+            for n, model in enumerate(models):
+                model[0].grad = Far(torch.full((4, 4), 2.0 * n))
+            both.step()
+            kept = kept or models[0].state_dict()
+        assert kept["0"].near.tolist() == [[-4.0] * 4] * 4

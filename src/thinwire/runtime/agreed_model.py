@@ -20,6 +20,7 @@ the agreed model brings the own steps back. These three end with the next step o
     agreed_writes.py  finds what the program has written
     agreed_block.py   shows the agreed model in the parameters
     agreed_reads.py   answers state_dict()
+    agreed_copies.py  keeps the copies that it has returned up to date
     agreed_loads.py   saves and restores the own steps
 """
 

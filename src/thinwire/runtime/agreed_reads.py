@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from weakref import ref
+
 import torch
 from torch import Tensor
 
@@ -11,6 +14,7 @@ from thinwire.internals.torch import (
 )
 from thinwire.replica.site import held_as, is_sharded, local
 from thinwire.runtime.agreed_block import Block
+from thinwire.runtime.agreed_copies import Copy, fall_behind, holder_of
 from thinwire.runtime.agreed_writes import SinceStep
 from thinwire.runtime.runner import RoundRunner
 
@@ -32,15 +36,27 @@ NO_OVERLAP = (
     "state_dict() is read after every step, and waits each time for the late round on its way: so "
     "late= overlaps nothing. For a moving average read model.parameters(), or leave out late="
 )
+HELD = (
+    "the thread {!r} has held tensors of state_dict() for {:.0f} s. They stay as they are "
+    "meanwhile, since it may be saving them. If it needs the newest weights, give it a new "
+    "state_dict() now and then"
+)
+LONG_SAVE = 120.0
+"""Seconds after which a thread that still holds a state is named."""
 
 
 class Reads:
-    """Hands out copies of the agreed tensors, and warns of uses that these do not serve."""
+    """Hands out copies of the agreed tensors, keeps them up to date, and warns of other uses."""
 
     def __init__(self, runner: RoundRunner, model: SinceStep, block: Block) -> None:
         self._runner, self._worker, self._model, self._block = runner, runner.worker, model, block
         self._handed: list[tuple[Tensor, int]] = []
         self._reads_in_a_row = 0
+        self._behind: list[list[Copy]] = []
+        self._has_applied = self._named_holder = False
+        # At once: when the step ends, the next late round may already be writing the anchor.
+        self_ = ref(self)
+        runner.on_applied.append(lambda _: None if (me := self_()) is None else me._applied())
 
     def stepped(self, read: bool) -> None:
         """Notes a step or a round; `read` is whether a state was read since the one before."""
@@ -48,6 +64,41 @@ class Reads:
         handed, self._handed = self._handed, []
         if any(version_of(alias) != version for alias, version in handed):
             self._model.warn(LOST_WRITE, of_all=False)
+        applied, self._has_applied = self._has_applied, False
+        if not (applied or self._worker.ahead):
+            # The agreed model has changed without a round, as when `finish()` keeps loaded weights.
+            self._behind = fall_behind(self._moved)
+        if not applied:
+            self._update_copies()
+
+    def _applied(self) -> None:
+        self._has_applied, self._behind = True, fall_behind(self._moved)
+        self._update_copies()
+
+    def _moved(self) -> list[Tensor]:
+        return [*(p for _, p in self._worker.named), *self._worker.shared.whole]
+
+    def _update_copies(self) -> None:
+        """Writes the agreed model into the copies that the program still holds."""
+        if not self._behind:
+            return
+        states, self._behind = self._behind, []
+        for copies, thread in zip(states, holder_of(states), strict=True):
+            if thread is not None:
+                self._behind.append(copies)
+                self._name_holder(thread, copies[0].behind_since)
+                continue
+            buffers = self.buffers()
+            for copy in copies:
+                if (tensor := copy.of()) is not None:
+                    values = self._values(tensor, buffers) if self.in_states else None
+                    copy.write(local(tensor).detach() if values is None else values)
+
+    def _name_holder(self, thread: str, since: float | None) -> None:
+        seconds = 0.0 if since is None else time.monotonic() - since
+        if seconds >= LONG_SAVE and not self._named_holder:
+            self._named_holder = True
+            self._model.warn(HELD.format(thread, seconds), of_all=False)
 
     @property
     def in_states(self) -> bool:
@@ -110,6 +161,15 @@ class Reads:
         self._worker.shared.follow_assigned()
         return self._worker.shared.agreed_copies()
 
+    def _values(self, tensor: Tensor, buffers: dict[int, Tensor] | None) -> Tensor | None:
+        """Returns this rank's agreed values of a tensor, not copied; None if no round moves it."""
+        whole, entries = self._worker.copies.of(tensor), self._model.layout.get(id(tensor))
+        if whole is not None:
+            return whole
+        if entries is not None:
+            return self._worker.agreed[entries].view(local(tensor).shape)
+        return (self.buffers() if buffers is None else buffers).get(id(tensor))
+
     def of(self, tensor: Tensor, buffers: dict[int, Tensor] | None = None) -> Tensor | None:
         """Returns a copy of a tensor as all workers agree on it, or None if no round moves it.
 
@@ -118,16 +178,11 @@ class Reads:
             buffers: what `buffers` has returned, for a caller that asks for many.
         """
         self._runner.finish_begun()
-        whole, entries = self._worker.copies.of(tensor), self._model.layout.get(id(tensor))
-        if whole is None and entries is None:
-            agreed = (self.buffers() if buffers is None else buffers).get(id(tensor))
-            if agreed is None or self._block.aside is None:
-                return agreed
-        own = values = local(tensor).detach()
-        if self._block.aside is None:
-            values = self._worker.agreed[entries].view(own.shape) if whole is None else whole
+        if (values := self._values(tensor, buffers)) is None:
+            return None
+        own = local(tensor).detach()
         try:
-            if values is own:
+            if self._block.aside is not None:
                 return tensor.detach().clone()
             held = torch.empty_like(own)
         except torch.cuda.OutOfMemoryError:

@@ -9,6 +9,7 @@ from weakref import WeakValueDictionary, ref
 from torch import Tensor, nn
 
 from thinwire.internals.torch import own_buffers, own_parameters
+from thinwire.runtime.agreed_copies import Copy, follow
 from thinwire.runtime.agreed_loads import Loads
 from thinwire.runtime.agreed_reads import Reads
 
@@ -40,6 +41,7 @@ class StateHook(_OfThisModel[Reads]):
         self._into: Any = None
         self._live: set[int] | None = None
         self._buffers: dict[int, Tensor] = {}
+        self._copies: list[Copy] = []
         self._made: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 
     def __call__(self, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
@@ -51,6 +53,7 @@ class StateHook(_OfThisModel[Reads]):
             self._into, self._made = ref(state), WeakValueDictionary()
             self._live = agreed.state_is_read()
             self._buffers = {} if self._live is None else agreed.buffers()
+            self._copies = []
         if self._live is None:
             return
         for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
@@ -61,6 +64,7 @@ class StateHook(_OfThisModel[Reads]):
             copied = self._made.get(id(tensor))
             if copied is None and (copied := agreed.of(tensor, self._buffers)) is not None:
                 agreed.hand_out(copied)
+                follow(Copy(tensor, copied), self._copies)
             if copied is not None:
                 state[prefix + name] = self._made[id(tensor)] = copied
 

@@ -21,7 +21,7 @@ from typing import IO, Any, TypeVar
 from thinwire.base.files import ReadAt
 from thinwire.errors import ConfigError, SnapshotError, ThinwireError
 from thinwire.exchange.consensus import Info, first_problem
-from thinwire.optimizer import LocalSGD
+from thinwire.optimizer import LocalSGD, note_restored
 from thinwire.runtime.consistency import decide_together, mean_of
 from thinwire.runtime.offers import Offer, deliveries, newest, of_different_runs, saved_sets
 from thinwire.runtime.transfer import deliver, global_rank, share_inner_in_site, takes_part
@@ -79,6 +79,10 @@ def start(run: RunState, open_files: Callable[[], RankFiles]) -> CommCoroutine[S
         counts = yield from _load(run, files, plan, verdict)
         if plan is not None and not plan.is_identical:
             yield from _settle(optimizer, plan)
+        if plan is not None and worker.members.fixed:
+            # A rank's file has only its own rows of the agreed model.
+            yield from worker.share_agreed()
+            note_restored(optimizer)
     except BaseException:
         files.free()
         raise
