@@ -23,6 +23,8 @@ MEMORY = {
     "thinwire.base.host._LARGE": 1,
     "thinwire.kernels.cpu.support.ALONE": 1,
     "thinwire.replica.site.BLOCK": 20,
+    "thinwire.replica.whole.BLOCK": 20,
+    "thinwire.replica.whole.IN_A_FRAME": 100,
     "thinwire.wire.frame.LARGE": 1,
     "thinwire.wire.update.LONG": 8,
     "thinwire.wire.update.ROOM": 0.0,
@@ -30,6 +32,7 @@ MEMORY = {
 """How a rank cuts its work, and where it keeps things."""
 WIRE = {
     "thinwire.base.encryption.PIECE": 100,
+    "thinwire.bucket.large.PIECE": 1000,
     "thinwire.exchange.all_gather.RING_ABOVE": 0,
     "thinwire.exchange.pieces.AHEAD": 2,
     "thinwire.exchange.pieces.LARGE": 1,

@@ -20,6 +20,7 @@ from thinwire.base.rng import Key
 from thinwire.bucket.calls import Bind, Create, Get, Names, Pause, Probe, Remove
 from thinwire.bucket.layout import frame_sum
 from thinwire.bucket.protocol import ListedRounds
+from thinwire.bucket.site import WholeWorker
 from thinwire.exchange import RoundContext
 from thinwire.exchange.base import add, unseal_update
 from thinwire.runtime.round import Round
@@ -58,7 +59,8 @@ class Simulated(ListedRounds):
     world: World
 
     def join(self, worker: Any) -> None:
-        """Left to the simulation."""
+        """Leaves `joining` to the simulation."""
+        self._site = WholeWorker(worker, self.N)
 
     def drive(self, coroutine: Any) -> Any:
         answer = None

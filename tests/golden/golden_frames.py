@@ -26,6 +26,7 @@ from thinwire.compress import Compressor
 from thinwire.exchange.hub import ENTRY, PIECE, Form, Head, encode_values
 from thinwire.wire.body import as_bytes, pack, pack_sparse
 from thinwire.wire.frame import REPAIR_PART, Address, Kind, seal
+from thinwire.wire.parts import Sharding, UpdateParts
 
 SPANS = Spans(("conv.weight", "conv.bias", "none", "scale", "fc"), ((8, 3), (8,), (0,), (), (9, 7)))
 HERE = Address(run=0x1234ABCD, round=258, rank=3, part=0)
@@ -103,6 +104,23 @@ def _places(at: list[int], d: int) -> bytes:
     return seal(Kind.UPDATE, HERE, as_bytes(section))
 
 
+def _parts(C: tw.Compressor) -> bytes:
+    """The update of two ranks, which divide the rows of each tensor."""
+    wholes = [shape or (1,) for shape in SPANS.shapes]
+    rest = [tuple((0, n) for n in shape[1:]) for shape in wholes]
+    boxes = [
+        [
+            ((n * rank // 2, n * (rank + 1) // 2), *r)
+            for (n, *_), r in zip(wholes, rest, strict=True)
+        ]
+        for rank in (0, 1)
+    ]
+    sharding = Sharding.of(SPANS, boxes)
+    spans = dict(enumerate(map(sharding.spans, (0, 1))))
+    bodies = {n: pack(C.compress(vector()[: s.d], KEY, s), C) for n, s in spans.items()}
+    return UpdateParts(sharding, bodies).seal(HERE)
+
+
 def _json(data: object) -> bytes:
     return json.dumps(data).encode()
 
@@ -150,6 +168,7 @@ def frames() -> dict[str, bytes]:
             Address(0x1234ABCD, 258, 3, REPAIR_PART),
             as_bytes(vector()) + pack(plain.compress(vector(), KEY, SPANS), plain),
         ),
+        "parts": _parts(sign),
         "empty_body_part_1": seal(Kind.UPDATE, Address(1, 2, 65535, 1), b""),
     }
     return out | anchors(bodies)

@@ -201,7 +201,7 @@ def outlives(me, sizes):
         step(model, optimizer, rows)
         runner = script().rounds[0].runner
         if (me.rank, number) == (0, 10):
-            bucket = runner.group._bucket
+            bucket = runner.group
             bucket._driver.store.get = fails_once
         if (me.rank, number) == (0, 26):
             bucket._lists._terms = replace(bucket._terms, wait=1.0)

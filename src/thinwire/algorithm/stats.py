@@ -16,7 +16,9 @@ from thinwire.transport.base import AllReduceOp, CommResult, CommStep, GroupOp
 from thinwire.wire.frame import BUFFER_PART, REPAIR_PART, Kind, kind_of, part_of
 
 REPAIR = "REPAIR"
-KEYS = {int(kind): kind.name for kind in Kind} | {Kind.UPDATE: "SAID", Kind.REPAIR_REQUEST: "PLEA"}
+KEYS = {int(kind): kind.name for kind in Kind} | {
+    Kind.UPDATE: "SAID", Kind.PARTS: "SAID", Kind.REPAIR_REQUEST: "PLEA",
+}  # fmt: skip
 """The key under which each kind of frame is counted; programs and saved states know these."""
 UP = (
     *(KEYS[k] for k in (Kind.UPDATE, Kind.ALARM, Kind.CHANGED, Kind.SILENCE)),

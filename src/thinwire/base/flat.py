@@ -126,6 +126,11 @@ def starts_of(lengths: Tensor) -> Tensor:
     return starts
 
 
+def row_axis(shape: Sequence[int]) -> int:
+    """Returns the axis along which a tensor's rows are counted: the first longer than one."""
+    return next((number for number, n in enumerate(shape) if n > 1), 0)
+
+
 def common_device(tensors: Sequence[Tensor]) -> torch.device:
     """Returns the device on which a round computes: the CUDA device all tensors share, or the CPU.
 

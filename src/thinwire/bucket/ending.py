@@ -15,16 +15,15 @@ from contextlib import suppress
 
 from torch import Tensor
 
-from thinwire.base import flat, host
+from thinwire.base import host
 from thinwire.base.backoff import doubling
 from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoroutine, get
 from thinwire.bucket.layout import RoundList
 from thinwire.bucket.presence import roll_of
+from thinwire.bucket.site import WholeWorker
 from thinwire.errors import FrameError
 from thinwire.exchange.consensus import digest
 from thinwire.exchange.outcome import divisor
-from thinwire.replica.statistics import statistics_in
-from thinwire.replica.worker import Worker
 from thinwire.runtime.catch_up import StateTransfer
 
 LOG = logging.getLogger("thinwire")
@@ -47,9 +46,11 @@ class Ending:
         self._wait, self._patience = wait, patience
         self._ended: tuple[int, str] | None = None
 
-    def with_loaded(self, worker: Worker, last: RoundList | None, N: int) -> StoreCoroutine[None]:
+    def with_loaded(
+        self, site: WholeWorker, last: RoundList | None, N: int
+    ) -> StoreCoroutine[None]:
         """Puts the mean of the workers that end now into the model, or warns that it cannot."""
-        round, own = worker.round, _model_of(worker)
+        round, own = site.worker.round, site.model()
         checksum = digest(own)
         if self._ended == (round, checksum):
             return
@@ -63,10 +64,8 @@ class Ending:
             mean, missing = yield from self._mean(folder, sums, own)
             apart |= missing
             if not missing:
-                worker.write(mean[: worker.spans.d])
-                if (statistics := statistics_in(worker.shared)) is not None:
-                    statistics.write(mean[worker.spans.d :])
-                checksum = digest(_model_of(worker))
+                site.write_model(mean)
+                checksum = digest(site.model())
         self._ended = (round, checksum)
         if apart := apart - {self._rank}:
             LOG.warning(
@@ -146,15 +145,6 @@ class Ending:
                     )
             total += weights
         return total.div_(divisor(len(sums), total)), set()
-
-
-def _model_of(worker: Worker) -> Tensor:
-    """Returns the model's parameters and then its running statistics, as one float32 vector."""
-    if (statistics := statistics_in(worker.shared)) is None:
-        return flat.read(worker.params)
-    return flat.read(
-        [*worker.params, statistics.with_layers(statistics.changed(statistics.read()))]
-    )
 
 
 def _listed(folder: str) -> StoreCoroutine[Sums]:

@@ -7,23 +7,18 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-import torch
-
 from thinwire.base.command import key_of_run
 from thinwire.base.store import EncryptedStore
 from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.driver import Driver, followed
 from thinwire.bucket.lists import USUAL_WAIT
 from thinwire.bucket.protocol import USUAL_PATIENCE, ListedRounds
-from thinwire.bucket.site import BucketSite
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto
 from thinwire.port import open_place
-from thinwire.replica.connect import SiteGroup, ranks_within
-from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
-from thinwire.runtime.group import Group, Options, listed
+from thinwire.runtime.group import Options
 from thinwire.runtime.round import Round
 
 LOG = logging.getLogger("thinwire")
@@ -98,22 +93,11 @@ class Bucket(ListedRounds):
         exchange = Auto() if options["exchange"] is None else options["exchange"]
         return Settings.of({**options, "exchange": exchange})
 
-    def enter(
-        self, given: Given, inner: torch.optim.Optimizer, options: Options, site: SiteGroup
-    ) -> tuple[Group, Worker]:
-        """Makes a worker and joins the run with it; of several ranks, the first speaks for all."""
-        given, problem = listed(given)
-        if problem is not None:
-            raise problem
-        if len(ranks_within(given, site)) > 1:
-            return BucketSite(self).enter(given, inner, options, site)
-        return super().enter(given, inner, options, site)
-
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
         """Makes the calls to the store that a coroutine asks for, and returns its result."""
         return self._driver.drive(coroutine)
 
-    def join(self, worker: Worker) -> None:
+    def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds this worker to the run; it then holds the run's newest model."""
         if isinstance(store := self._driver.store, EncryptedStore) and self.rank == 0:
             LOG.info(
@@ -121,7 +105,7 @@ class Bucket(ListedRounds):
                 "private: their names, sizes and times",
                 store, store.key.name, store.key.fingerprint,
             )  # fmt: skip
-        super().join(worker)
+        yield from super().joining(worker)
         self._driver.settled = True
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:

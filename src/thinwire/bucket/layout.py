@@ -8,16 +8,19 @@
     rounds/124/2.1.left   worker 2 has left; a later mark, 2.2.here, says that it is expected again
     lists/123             which frames of that round count; created once, never changed or removed
     state/120             the parameters before round 120, then the statistics
+    pieces/120.5e0c1d2f/  that state, if it is large; see large.py
     settings/120          a copy of run.json, for stores that let old objects expire
     rest/123              the buffers of one worker before round 123
     frozen/tensors        frozen parameters and large buffers, as they were at the start
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
 
-A run of `thinwire run --join` has format 4: objects end with a note (notes.py), and `machines/`
-says which machines run, and with how many ranks.
-Any other begins in format 3 if its model has running statistics, such as BatchNorm's, and else in
-format 2, whose objects hold one frame each. Workers also add statistics to a run of an earlier
-format.
+A run begins in format 5 under `thinwire run --join`, or if its first worker has several ranks.
+Updates may then be in parts, one of each rank, and large objects in pieces. Under `--join`, objects
+end with a note (notes.py), and `machines/` says which machines run, and with how many ranks; format
+4 is that without pieces.
+Any other run begins in format 3 if its model has running statistics, such as BatchNorm's, and else
+in format 2, whose objects hold one frame each. Workers also add statistics, and updates in parts,
+to a run of an earlier format.
 
 Runs of format 1 have no `settings`, `frozen` or `ends`, lives without a name, goodbyes without a
 number, and lists with `ranks`, `left` and `anchor` alone.
@@ -36,12 +39,13 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 4
+FORMAT = 5
+WITH_NOTES = 4
 WITHOUT_NOTES = 3
 WITHOUT_STATISTICS = 2
 SETTINGS = "run.json"
 FROZEN = "frozen/tensors"
-FOLDERS = ("lives", "rounds", "lists", "state", "settings", "rest", "frozen", "ends")
+FOLDERS = ("lives", "rounds", "lists", "state", "settings", "rest", "frozen", "ends", "pieces")
 """The folders that show that a place is taken."""
 UNBOUND = (SETTINGS, "settings/")
 """The objects that are read before the run's name is known."""

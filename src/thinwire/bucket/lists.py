@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from thinwire.base.backoff import doubling
-from thinwire.base.schedules import H_at
+from thinwire.base.schedules import H_at, Stages
 from thinwire.bucket.calls import (
     LAG,
     LONGEST,
@@ -33,9 +33,9 @@ from thinwire.bucket.calls import (
 from thinwire.bucket.layout import RoundList, frame_name, frame_sum, numbers
 from thinwire.bucket.notes import Ended, concluded, frames_in, has_ended, notes_in, read_note
 from thinwire.bucket.presence import Life, Roll, roll_of
+from thinwire.bucket.site import WholeWorker
 from thinwire.bucket.states import States, Stored
 from thinwire.errors import ConfigError, FrameError, TransportError
-from thinwire.exchange.consensus import digest
 from thinwire.replica.worker import Worker
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 
@@ -100,8 +100,8 @@ class Lists:
         awaited: for each rank, the milliseconds for which it has waited for that one.
     """
 
-    def __init__(self, terms: Terms, life: Life, states: States) -> None:
-        self._terms, self._life, self._states = terms, life, states
+    def __init__(self, terms: Terms, life: Life, states: States, site: WholeWorker) -> None:
+        self._terms, self._life, self._states, self._site = terms, life, states, site
         self.last: RoundList | None = None
         self.lag = LAG
         self.awaited: Counter[int] = Counter()
@@ -167,7 +167,7 @@ class Lists:
             turn = GRACE * sum(rank < terms.rank for rank in have)
             due = waited >= limit or (complete is not None and waited - complete >= turn)
             if due and roll.left and (notes := notes_in(have, terms.run, round)):
-                H = H_at(worker.settings.H, round)
+                H = H_at(self._site.H, round)
                 if has_ended(notes, self.last, roll.left, H):
                     raise Ended
             closes = due and terms.closes and bool(have)
@@ -229,9 +229,10 @@ class Lists:
             [self._terms.run, round], self.last.digest if self.last else None, float(f"{took:.3g}"),
         )  # fmt: skip
         notes = notes_in(have, self._terms.run, round)
-        listed = concluded(listed, notes, self.last, worker.settings.stages)
+        H = self._site.H
+        listed = concluded(listed, notes, self.last, H if isinstance(H, Stages) else None)
         if compare and round % compare == 0:
-            listed = replace(listed, anchor=digest(worker.anchor))
+            listed = replace(listed, anchor=self._site.digest())
         if (yield Create(f"lists/{round}", listed.to_bytes())):
             return Decided(listed, have)
         return (yield from self._collect(worker, None, have))
@@ -260,7 +261,7 @@ class Lists:
                 if not (names := [frame_name(round, r) for r in missing if r not in have]):
                     return Decided(listed, have)
                 fault = f"{', '.join(names)} is missing, damaged or was replaced"
-            if (later := (yield from self._states.newest(worker, after=round))) is not None:
+            if (later := (yield from self._states.newest(after=round))) is not None:
                 return Decided(listed, have, later)
             waited = (yield Pause(next(pauses))) - began
             if waited > self.lag:
@@ -290,7 +291,7 @@ class Lists:
                 continue
             try:
                 update, statistics, note = frames_in(frame)
-                unseal(update, Address(self._terms.run, round, rank), Kind.UPDATE)
+                unseal(update, Address(self._terms.run, round, rank), Kind.UPDATE, Kind.PARTS)
                 if statistics:
                     at = Address(self._terms.run, round, rank, BUFFER_PART)
                     unseal(statistics, at, Kind.VECTOR)

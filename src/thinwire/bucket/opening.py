@@ -22,17 +22,17 @@ from thinwire.bucket.layout import (
     FORMAT,
     SETTINGS,
     UNBOUND,
+    WITH_NOTES,
     WITHOUT_NOTES,
     WITHOUT_STATISTICS,
     fingerprint,
     numbers,
 )
 from thinwire.errors import ConfigError
-from thinwire.exchange.consensus import difference, note_releases, release_of
+from thinwire.exchange.consensus import Info, difference, note_releases, release_of
 from thinwire.replica.parameters import unwrapped
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
-from thinwire.runtime.handshake import handshake
 
 Run = dict[str, Any]
 """What `run.json` holds."""
@@ -95,20 +95,21 @@ def run_or_nothing(place: str) -> StoreCoroutine[Run | None]:
     return run
 
 
-def proposal(worker: Worker, N: int, notes: bool = False) -> Run:
-    """Returns the run that this worker would create; with `notes`, one of machines.
+def proposal(worker: Worker, own: Info, N: int, notes: bool = False) -> Run:
+    """Returns the run that a worker with this hello would create; with `notes`, one of machines.
 
     Raises:
         ConfigError: its settings are wrong.
     """
-    own = handshake(worker)
     if "problem" in own:
         raise ConfigError(own["problem"])
+    # The earliest format that serves, so that earlier releases can take part.
     format = WITHOUT_NOTES if statistics_in(worker.shared) else WITHOUT_STATISTICS
+    is_newest = notes or worker.site.size > 1
     own = {
         **own,
         "thinwire": own["thinwire"] + MARK,
-        "format": FORMAT if notes else format,
+        **({"format": FORMAT, "notes": notes} if is_newest else {"format": format}),
         "settings": {**own["settings"], "N": N},
         # Frozen tensors with their checksums: nobody sends them, so they must be equal.
         "tensors": [*own["tensors"], *own.get("still", [])],
@@ -127,7 +128,7 @@ def write_settings(run: Run, name: str = SETTINGS) -> Create:
 
 def compare(run: Run, own: Run, place: str) -> None:
     """Raises a ConfigError that names both sides if a worker's settings are not the run's."""
-    if (run.get("format", 1) > WITHOUT_NOTES) != (own["format"] > WITHOUT_NOTES):
+    if _has_notes(run) != _has_notes(own):
         raise ConfigError(
             f"{place}: machines of `thinwire run --join` and workers with group=tw.Bucket(...) "
             "cannot share a run. Give another folder"
@@ -151,6 +152,10 @@ def compare(run: Run, own: Run, place: str) -> None:
             "folder"
         )
     note_releases(ours, {f"the run in {place}": theirs})
+
+
+def _has_notes(run: Run) -> bool:
+    return bool(run.get("notes", run.get("format") == WITH_NOTES))
 
 
 def await_run(place: str, patience: float) -> StoreCoroutine[Run | None]:

@@ -22,6 +22,8 @@ from thinwire.bucket.opening import Run, find_run, write_settings
 from thinwire.errors import ConfigError, TransportError
 
 LOG = logging.getLogger("thinwire")
+STARTED = b"started; reads updates in parts"
+"""What the object of a life holds. Releases that cannot read such updates write "started"."""
 
 
 class Life:
@@ -44,7 +46,7 @@ class Life:
         yield self._claim()
 
     def _claim(self) -> Create:
-        return Create("{}/{}.{}".format(self._folder, *self._own), b"started")
+        return Create("{}/{}.{}".format(self._folder, *self._own), STARTED)
 
     def is_over(self) -> StoreCoroutine[bool]:
         """Returns whether a later process has this rank, or the run is gone."""
@@ -103,6 +105,13 @@ class Life:
                 "this one ends. Give each worker a rank of its own, and each optimizer a folder"
             )
         return lives
+
+
+def reads_parts(rank: int) -> StoreCoroutine[bool]:
+    """Returns False if the newest process with this rank cannot read an update in parts."""
+    for number, name in lives_in((yield Names(f"lives/{rank}")))[-1:]:
+        return (yield from get(f"lives/{rank}/{number}.{name}".rstrip("."))) != b"started"
+    return True
 
 
 @dataclass(frozen=True)

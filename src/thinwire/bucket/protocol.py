@@ -1,6 +1,7 @@
 """Rounds over a store of objects: each worker posts its update, and a list says which ones count.
 
-Start with `rounds`. layout.py names the objects, and lists.py decides a round.
+Start with `rounds`. layout.py names the objects, and lists.py decides a round. Of a worker with
+several ranks, only the first runs these coroutines; site.py has the others do their part.
 
 A worker that is not on a list keeps its whole update in its residual, applies the round, and posts
 at once in the next one. If it first took local steps again, a slow worker would be late for ever.
@@ -16,16 +17,16 @@ from __future__ import annotations
 import logging
 from abc import abstractmethod
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from statistics import median_low
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from thinwire.algorithm.ledger import Entry
 from thinwire.algorithm.one_round import RoundState
-from thinwire.algorithm.stats import RoundReport
 from thinwire.base.arguments import in_range, whole
 from thinwire.base.backoff import doubling
-from thinwire.base.host import Bytes
 from thinwire.bucket.calls import (
     LAG,
     SHORTEST,
@@ -58,26 +59,25 @@ from thinwire.bucket.opening import (
     run_or_nothing,
     write_settings,
 )
-from thinwire.bucket.presence import Life, arrive, roll_of
+from thinwire.bucket.presence import Life, arrive, reads_parts, roll_of
+from thinwire.bucket.site import WholeWorker
 from thinwire.bucket.states import States, Stored, clean_up
 from thinwire.bucket.statistics import PostedStatistics
 from thinwire.errors import ConfigError, DivergedError, TransportError
 from thinwire.exchange import Auto, Feedback, Gather
 from thinwire.exchange.beside import largest_of
-from thinwire.exchange.consensus import digest
-from thinwire.exchange.partial_gather import ALL_OTHERS, GatherListed, over_a_bucket
+from thinwire.exchange.partial_gather import ALL_OTHERS, over_a_bucket
 from thinwire.replica.connect import SiteGroup, find_site
-from thinwire.replica.membership import Membership, Place
+from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given, check_finite
 from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
-from thinwire.runtime.catch_up import catch_up, resumed
+from thinwire.runtime.catch_up import resumed
+from thinwire.runtime.consistency import compare_copies
 from thinwire.runtime.group import GROUP, Group, Share, warn_of_twins
-from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport import Alone, CommCoroutine
 from thinwire.transport.base import CommStep, Recv, Send
-from thinwire.wire.statistics import split_statistics
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
@@ -124,6 +124,7 @@ class ListedRounds(Group):
         self.rank, self.N, self.wait, self.every = rank, N, wait, every
         self.name = f"{self.word} {rank}"
         self._terms = Terms(place, rank, N, wait, patience, every, word=self.word)
+        self._site: WholeWorker
         self._life: Life
         self._states: States
         self._statistics: PostedStatistics
@@ -155,6 +156,9 @@ class ListedRounds(Group):
     def check(self, worker: Worker) -> None:
         check(worker)
 
+    def divides_evening(self, worker: Worker) -> bool:
+        return True
+
     def share(self) -> Share | None:
         return Share(self.name, self.rank, self.N) if self.N > 1 else None
 
@@ -165,28 +169,56 @@ class ListedRounds(Group):
 
     def join(self, worker: Worker) -> None:
         """Adds this worker to the run; it then holds the run's newest model."""
-        self.drive(self.joining(worker))
+        self._site = WholeWorker(worker, self.N)
+        self._lead(lambda: self.joining(worker))
 
     def run(self, round: Round) -> CommCoroutine[None]:
+        yield from compare_copies(round.worker, round.copies(), self.notes is not None)
         # The store carries the frames, so the worker's own transport carries nothing.
-        self.drive(self.rounds(round))
-        yield from ()
+        self._lead(lambda: self.rounds(round), round)
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
         """Takes the exact mean with the workers that end after the same round in the same way."""
-        if self.N > 1 and written:
-            check_finite(worker.named)
-            self.drive(self._ending.with_loaded(worker, self._lists.last, self.N))
+        site = self._site
+        if written := any(worker.run_coroutine(site.collect(written))):
+            if self.N > 1:
+                worker.run_coroutine(site.together(partial(check_finite, worker.named)))
+                self._lead(lambda: self._ending.with_loaded(site, self._lists.last, self.N))
+            site.share_model()
         elif self.N > 1:
-            self.drive(self._ending.without_loaded(worker.round))
+            self._lead(lambda: self._ending.without_loaded(worker.round))
         return super().keep_written(worker, written)
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
-        self.drive(self.leaving(worker))
+        # Without its other ranks, which may have ended.
+        if worker.site.rank == 0:
+            self.drive(self.leaving(worker))
 
     def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
-        return self.drive(self.resuming(worker, state, saved[GROUP]))
+        """Returns the run's state, with the saved residual if nothing of it was sent since."""
+        sent = self._lead(lambda: self._has_sent(worker, state.round, saved[GROUP]))
+        return resumed(worker, state, sent, self.name)
+
+    def _lead(self, coroutine: Callable[[], StoreCoroutine[R]], round: Round | None = None) -> R:
+        """Runs a coroutine on the first rank; all ranks get its result, and what it has found."""
+
+        def act() -> list[Any]:
+            result = self.drive(coroutine())
+            return [
+                result,
+                self.fingerprint,
+                self.notes and self.notes.news,
+                round and round.disturbed,
+            ]
+
+        result, run, news, disturbed = self._site.lead(act, round)
+        self._terms = replace(self._terms, run=run)
+        if self.notes is not None:
+            self.notes.news = news
+        if round is not None:
+            round.disturbed = disturbed
+        return cast(R, result)
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds a worker to the run: it then holds the run's newest model.
@@ -195,27 +227,25 @@ class ListedRounds(Group):
             ConfigError: the place holds something else than a run with this worker's settings, or
                 the run's model cannot be read.
         """
-        worker.run_coroutine(join_site(worker))
         if isinstance(worker.settings.exchange, Auto) and self.rank == 0 and self.notes is None:
             LOG.info("the exchange is Gather: in a bucket each worker reads the updates of all")
         run = yield from run_or_nothing(self._terms.place)
         if run is None and (turn := self._head_start()):
             run = yield from await_run(self._terms.place, turn)
-        if run is not None:
-            worker.resume_as(run["settings"])
-        own = proposal(worker, self.N, self.notes is not None)
+        hello = self._site.start(None if run is None else run["settings"])
+        own = proposal(worker, hello, self.N, self.notes is not None)
         if self.notes is not None:
             own["origin"] = own["name"] if self.notes.origin is None else self.notes.origin
         run = yield from self._open(own, run)
         terms, created = self._terms, run["name"] == own["name"]
         self._statistics = PostedStatistics(worker, self.rank, terms.run)
         self._life = Life(self.rank, terms.place, run)
-        self._states = States(worker, run, self._statistics)
-        self._lists = Lists(terms, self._life, self._states)
+        self._states = States(self._site, run, self._statistics)
+        self._lists = Lists(terms, self._life, self._states, self._site)
         wait = self.wait or USUAL_WAIT
         self._ending = Ending(self.rank, terms.run, wait, terms.patience, terms.closes)
-        yield from self._take(worker, None, (yield from self._first_state(worker, created)))
-        yield from self._catch_up(Round.of(worker, worker.round, 0, 0, False), careful=True)
+        yield from self._take((yield from self._first_state(worker, created)))
+        yield from self._catch_up(self._site.begin_empty_round(), careful=True)
         # Only now: a process that cannot join must not end the one that has this rank.
         yield from self._life.begin()
         if self.notes is not None:
@@ -249,7 +279,7 @@ class ListedRounds(Group):
             DivergedError: this worker's model differs from that of the others.
             TransportError: the run has been gone for `patience` seconds.
         """
-        worker, began = round.worker, round.worker.round
+        worker, began, self._site.round = round.worker, round.worker.round, round
         self._steps_took.append((yield Pause(0)) - self._steps_began)
         self._first, counted = self.first_checksum(round) if self.N > 1 else None, False
         self._statistics.begin(round)
@@ -268,20 +298,14 @@ class ListedRounds(Group):
                     raise Ended
                 counted = yield from self._run(round, None, late=worker.round > began)
             except Ended:
-                self._end_with_the_run(round)
+                assert self.notes is not None
+                self.notes.news = {**self.notes.news, "ended": True}
+                self._site.give_up_round()
                 return
         if before and (last := self._lists.last):
             round.disturbed = last.ranks != before.ranks or worker.round > began + 1
         self._note_company(worker.round - 1)
         self._steps_began = yield Pause(0)
-
-    def _end_with_the_run(self, round: Round) -> None:
-        """Gives up a round's local steps, for the model with which the run has finished."""
-        assert self.notes is not None
-        worker, self.notes.news = round.worker, {**self.notes.news, "ended": True}
-        round.restore(lambda: worker.state, worker.shared.common)
-        worker.run_coroutine(round.broadcast_in_site())
-        round.report = RoundReport(round.number, 0, 0, 0, 0, False)
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         """Tells the others not to wait for this worker any more."""
@@ -331,7 +355,7 @@ class ListedRounds(Group):
     def _first_state(self, worker: Worker, created: bool) -> StoreCoroutine[Stored | None]:
         """Returns the newest state; None if this worker has stored its own as the first one."""
         terms, began, pauses = self._terms, (yield Pause(0)), doubling(SHORTEST, 1.0)
-        while (stored := (yield from self._states.newest(worker, after=-1))) is None:
+        while (stored := (yield from self._states.newest(after=-1))) is None:
             waited, damaged = (yield Pause(0)) - began, sorted(self._states.damaged)
             begun = bool(damaged or (yield Names("lists")))
             if waited > (LAG if begun else terms.patience):
@@ -349,23 +373,19 @@ class ListedRounds(Group):
             yield Pause(next(pauses))
         return stored
 
-    def _take(
-        self, worker: Worker, round: Round | None, stored: Stored | None
-    ) -> StoreCoroutine[None]:
-        """Gives a worker a stored state; the local steps of its round go into the residual."""
+    def _take(self, stored: Stored | None) -> StoreCoroutine[None]:
+        """Gives the worker a stored state; the local steps of its round go into the residual."""
         if stored is None:
             return
-        worker.run_coroutine(catch_up(worker, round, stored.state, stored.round))
-        last = (yield from self._lists.read(stored.round - 1)) if stored.round else None
-        self._follow(worker, last)
+        self._site.take(stored.round, stored.state.history, stored.state)
+        self._follow((yield from self._lists.read(stored.round - 1)) if stored.round else None)
 
-    def _follow(self, worker: Worker, listed: RoundList | None) -> None:
+    def _follow(self, listed: RoundList | None) -> None:
         """Takes a list as the last one, with what it has decided for the rounds to come."""
         self._lists.last = listed
         if listed is not None and self.notes is not None:
             self.notes.news = {**self.notes.news, "front": listed.front, "stages": listed.stages}
-            if listed.stages and (stages := worker.settings.auto_stages):
-                worker.follow(stages.then(listed.stages))
+            self._site.stages = listed.stages or self._site.stages
 
     # Rounds.
 
@@ -377,7 +397,7 @@ class ListedRounds(Group):
             if past.later is None:
                 yield from self._run(round, past)
             else:
-                yield from self._take(worker, round, past.later)
+                yield from self._take(past.later)
         return worker.round - began
 
     def _run(self, run: Round, decided: Decided | None, late: bool = False) -> StoreCoroutine[bool]:
@@ -389,73 +409,59 @@ class ListedRounds(Group):
             late: whether the worker has missed the round before.
         """
         began, worker = (yield Pause(0)), run.worker
-        agreed = over_a_bucket(worker.settings.exchange)
-        assert isinstance(agreed, Gather)
-        notes: dict[int, Note] = {}
-        exchange = GatherListed(
-            agreed.feedback, agreed.bound, self.N, decided is None, lambda: weights_of(notes)
-        )
-        round, counted = worker.round, False
-
-        def confirm(tried: PendingRound) -> CommCoroutine[PendingRound]:
-            assert decided is not None
-            yield from ()
-            return self._confirmed(tried, worker, decided, notes if counted else None)
-
-        place = Place(self.rank, 1, self.fingerprint)
-        coroutine = run.attempt(place, exchange, confirm)
-        answer: list[Bytes] | None = None
-        own, posted = b"", False
-        try:
-            while True:
-                ask = coroutine.send(answer)  # type: ignore[arg-type]
-                assert isinstance(ask, CommStep)
-                if ask.shares or ask.sends:
-                    worker.stats.asked(ask, self.rank)
-                    if ask.sends:
-                        behind = self._statistics.behind_update(worker), self._note(run)
-                        own = b"".join((ask.sends[0].frame, *behind))
-                        posted = yield from self._post(round, own)
-                    answer = []
-                    continue
-                if decided is None:
-                    have, took = {self.rank: own} if posted else {}, median_low(self._steps_took)
-                    extra = self._others_need(worker, took) if late else 0.0
-                    decided = yield from self._lists.decide(worker, have, took, extra)
-                frames = decided.frames
-                if decided.later is not None:
-                    # Only a later state helps. The worker's update leaves its residual if it is in
-                    # this round, or may be: an update counts once at most.
-                    listed = decided.listed
-                    if not (posted if listed is None else listed.holds(self.rank, own)):
-                        break
-                    frames = {self.rank: own}
-                answer, notes = self._answer(ask, frames, worker), self._read_notes(frames, worker)
-                # After a restart the listed frame may be one that this worker sent before it.
-                counted = bool(own) and answer[self.rank] == split_statistics(own)[0]
-        except StopIteration as stop:
-            done: RoundReport = stop.value
-        finally:
-            coroutine.close()
-        assert decided is not None
-        if decided.later is None and decided.listed is not None:
+        update = self._site.encode(self.rank, self.fingerprint, posts=decided is None)
+        own, posted, counted = b"", False, False
+        if decided is None:
+            worker.stats.asked(CommStep((Send(ALL_OTHERS, update, len(update)),)), self.rank)
+            own = b"".join((update, self._statistics.behind_update(worker), self._note(run)))
+            posted = yield from self._post(worker.round, own)
+            have, took = {self.rank: own} if posted else {}, median_low(self._steps_took)
+            extra = self._others_need(worker, took) if late else 0.0
+            decided = yield from self._lists.decide(worker, have, took, extra)
+        listed, frames = decided.listed, decided.frames
+        if decided.later is None:
+            self._compare(worker.round, listed)
+        else:
+            # Only a later state helps. The worker's update leaves its residual if it is in this
+            # round, or may be: an update counts once at most.
+            is_in = posted if listed is None else listed.holds(self.rank, own)
+            frames = {self.rank: own} if is_in else {}
+        if frames:
+            updates, notes = self._read_updates(frames, worker), self._read_notes(frames, worker)
+            # After a restart the listed frame may be one that this worker sent before it.
+            counted = bool(update) and updates.get(self.rank) == update
+            confirm = partial(self._confirmed, worker.round, notes if counted else None)
+            self._site.apply(updates, counted, weights_of(notes), confirm)
+        if decided.later is None and listed is not None:
+            assert run.report is not None
             took = (yield Pause(0)) - began
-            run.report = replace(done, took=took, waited=took)
-            yield from self._applied(worker, decided.listed, notes, posted=bool(own))
-        yield from self._take(worker, run, decided.later)
+            run.report = replace(run.report, took=took, waited=took)
+            yield from self._applied(worker, listed, notes, posted=bool(own))
+            if posted and not counted and worker.site.size > 1:
+                yield from self._check_releases(listed)
+        yield from self._take(decided.later)
         return counted
 
     def _confirmed(
-        self, tried: PendingRound, worker: Worker, decided: Decided, notes: dict[int, Note] | None
+        self, round: int, notes: dict[int, Note] | None, tried: PendingRound
     ) -> PendingRound:
         """Returns what a round commits; `notes` is None if this worker's update does not count."""
-        if decided.later is None:
-            self._compare(worker.state, decided.listed)
         if notes is None:
             tried = replace(tried, entry=tried.entry and unsent(tried.entry))
         elif notes and tried.noted:
             tried = replace(tried, noted=largest_of([note.times for note in notes.values()]))
-        return self._statistics.with_mean(tried, worker.round)
+        return self._statistics.with_mean(tried, round)
+
+    def _check_releases(self, listed: RoundList) -> StoreCoroutine[None]:
+        """Raises a ConfigError if the workers on a list can never count this worker's update."""
+        for rank in listed.ranks:
+            if (yield from reads_parts(rank)):
+                return
+        raise ConfigError(
+            f"{self.word}s {listed.ranks} of the run in {self._terms.place} have an earlier "
+            f"release of thinwire, which cannot read the updates of {self.name}, since it has "
+            "several ranks. Install this release there, and start all again"
+        )
 
     def _note(self, run: Round) -> bytes:
         """Counts and returns the note behind this worker's update; no bytes if it has none."""
@@ -475,12 +481,12 @@ class ListedRounds(Group):
         worker.stats.answered(CommStep(recvs=recvs), [*frames.values()], self.rank)
         return notes_in(objects, self.fingerprint, worker.round)
 
-    def _answer(self, ask: CommStep, objects: dict[int, bytes], worker: Worker) -> list[Bytes]:
-        """Counts and returns the updates that a round asks for; no bytes for one that is absent."""
+    def _read_updates(self, objects: dict[int, bytes], worker: Worker) -> dict[int, bytes]:
+        """Counts and returns the updates in a round's objects."""
         updates = self._statistics.updates_in(objects, worker)
-        there = tuple(take for take in ask.recvs if updates.get(take.source))
-        worker.stats.answered(CommStep(recvs=there), [updates[t.source] for t in there], self.rank)
-        return [updates.get(take.source, b"") for take in ask.recvs]
+        recvs = tuple(Recv(rank, len(frame)) for rank, frame in updates.items())
+        worker.stats.answered(CommStep(recvs=recvs), [*updates.values()], self.rank)
+        return updates
 
     def _post(self, round: int, frame: bytes) -> StoreCoroutine[bool]:
         """Posts this worker's frame; returns False if one is there already."""
@@ -494,9 +500,9 @@ class ListedRounds(Group):
         seconds = max(own, last.took if last else 0.0)
         return seconds if timed is None else min(seconds, timed.seconds)
 
-    def _compare(self, before: RoundState, listed: RoundList | None) -> None:
-        if listed and listed.anchor is not None and listed.anchor != digest(before.anchor):
-            raise DivergedError([self.rank], "the anchor", before.round)
+    def _compare(self, round: int, listed: RoundList | None) -> None:
+        if listed and listed.anchor is not None and listed.anchor != self._site.digest():
+            raise DivergedError([self.rank], "the anchor", round)
 
     def _applied(
         self, worker: Worker, listed: RoundList, notes: dict[int, Note], posted: bool
@@ -507,7 +513,7 @@ class ListedRounds(Group):
             steps = [note.step for note in notes.values()]
             self.notes.news["apart"] = steps != steps[:1] * self.N
             name_changes(self._lists.last, listed, self.rank, worker.round - 1)
-        self._follow(worker, listed)
+        self._follow(listed)
         self.note_workers(worker, len(listed.ranks))
         if posted and self._first is not None:
             names = tuple(f"{frame_name(worker.round - 1, rank)}.first" for rank in listed.ranks)
@@ -540,10 +546,8 @@ class ListedRounds(Group):
         """Returns this worker's place in the run, as plain data."""
         return {"rank": self.rank, "run": self.fingerprint}
 
-    def resuming(
-        self, worker: Worker, state: RoundState, saved: dict[str, Any]
-    ) -> StoreCoroutine[RoundState]:
-        """Returns the run's state, with the saved residual if nothing of it was sent since.
+    def _has_sent(self, worker: Worker, since: int, saved: dict[str, Any]) -> StoreCoroutine[bool]:
+        """Returns whether an update of this worker counts, or may, from the round of a snapshot on.
 
         Raises:
             ConfigError: the snapshot is of another run.
@@ -554,14 +558,11 @@ class ListedRounds(Group):
                 f"this is worker {self.rank} of run {self.fingerprint}: give the snapshot's rank "
                 "and bucket, or start without it from its model (thinwire export)"
             )
-        now = worker.state
-        if "residual" not in state.exchange_state:
-            return now
-        sent = (yield from get(frame_name(now.round, self.rank))) is not None
-        for round in range(state.round, now.round):
+        sent = (yield from get(frame_name(worker.round, self.rank))) is not None
+        for round in range(since, worker.round):
             listed = None if sent else (yield from self._lists.read(round))
             sent = listed is None or self.rank in listed.ranks
-        return resumed(worker, state, sent, self.name)
+        return sent
 
 
 def check(worker: Worker) -> None:
@@ -597,6 +598,8 @@ def check(worker: Worker) -> None:
             f"nonfinite={settings.watch.nonfinite!r}: over a bucket a worker with a NaN raises the "
             "error, and the others continue without it; use 'raise'"
         )
+    elif settings.ledger is not None and worker.site.size > 1:
+        why = "in a bucket only workers of one rank keep a ledger; leave it out"
     if why is not None:
         raise ConfigError(why)
 

@@ -16,12 +16,14 @@ from torch import Tensor
 from thinwire.algorithm.one_round import Exchanged, RoundState
 from thinwire.base import host
 from thinwire.base.flat import Difference, Spans, as_dtype, unwrapped_name
+from thinwire.base.host import Bytes
 from thinwire.base.rng import Key
 from thinwire.base.schedules import Stages
 from thinwire.base.store import Store
 from thinwire.base.value import Value
 from thinwire.bucket.calls import Get, Names, StoreCoroutine, get
 from thinwire.bucket.driver import Driver
+from thinwire.bucket.large import get_whole
 from thinwire.bucket.layout import (
     FROZEN,
     RoundList,
@@ -193,7 +195,7 @@ def _newest_rest(place: str) -> StoreCoroutine[dict[str, Any] | None]:
             LOG.warning("%s: rest/%d is damaged, and is not used", place, number)
             continue
         if names := rest.get("frozen"):
-            if (frozen := _loaded((yield from get(FROZEN)))) is None:
+            if (frozen := _loaded((yield from get_whole(FROZEN)))) is None:
                 raise ConfigError(
                     f"{place}: {FROZEN} is missing or damaged. If it is damaged, remove it; a "
                     "worker that runs stores it again with the next state"
@@ -203,7 +205,7 @@ def _newest_rest(place: str) -> StoreCoroutine[dict[str, Any] | None]:
     return None
 
 
-def _loaded(data: bytes | None) -> dict[str, Any] | None:
+def _loaded(data: Bytes | None) -> dict[str, Any] | None:
     """Returns what `torch.save` wrote; None if it is missing or damaged."""
     file = io.BytesIO(data or b"")
     try:

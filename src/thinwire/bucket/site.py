@@ -1,292 +1,487 @@
-"""A site as one worker of a bucket: its ranks hold one replica, and the first one speaks for all.
+"""A worker of a bucket as a whole: its ranks hold one replica, and the first talks to the store.
 
-    each rank's update of its part --> the speaker: a worker with the whole model <--> the store
-    its part of anchor and residual <--'
+    each rank compresses its part --> the first rank: one frame of all parts --> the store
+    each rank applies its part    <-- of each listed update, the parts that it needs <--'
 
-So a site makes one decision in each round, and sites of any size train together.
+So anchor and residual stay on the ranks' cards, and only frames cross the host. Workers with any
+numbers of ranks train together: a frame says which entries its parts cover.
 
-A late round cannot use the site's engine, such as NCCL. So the update is gathered before its thread
-begins. Afterwards each rank adds its update to its own residual, and receives only the entries that
-the round has changed beyond that.
+The first rank calls the methods of `WholeWorker` from inside `lead`. Each makes the other ranks
+call the same method, so the protocol need not know whether there are any.
 
-Cost: the first rank compresses the whole model on the host, where it holds 16 bytes a parameter,
-and 8 more to find those entries.
+Cost: to store or load a state, the first rank holds the anchor on its host, 4 bytes a parameter.
+An outer step that needs whole tensors, such as `Isotropic`, runs there in every round.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, replace
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any, TypeVar
+from weakref import ref
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from thinwire.algorithm.in_place import uninterrupted
-from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.one_round import Exchanged, RoundState
 from thinwire.algorithm.stats import RoundReport
-from thinwire.base import flat, host
-from thinwire.bucket.protocol import ListedRounds
-from thinwire.errors import ConfigError
-from thinwire.replica.changes import Change
-from thinwire.replica.connect import SiteGroup
-from thinwire.replica.membership import Membership
-from thinwire.replica.parameters import Given, named_parameters
-from thinwire.replica.settings import Settings
-from thinwire.replica.site import BLOCK, all_in_site
+from thinwire.base import flat, host, piecewise
+from thinwire.base.host import Bytes
+from thinwire.base.schedules import HSchedule
+from thinwire.bucket.orders import Orders
+from thinwire.exchange import Gather, RoundContext
+from thinwire.exchange.consensus import DIGEST, Info
+from thinwire.exchange.partial_gather import GatherListed, over_a_bucket
+from thinwire.outer import Adopt
+from thinwire.replica.frozen import is_quantized
+from thinwire.replica.membership import Place
+from thinwire.replica.parameters import tensors_of
+from thinwire.replica.site import all_in_site, is_sharded, local
 from thinwire.replica.statistics import statistics_in
-from thinwire.replica.whole import Parts, whole_model
+from thinwire.replica.whole import Parts
 from thinwire.replica.worker import Worker
-from thinwire.runtime.consistency import compare_copies
-from thinwire.runtime.group import Group, Options, Share
-from thinwire.runtime.handshake import join_site
-from thinwire.runtime.round import Round
-from thinwire.transport import CommCoroutine
+from thinwire.runtime.catch_up import ReceivedState, StateTransfer, catch_up
+from thinwire.runtime.handshake import handshake, join_site
+from thinwire.runtime.round import PendingRound, Round
+from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, at_site, sendrecv
+from thinwire.wire.frame import HEADER, Address
+from thinwire.wire.parts import Sharding, UpdateParts
+
+R = TypeVar("R")
+Confirm = Callable[[PendingRound], PendingRound]
 
 
-class BucketSite(Group):
-    """The ranks of a site: each of their rounds is one round of the worker that they form.
+class WholeWorker:
+    """All ranks of one worker; they make it together. Arguments with a default are the first's.
 
     Args:
-        bucket: only the first rank calls its store.
+        worker: this rank's.
+        N: the most workers of the run.
+
+    Raises:
+        ConfigError: the ranks' settings or tensors differ.
+
+    Attributes:
+        round: the worker's round that is running.
+        sharding: how the ranks divide the model.
+        stages: the schedule that the run has chosen for H="auto". The worker itself takes it only
+            when it applies a round: beside a late one, its ranks would do so at different steps.
     """
 
-    def __init__(self, bucket: ListedRounds) -> None:
-        self._bucket, self.name, self.auto_by_default = bucket, bucket.name, bucket.auto_by_default
-        self._speaker: Worker | None = None
-        self._parts: Parts
-        self._place: dict[str, Any] = {}
-        # The whole update of a late round, by its number; None on all ranks but the first.
-        self._gathered: dict[int, Tensor | None] = {}
-        # False from the start of a round until the ranks hold its result, so also if it has failed.
-        self._in_step = False
+    def __init__(self, worker: Worker, N: int) -> None:
+        # A program may keep its group, which must not keep the worker's state.
+        self._worker, self._N, self._orders = ref(worker), N, Orders()
+        site = worker.site
+        self._run(join_site(worker))
+        self._parts = self._run(Parts.of(worker.named, site, worker.at_site))
+        self.sharding = Sharding.of(worker.whole_spans, self._parts.boxes)
+        trained = {id(p) for _, p in worker.named}
+        held = [(n, t) for n, t in tensors_of(worker.given) if id(t) not in trained]
+        self._sharded = [(n, t) for n, t in held if is_sharded(t) and not is_quantized(local(t))]
+        self._frozen = self._run(Parts.of(self._sharded, site, worker.at_site))
+        worker.stats.speaks = site.size > 1 and site.rank == 0
+        self.round: Round | None = None
+        self.stages: list[list[int]] | None = None
+        self._attempt: _Attempt | None = None
+        self._digest: str | None = None
+        # On the first rank, the whole state for an outer step that cannot run on parts.
+        self._whole: RoundState | None = None
 
-    def __repr__(self) -> str:
-        return repr(self._bucket)
+    @property
+    def worker(self) -> Worker:
+        """This rank's worker."""
+        worker = self._worker()
+        assert worker is not None
+        return worker
 
-    def settings_for(self, options: Options) -> Settings:
-        return self._bucket.settings_for(options)
+    @property
+    def H(self) -> HSchedule:
+        """The run's schedule of local steps."""
+        settings = self.worker.settings
+        auto = settings.auto_stages
+        return auto.then(self.stages) if auto and self.stages else settings.H
 
-    def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
-        return self._bucket.connect(given, site, settings)
+    # The first rank and the others.
 
-    def check(self, worker: Worker) -> None:
-        self._bucket.check(worker)
-        if worker.settings.ledger is not None:
-            raise ConfigError("in a bucket only workers of one rank keep a ledger; leave it out")
+    def lead(self, act: Callable[[], Any], round: Round | None = None) -> Any:
+        """Calls `act` on the first rank, and returns its result, as JSON, on all.
 
-    def share(self) -> Share | None:
-        return self._bucket.share()
+        Args:
+            act: may call the other methods.
+            round: this rank's, if they run one.
+        """
+        self.round = round
+        try:
+            present, result = self._orders.lead(
+                self.worker, lambda: self._with_present(act()), self._obey
+            )
+        finally:
+            self._drop_attempt()
+            self.round = None
+        self.worker.count_workers(present)
+        return result
 
-    def waited_for(self, worker: Worker) -> str:
-        return self._bucket.waited_for(worker)
+    def _with_present(self, result: Any) -> list[Any]:
+        return [self.worker.present, result]
 
-    def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
-        self._bucket.model_changed(worker, change, fresh)
+    def _for_all(self, method: Callable[..., Any], **given: Any) -> AbstractContextManager[None]:
+        known = {"present": self.worker.present, "stages": self.stages}
+        return self._orders.for_all(self.worker, {"call": method.__name__, "given": given, **known})
 
-    def save(self) -> dict[str, Any]:
-        return self._place
+    def _obey(self, order: Info) -> None:
+        self.worker.count_workers(order["present"])
+        self.stages = order["stages"]
+        getattr(self, order["call"])(**order["given"])
 
-    def leave(self, worker: Worker) -> None:
-        if self._speaker is not None:
-            self._bucket.leave(self._speaker)
+    def _run(self, coroutine: CommCoroutine[R]) -> R:
+        return self.worker.run_coroutine(coroutine)
 
-    def join(self, worker: Worker) -> None:
-        """Adds this site to the run; all its ranks then hold the run's newest model."""
-        worker.run_coroutine(join_site(worker))
-        self._parts = worker.run_coroutine(Parts.of(worker.named, worker.site, worker.at_site))
-        whole, bucket, settings = (
-            worker.run_coroutine(whole_model(worker.given, worker.site, worker.at_site)),
-            self._bucket,
-            worker.settings,
+    # What `GatherListed` asks for.
+
+    def context(self, ctx: RoundContext) -> RoundContext:
+        """Returns the context in which this rank compresses its part."""
+        return replace(ctx, H=self.H, spans=self.sharding.spans(self.worker.site.rank))
+
+    def together(self, act: Callable[[], R]) -> CommCoroutine[R]:
+        """Calls `act` on each rank; if it fails on one, all raise its error."""
+
+        def alone() -> CommCoroutine[R]:
+            yield from ()
+            return act()
+
+        return self.worker.fail_together(alone())
+
+    def collect(self, own: Any) -> CommCoroutine[list[Any]]:
+        """Returns what each rank has given, as JSON."""
+        infos = yield from all_in_site({"own": own}, self.worker.site, self.worker.at_site)
+        return [info["own"] for info in infos]
+
+    # The start.
+
+    def start(self, stored: Mapping[str, Any] | None) -> Info:
+        """Takes the earlier defaults of a stored run; returns the hello of one whole worker."""
+        worker, sums = self.worker, {}
+        with self._for_all(self.start, stored=stored):
+            if stored is not None:
+                worker.resume_as(stored)
+            if worker.site.size == 1:
+                return handshake(worker)
+            start = self._hash()
+            self._each_frozen(lambda name, whole: sums.update({name: piecewise.checksum(whole)}))
+            if self._steps_on_first and (anchor := self._gathered(worker.anchor)) is not None:
+                self._whole = RoundState(anchor, {}, worker.settings.outer.init(anchor), 0)
+        if "problem" in (own := handshake(worker)):
+            return own
+        own["settings"].pop("shards")
+        # Without the entries that this rank exchanges.
+        own |= {"start": start, "tensors": [described[:4] for described in own["tensors"]]}
+        still = ([*t[:4], f"{sums[t[0]]:08x}" if t[0] in sums else t[4]] for t in worker.sums)
+        return own | {"still": list(still)}
+
+    def begin_empty_round(self) -> Round:
+        """Returns a round without local steps, in which a new worker applies those of others."""
+        with self._for_all(self.begin_empty_round):
+            self.round = Round.of(self.worker, self.worker.round, 0, 0, False)
+            return self.round
+
+    # A round.
+
+    def encode(self, rank: int, run: int, posts: bool) -> bytes:
+        """Begins an attempt at the round; returns the worker's update, or b"" unless it `posts`.
+
+        Raises:
+            NonFiniteError: the update holds a NaN or an infinity.
+        """
+        worker, round = self.worker, self.round
+        assert round is not None
+        with self._for_all(self.encode, rank=rank, run=run, posts=posts):
+            self._drop_attempt()
+            agreed = over_a_bucket(worker.settings.exchange)
+            assert isinstance(agreed, Gather)
+            self._attempt = attempt = _Attempt(Address(run, worker.round, rank))
+            exchange = GatherListed(
+                agreed.feedback, agreed.bound, self._N, posts, lambda: attempt.weights, self
+            )
+            attempt.coroutine = round.attempt(Place(rank, 1, run), exchange, self._confirmed)
+            self._run(attempt.resume(None))
+            return self._run(self._joined(attempt)) if posts else b""
+
+    def _joined(self, attempt: _Attempt) -> CommCoroutine[bytes]:
+        """Returns on the first rank the frame with the parts of all."""
+        site, own = self.worker.site, attempt.sent
+        if site.size == 1:
+            return bytes(own)
+        lengths = yield from self.collect(len(own))
+        if site.rank:
+            yield from at_site(sendrecv((Send(0, own, len(own)),)))
+            return b""
+        recvs = tuple(Recv(rank, n) for rank, n in enumerate(lengths) if rank)
+        frames = [own, *(yield from at_site(sendrecv(recvs=recvs)))]
+        bodies = {rank: memoryview(frame)[HEADER:] for rank, frame in enumerate(frames)}
+        return UpdateParts(self.sharding, bodies).seal(attempt.address)
+
+    def apply(
+        self, updates: Mapping[int, bytes], counts: bool, weights: Sequence[float], confirm: Confirm
+    ) -> None:
+        """Ends the attempt with these updates, and applies them.
+
+        Args:
+            updates: the listed frames, by rank.
+            counts: whether this worker's is the one that `encode` has returned.
+            weights: a factor for each, or none.
+            confirm: adds what the first rank knows of the round, such as its statistics.
+
+        Raises:
+            FrameError: a frame is broken.
+        """
+        attempt, whole = self._attempt, self.sharding.whole
+        assert attempt is not None
+        attempt.confirm, at = confirm, attempt.address
+        frames = {n: frame for n, frame in updates.items() if not (counts and n == at.rank)}
+        handed = []
+        for rank in range(1, self.worker.site.size):
+            for n, frame in frames.items():
+                parts = UpdateParts.read(frame, there := replace(at, rank=n), whole)
+                needed = parts.needed_by(self.sharding, rank)
+                is_all = len(needed.bodies) == len(parts.bodies)
+                handed.append((rank, n, frame if is_all else needed.seal(there)))
+        lengths = [(rank, n, len(frame)) for rank, n, frame in handed]
+        sends = tuple(Send(rank, frame, len(frame)) for rank, _, frame in handed)
+        self._apply(lengths, counts, weights, frames, sends)
+
+    def _apply(
+        self,
+        lengths: Sequence[tuple[int, int, int]],
+        counts: bool,
+        weights: Sequence[float],
+        frames: Mapping[int, Bytes] | None = None,
+        sends: tuple[Send, ...] = (),
+    ) -> None:
+        attempt, site = self._attempt, self.worker.site
+        assert attempt is not None
+        with self._for_all(self._apply, lengths=lengths, counts=counts, weights=weights):
+            coming = {n: Recv(0, length) for rank, n, length in lengths if rank == site.rank}
+            if sends or coming:
+                came = self._run(at_site(sendrecv(sends, tuple(coming.values()))))
+                frames = frames or dict(zip(coming, came, strict=True))
+            answer = [(frames or {}).get(n, b"") for n in range(self._N)]
+            if counts:
+                answer[attempt.address.rank] = attempt.sent
+            attempt.weights, self._digest = tuple(weights), None
+            self._run(attempt.resume(answer))
+            self._drop_attempt()
+
+    def _confirmed(self, tried: PendingRound) -> CommCoroutine[PendingRound]:
+        worker, attempt = self.worker, self._attempt
+        assert attempt is not None
+        tried = attempt.confirm(tried)
+        noted, *_ = yield from self.collect(tried.noted)
+        shared = tried.shared if tried.shared is None else (yield from self._as_first(tried.shared))
+        tried = replace(tried, noted=noted, shared=shared)
+        if not self._steps_on_first or (exchanged := tried.exchanged) is None:
+            return tried
+        own, held = exchanged.result
+        direction = yield from self._parts.gathered(own, worker.at_site)
+        if self._whole is not None and direction is not None:
+            ctx = replace(exchanged.ctx, spans=worker.whole_spans, device=host.CPU)
+            step = Exchanged(self._whole, exchanged.delta, (direction, {}), exchanged.outer, ctx)
+            self._whole = step.as_new_vectors()
+        anchor = self._whole.anchor if self._whole else None
+        yield from self._parts.scatter(anchor, own, worker.at_site)
+        return replace(tried, exchanged=replace(exchanged, result=(own, held), outer=Adopt()))
+
+    @property
+    def _steps_on_first(self) -> bool:
+        """Whether the outer step needs the whole model; on parts, it would depend on the ranks."""
+        outer = self.worker.settings.outer
+        return self.worker.site.size > 1 and (outer.shapes or not outer.by_pieces)
+
+    def _as_first(self, buffers: Tensor) -> CommCoroutine[Tensor]:
+        """Returns the running statistics that the first rank gives."""
+        if (statistics := statistics_in(self.worker.shared)) is None:
+            return buffers
+        return (yield from statistics.in_site(buffers, self.worker.at_site))
+
+    def _drop_attempt(self) -> None:
+        if self._attempt is not None:
+            self._attempt.coroutine.close()
+        self._attempt = None
+
+    def give_up_round(self) -> None:
+        """Ends the round with the model as it was before its local steps."""
+        worker, round = self.worker, self.round
+        assert round is not None
+        with self._for_all(self.give_up_round):
+            self._drop_attempt()
+            round.restore(lambda: worker.state, worker.shared.common)
+            self._run(round.broadcast_in_site())
+            round.report = RoundReport(round.number, 0, 0, 0, 0, False)
+
+    # The whole model.
+
+    def digest(self) -> str:
+        """Returns the `digest` of the whole anchor."""
+        if self._digest is None:
+            self._compute_digest()
+        assert self._digest is not None
+        return self._digest
+
+    def _compute_digest(self) -> None:
+        with self._for_all(self._compute_digest):
+            self._digest = self._hash()[:DIGEST]
+
+    def _hash(self) -> str:
+        worker, hashed = self.worker, sha256()
+
+        def add(_: int, whole: Tensor) -> None:
+            for piece in piecewise.bytes_of(whole):
+                hashed.update(piece)
+
+        own = flat.pieces(worker.anchor, worker.params)
+        self._run(self._parts.gather_each(own, add, worker.at_site))
+        return hashed.hexdigest()
+
+    def like_state(self) -> StateTransfer:
+        """Returns a state with the shapes of the whole one."""
+        state = self._whole or self.worker.state
+        if self.worker.site.size == 1 or self._whole is not None:
+            return StateTransfer({}, state.anchor, state.outer, host.empty(0))
+        vector = host.zeros(1).expand(self.sharding.whole.d)
+        return StateTransfer({}, vector, dict.fromkeys(state.outer, vector), host.empty(0))
+
+    def state(self) -> tuple[Tensor, dict[str, Tensor]]:
+        """Returns the whole anchor and the whole state of the outer step."""
+        state = self._whole or self.worker.state
+        if self.worker.site.size == 1 or self._whole is not None:
+            return state.anchor, state.outer
+        anchor, *outer = self._gather_state()
+        return anchor, dict(zip(state.outer, outer, strict=True))
+
+    def _gather_state(self) -> list[Tensor]:
+        state = self.worker.state
+        with self._for_all(self._gather_state):
+            wholes = map(self._gathered, (state.anchor, *state.outer.values()))
+            return [whole for whole in wholes if whole is not None]
+
+    def _gathered(self, own: Tensor) -> Tensor | None:
+        return self._run(self._parts.gathered(own, self.worker.at_site))
+
+    def take(self, number: int, history: Any, state: ReceivedState | None = None) -> None:
+        """Continues from a stored state; the local steps of a round go into the residual."""
+        with self._for_all(self.take, number=number, history=history):
+            self._drop_attempt()
+            self._digest = None
+            if self.worker.site.size > 1:
+                state = self._run(self._own_part(history, state))
+            assert state is not None
+            self._run(catch_up(self.worker, self.round, state, number))
+
+    def _own_part(self, history: Any, state: ReceivedState | None) -> CommCoroutine[ReceivedState]:
+        worker, own = self.worker, self.worker.state
+        if state is not None and self._whole is not None:
+            self._whole = state.into(self._whole, overwrite=False)
+        # A round still needs the old anchor, for its local steps.
+        anchor = own.anchor if self.round is None else host.like(own.anchor)
+        yield from self._parts.scatter(state.anchor[:] if state else None, anchor, worker.at_site)
+        outer: dict[str, Any] = dict(own.outer)
+        for name in () if self._steps_on_first else own.outer:
+            outer[name] = host.like(anchor)
+            yield from self._parts.scatter(
+                state.outer[name][:] if state else None, outer[name], worker.at_site
+            )
+        buffers = yield from self._as_first(state.buffers if state else worker.shared.common)
+        return ReceivedState(history, anchor, outer, buffers)
+
+    def with_whole_shards(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Returns frozen tensors; those that are sharded are put together on the host."""
+        wholes = self._gather_frozen() if self._sharded else {}
+        return {name: wholes.get(id(tensor), tensor) for name, tensor in tensors.items()}
+
+    def _gather_frozen(self) -> dict[int, Tensor]:
+        sharded, wholes = dict(self._sharded), dict[int, Tensor]()
+
+        def keep(name: str, whole: Tensor) -> None:
+            like = sharded[name]
+            wholes[id(like)] = nn.Parameter(whole.view(like.shape), requires_grad=False)
+
+        with self._for_all(self._gather_frozen):
+            self._each_frozen(keep)
+        return wholes
+
+    def _each_frozen(self, take: Callable[[str, Tensor], None]) -> None:
+        """Calls `take` on the first rank with each sharded tensor that does not train, whole."""
+        worker, sharded = self.worker, self._sharded
+        own = worker.site.pieces(sharded)
+        self._run(
+            self._frozen.gather_each(own, lambda t, w: take(sharded[t][0], w), worker.at_site)
         )
 
-        def enter() -> None:
-            # A worker has an optimizer. This one never steps, and stands for the ranks' own.
-            idle = torch.optim.SGD([p for _, p in named_parameters(whole)], lr=0.0)
-            self._speaker = Worker(whole, idle, settings, bucket.connect(whole, None, settings))
-            self._speaker.inner_watch.stand_for(worker.inner_watch.behaviour)
-            self._speaker.count_in(worker.stats)
-            worker.stats.speaks = True
-            bucket.join(self._speaker)
+    def model(self) -> Tensor:
+        """Returns the model's parameters and then its running statistics, as one float32 vector."""
+        worker, d = self.worker, self.sharding.whole.d
+        statistics, own = statistics_in(worker.shared), host.empty(0)
+        if statistics is not None:
+            own = statistics.with_layers(statistics.changed(statistics.read()))
+        with self._for_all(self.model):
+            whole = torch.cat([host.empty(0 if worker.site.rank else d), own])
+            place = None if worker.site.rank else whole[:d]
+            self._run(self._parts.gather(worker.params, place, worker.at_site))
+        return whole
 
-        worker.run_coroutine(worker.on_first(enter))
-        own = {"settings": self._speaker.agreed_settings} if self._speaker else {}
-        first, *_ = worker.run_coroutine(all_in_site(own, worker.site, worker.at_site))
-        worker.resume_as(first["settings"])
-        worker.run_coroutine(self._take_result(worker, None))
-
-    def divides_evening(self, worker: Worker) -> bool:
-        return True
-
-    def round_begins(self, round: Round) -> None:
-        """Gathers a late round's update now, if the site has an engine for it."""
-        super().round_begins(round)
-        if not (round.is_late and round.has_met):
-            return
-        worker, params = round.worker, [p for _, p in round.worker.named]
-        if worker.run_coroutine(worker.site.all_can_use_engine(params, worker.at_site)):
-            with round.took.running(), round.coding.running():
-                round.update, whole = worker.run_coroutine(self._gather(round))
-            self._gathered = {round.number: whole}
-
-    def _gather(self, round: Round) -> CommCoroutine[tuple[Tensor, Tensor | None]]:
-        """Returns this rank's part of the update, and on the first rank the whole one."""
-        worker = round.worker
-        # The speaker's round has the weight of `Timed` itself.
-        own = replace(round.learned(), weight=1.0)
-        # Whether there is an evened update may differ after a write on one rank.
-        infos = yield from all_in_site({"is": own.evened is None}, worker.site, worker.at_site)
-        part = own[:] if own.evened is None or any(i["is"] for i in infos) else own.evened
-        return part, (yield from self._parts.gathered(part, worker.at_site))
-
-    def _expected(self, worker: Worker, update: Tensor | None) -> list[Tensor | None]:
-        """Returns the vectors that the ranks know without a round's result; whole on the first."""
-        # A residual in bfloat16 is rounded anew in each round, so all its entries may change.
-        exact = [v for v in _vectors(worker) if v.dtype == torch.float32 and self._in_step]
-        if self._speaker is None or update is None:
-            return [None] * len(exact)
-        known = [vector.clone() for vector in _vectors(self._speaker)[: len(exact)]]
-        for residual in known[1:]:
-            _add(residual, update)
-        return [*known]
-
-    def run(self, round: Round) -> CommCoroutine[None]:
-        worker, expected = round.worker, []
-        report = RoundReport(round.number, round.local_steps, 0, 0, 0, False)
-        with round.coding.running():
-            if round.number in self._gathered:
-                expected = self._expected(worker, update := self._gathered.pop(round.number))
-            else:
-                update = (yield from self._gather(round))[1]
-            yield from compare_copies(worker, round.copies(), self._bucket.notes is not None)
-        self._in_step = False
-        yield from worker.on_first(partial(self._speak, round, update))
-        del update
-        with round.coding.running():
-            report = round.report or report
-            told = yield from self._take_result(
-                worker, round, expected, noted=round.noted, report=asdict(report)
+    def write_model(self, whole: Tensor | None = None) -> None:
+        """Writes what `model` returns into the model; each rank gets only its own entries."""
+        worker, d = self.worker, self.sharding.whole.d
+        with self._for_all(self.write_model):
+            own = host.empty(worker.spans.d)
+            self._run(
+                self._parts.scatter(None if whole is None else whole[:d], own, worker.at_site)
             )
-            same = {name: told["report"][name] for name in ("round", "local_steps")}
-            round.noted = told["noted"]
-            round.report = yield from round.report_of_site(replace(report, **same))
+            worker.write(own)
+        if whole is not None and (statistics := statistics_in(worker.shared)) is not None:
+            statistics.write(whole[d:])
 
-    def _speak(self, round: Round, update: Tensor | None) -> None:
-        """Runs the speaker's round with the update of all ranks, and reports it in theirs."""
-        assert self._speaker is not None
-        whole = Round(self._speaker, round.number, round.local_steps, round.called, lr=round.lr)
-        whole.shared, whole.note = round.shared, round.note
-        whole.update, whole.has_gradient = update, round.has_gradient
-        self._bucket.drive(self._bucket.rounds(whole))
-        round.coding.seconds += whole.coding.seconds
-        round.disturbed = whole.disturbed
-        round.report, round.noted = whole.report, whole.noted
+    def share_model(self) -> None:
+        """Gives each rank the others' entries, and the first's statistics; all ranks call this."""
+        worker = self.worker
+        if worker.site.size > 1 and (statistics := statistics_in(worker.shared)) is not None:
+            own = statistics.with_layers(statistics.changed(statistics.read()))
+            statistics.write(self._run(self._as_first(own)))
+        self._run(worker.broadcast_in_site())
 
-    def keep_written(self, worker: Worker, written: bool) -> bool:
-        """Takes the exact mean with the workers that end after the same round in the same way."""
-        run, at, speaker = worker.run_coroutine, worker.at_site, self._speaker
-        written = any(info["is"] for info in run(all_in_site({"is": written}, worker.site, at)))
-        whole = run(self._parts.gathered(flat.read(worker.params), at)) if written else None
-        if speaker is not None and whole is not None:
-            speaker.write(whole)
-            flat.write(worker.shared.read(), speaker.shared.tensors)
-        run(worker.on_first(lambda: speaker and self._bucket.keep_written(speaker, written)))
-        if written:
-            mean = host.empty(worker.spans.d)
-            run(self._parts.scatter(speaker.params if speaker else None, mean, at))
-            worker.write(mean)
-            worker.shared.write(run(self._statistics(worker)))
-            run(worker.broadcast_in_site())
-        return super().keep_written(worker, written)
 
-    def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
-        """Returns the run's state, with the saved residual if nothing of it was sent since."""
-        own = state.exchange_state["residual"]
-        whole = worker.run_coroutine(self._parts.gathered(own.float(), worker.at_site))
+class _Attempt:
+    """One rank's attempt at a round, which pauses while the first rank waits for the list.
 
-        def take() -> None:
-            assert self._speaker is not None
-            assert whole is not None
-            then = replace(state, exchange_state={"residual": whole.to(own.dtype)})
-            self._speaker.store(self._bucket.resume(self._speaker, then, saved))
+    Args:
+        address: of the worker's frame.
 
-        worker.run_coroutine(worker.on_first(take))
-        worker.run_coroutine(self._take_result(worker, None))
-        return worker.state
+    Attributes:
+        coroutine: the attempt.
+        sent: this rank's part of the update, as a frame.
+        weights: a factor for each listed update, or none.
+        confirm: adds what this rank knows of the round.
+    """
 
-    def _take_result(
-        self,
-        worker: Worker,
-        round: Round | None,
-        expected: Sequence[Tensor | None] = (),
-        **told: Any,
-    ) -> CommCoroutine[dict[str, Any]]:
-        """Gives each rank its part of the speaker's state; returns what the first has `told`."""
-        speaker, notes, at = self._speaker, self._bucket.notes, worker.at_site
-        if speaker is not None:
-            told |= {"round": speaker.round, "present": speaker.present}
-            told |= {"place": self._bucket.save(), "news": notes and notes.news}
-            told |= {"brake": [speaker.monitor.factors.tolist(), speaker.monitor.diverged]}
-        told, *_ = yield from all_in_site(told, worker.site, at)
-        buffers = yield from self._statistics(worker)
-        writes: list[Callable[[], object]] = []
+    coroutine: CommCoroutine[RoundReport]
 
-        def read() -> RoundState:
-            while writes:
-                writes.pop(0)()
-            return replace(worker.state, round=told["round"])
+    def __init__(self, address: Address) -> None:
+        self.address = address
+        self.sent: Bytes = b""
+        self.weights: Sequence[float] = ()
+        self.confirm: Confirm = lambda tried: tried
 
-        with uninterrupted():
-            writes += yield from self._hand_out(worker, round, expected)
-            with worker.lock:
-                worker.restore(read(), buffers) if round is None else round.restore(read, buffers)
-        worker.count_workers(told["present"])
-        worker.monitor.follow(*told["brake"])
-        self._place, self._in_step = told["place"], True
-        if notes is not None:
-            notes.news = told["news"]
-        yield from (round or worker).broadcast_in_site()
-        return told
-
-    def _hand_out(
-        self, worker: Worker, round: Round | None, expected: Sequence[Tensor | None]
-    ) -> CommCoroutine[list[Callable[[], object]]]:
-        """Sends each rank its part of anchor and residual; returns the writes that remain.
-
-        While local steps continue, another thread may read the state, and must find a whole one.
-        """
-        parts, at = self._parts, worker.at_site
-        writes: list[Callable[[], object]] = []
-        for n, own in enumerate(_vectors(worker)):
-            whole = _vectors(self._speaker)[n] if self._speaker else None
-            if round is None or not round.is_late:
-                yield from parts.scatter(whole, own, at)
-            elif n < len(expected):
-                assert round.update is not None
-                writes += [partial(_add, own, round.update)] if n else []
-                both = [vector for vector in (expected[n], whole) if vector is not None]
-                writes += yield from parts.scatter_changes(both, own, at)
+    def resume(self, answer: Any) -> CommCoroutine[None]:
+        """Runs it until it asks for the listed frames; with these as `answer`, to its end."""
+        while True:
+            try:
+                ask = self.coroutine.send(answer)
+            except StopIteration:
+                return
+            if isinstance(ask, CommStep) and ask.recvs:
+                return
+            if isinstance(ask, CommStep) and ask.sends:
+                self.sent, answer = ask.sends[0].frame, []
             else:
-                came = torch.empty(len(own), dtype=own.dtype, device=host.CPU)
-                yield from parts.scatter(whole, came, at)
-                writes.append(partial(own.copy_, came))
-        return writes
-
-    def _statistics(self, worker: Worker) -> CommCoroutine[Tensor]:
-        """Returns the speaker's running statistics, on all ranks."""
-        values = (self._speaker or worker).shared.common
-        if (statistics := statistics_in(worker.shared)) is None:
-            return values
-        return (yield from statistics.in_site(values, worker.at_site))
-
-
-def _vectors(worker: Worker) -> list[Tensor]:
-    return [worker.anchor, worker.state.exchange_state["residual"]]
-
-
-def _add(residual: Tensor, update: Tensor) -> None:
-    # In pieces, since a CPU first copies the update to float32.
-    for low in range(0, len(residual), BLOCK):
-        residual[low : low + BLOCK].add_(update[low : low + BLOCK])
+                answer = yield ask

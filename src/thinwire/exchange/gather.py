@@ -35,7 +35,7 @@ from thinwire.exchange.bound import (
 )
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.failure import ModelChanged
-from thinwire.exchange.outcome import Outcome, Result, Streaming
+from thinwire.exchange.outcome import Outcome, Result, Streaming, checked_mean
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.exchange.updates import Codec
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, sendrecv
@@ -167,32 +167,26 @@ class Inbox:
         norms = [norm_of(update.payload, C) for _, update in sorted(self.updates.items())]
         return shares_of(norms, bound)
 
-    def mean(self, shares: Sequence[float] = ()) -> Result:
-        """Returns the mean of all updates in rank order, once they are known to be valid.
-
-        Args:
-            shares: what each update counts; empty if all count in full.
-
-        Raises:
-            FrameError: a device has found a body broken.
-            NonFiniteError: finite updates sum to an infinity.
-        """
-        ctx, updates = self.codec.ctx, [update for _, update in sorted(self.updates.items())]
-        result = Result(0, ctx.spans.d, updates, len(updates) - shares.count(0), weights=shares)
-        Outcome.of(result, ctx).check(self._unchecked)
-        return result
-
     def outcome(self, u: Pending, own: Update | None, bound: Bound | None) -> Outcome:
-        """Returns the round's outcome for a worker; raises the same errors as `mean`.
+        """Returns the round's outcome for a worker, once all updates are known to be valid.
 
         Args:
             u: this worker's pending update.
             own: what it has sent, if that is among the updates.
             bound: as in `Gather`.
+
+        Raises:
+            FrameError: a device has found a body broken.
+            NonFiniteError: finite updates sum to an infinity.
         """
         result = self.mean(self.shares(bound))
         share = result.weights[result.updates.index(own)] if own and result.weights else 1.0
         return Outcome(u, [replace(result, sent=own, share=kept_share(share))], self.codec.ctx)
+
+    def mean(self, shares: Sequence[float] = ()) -> Result:
+        """Returns the mean of all updates in rank order; see `checked_mean`."""
+        updates = [update for _, update in sorted(self.updates.items())]
+        return checked_mean(updates, shares, self.codec.ctx, self._unchecked)
 
 
 def ring_traffic(at: TrafficContext) -> Traffic:

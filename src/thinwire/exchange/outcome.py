@@ -22,7 +22,7 @@ from torch import Tensor
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.flat import Spans, Vector
-from thinwire.compress import ByTensor
+from thinwire.compress import ByTensor, Compressor, Payload
 from thinwire.compress.pending import RESIDUAL_PART, Pending, rounded
 from thinwire.errors import NonFiniteError
 from thinwire.exchange.base import (
@@ -38,6 +38,7 @@ from thinwire.exchange.failure import ALL_RANKS, largest
 from thinwire.kernels import Entries
 from thinwire.transport.base import CommCoroutine
 from thinwire.wire.body import Floats, Reader, settle
+from thinwire.wire.reshard import Resharded
 from thinwire.wire.update import Update
 
 LEAST_TILE = 1 << 18
@@ -96,7 +97,7 @@ class Result:
 
     low: int
     high: int
-    updates: Sequence[Update] = ()
+    updates: Sequence[Update | Resharded] = ()
     count: int = 1
     sent: Update | None = None
     addends: Sequence[Update | None] = (None,)
@@ -113,7 +114,7 @@ class Result:
         return alike and len(self.addends) == self.times == self.share == 1
 
     @cached_property
-    def all(self) -> list[Update]:
+    def all(self) -> list[Update | Resharded]:
         """Each of its updates once, whatever it is needed for."""
         named = (*self.updates, self.sent, *self.addends)
         return list(dict.fromkeys(update for update in named if update is not None))
@@ -134,7 +135,7 @@ class Tile:
     low: int
     high: int
     result: Result
-    entries: dict[Update, Entries]
+    entries: dict[Update | Resharded, Entries]
     ctx: RoundContext
 
     @property
@@ -277,6 +278,25 @@ class Outcome:
                 raise NonFiniteError([(ALL_RANKS, spans.names[broken])], self.ctx.round)
 
 
+def checked_mean(
+    updates: Sequence[Update | Resharded],
+    shares: Sequence[float],
+    ctx: RoundContext,
+    unchecked: Sequence[Reader],
+) -> Result:
+    """Returns the mean of these updates, once they are known to be valid; see `Outcome.check`.
+
+    Args:
+        updates: of all entries, in rank order.
+        shares: what each counts; empty if all count in full.
+        ctx: the round's context.
+        unchecked: readers whose device has still to report.
+    """
+    result = Result(0, ctx.spans.d, updates, len(updates) - shares.count(0), weights=shares)
+    Outcome.of(result, ctx).check(unchecked)
+    return result
+
+
 def divisor(N: int, v: Tensor) -> Tensor:
     """Returns N as a tensor, so that v / N is rounded once on every device."""
     # By a plain number CUDA would multiply with 1 / N, and round twice.
@@ -291,15 +311,20 @@ def _limits(result: Result) -> Iterator[float | Tensor]:
     if result.start is not None and result.updates:
         yield from _measured(result.start.values[:])
     for n, update in enumerate(result.updates):
-        C, payload = update.compressor, update.payload
-        runs = [(C, payload)]
-        if isinstance(C, ByTensor):
-            runs = [(run.compressor, part) for run, part in C.parts(payload)]
-        for own, part in runs:
+        for own, part in _payloads(update):
             known = largest(part, own)
             by = result.divisors[n] if result.divisors else 1.0
             for limit in [known] if known < host.LARGEST else _measured(own.values(part)):
                 yield limit / by
+
+
+def _payloads(update: Update | Resharded) -> Iterator[tuple[Compressor, Payload]]:
+    """Yields each payload of an update that has a single compressor, after that compressor."""
+    for each in update.parts.values() if isinstance(update, Resharded) else [update]:
+        if isinstance(C := each.compressor, ByTensor):
+            yield from ((run.compressor, part) for run, part in C.parts(each.payload))
+        else:
+            yield C, each.payload
 
 
 def _measured(values: Tensor) -> list[Tensor]:
@@ -312,7 +337,7 @@ def _cuts(result: Result, spans: Spans, most: int, summed: bool) -> list[int]:
     slices = [part for update in result.all for part in update.slices]
     borders = sorted({0, result.high - result.low, *(part.low for part in slices)})
     if not summed:
-        kept = sum(update.payload.layout.kept for update in result.all)
+        kept = sum(update.kept for update in result.all)
         most = most * max(1, 2 * borders[-1] // max(kept, 1))
     else:
         most = most * 2 // max(2, min(8, len(result.all)))

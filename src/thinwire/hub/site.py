@@ -30,7 +30,7 @@ from thinwire.replica.parameters import Given, named_parameters
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import all_in_site
 from thinwire.replica.statistics import layers_of, layout_of, statistics_in
-from thinwire.replica.whole import Parts, whole_model
+from thinwire.replica.whole import Parts, whole_parameters
 from thinwire.replica.worker import Worker
 from thinwire.runtime.group import GROUP, Group, Options
 from thinwire.runtime.handshake import join_site
@@ -85,7 +85,7 @@ class HubSite(Group):
         """Joins the hub; the parameters of all ranks become the hub's, and so does their H."""
         worker.run_coroutine(join_site(worker))
         self._parts = worker.run_coroutine(Parts.of(worker.named, worker.site, worker.at_site))
-        whole = worker.run_coroutine(whole_model(list(worker.named), worker.site, worker.at_site))
+        whole = worker.run_coroutine(whole_parameters(worker.named, worker.site, worker.at_site))
         if isinstance(worker.given, nn.Module):
             self.hub.files = files_beside(worker.given)
         self.hub.layout = layout_of(layers_of(worker.given))

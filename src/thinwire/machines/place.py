@@ -50,9 +50,9 @@ class Machine(Bucket):
         self.notes = Notes(self.rank)
         self.skip_first_checksum()  # Notes compare the batches, which dropout cannot hide.
 
-    def join(self, worker: Worker) -> None:
+    def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds this machine to the run; it then holds the run's newest model."""
-        super().join(worker)
+        yield from super().joining(worker)
         self._look_ahead()
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:

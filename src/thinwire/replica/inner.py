@@ -62,10 +62,6 @@ class InnerWatch:
             self._probed = groups, self._probe()
         return self._probed[1]
 
-    def stand_for(self, behaviour: Behaviour) -> None:
-        """Takes the behaviour of another optimizer, for one that never steps."""
-        self._probed = len(self._inner.param_groups), behaviour
-
     def _probe(self) -> Behaviour:
         inner = self._inner
         if isinstance(other := vars(inner).get("stands_for"), Behaviour):

@@ -47,7 +47,7 @@ def share_changes(
         like = block[0][1]
         each = [[site.rows(p, rank, held) for p, held in block] for rank in range(site.size)]
         new = packed([news[id(p)] for p, _ in block], like.dtype, like.device)
-        body = changes_of(packed(each[site.rank], like.dtype, like.device), new)
+        body = _changes_of(packed(each[site.rank], like.dtype, like.device), new)
         flat.write(new, each[site.rank])
         most = HEADER + max(sum(t.nbytes + t.numel() for t in own) for own in each)
         frame = seal(Kind.VECTOR, at, host.bytes_of(body))
@@ -56,11 +56,11 @@ def share_changes(
             _, told = unseal(theirs, replace(at, rank=rank), Kind.VECTOR)
             if rank != site.rank and len(told):
                 # A copy, since the frame may not be aligned for the dtype.
-                writes.append(partial(write_changes, as_tensor(told).clone(), own))
+                writes.append(partial(_write_changes, as_tensor(told).clone(), own))
     return writes
 
 
-def changes_of(old: Tensor, new: Tensor) -> Tensor:
+def _changes_of(old: Tensor, new: Tensor) -> Tensor:
     """Returns the body of a frame as uint8; it is empty if nothing has changed."""
     if new.device == host.CPU and new.dtype == torch.float32:
         # NumPy selects and packs several times as fast as torch.
@@ -76,8 +76,8 @@ def changes_of(old: Tensor, new: Tensor) -> Tensor:
     return torch.cat([values.view(torch.uint8), bits])
 
 
-def write_changes(body: Tensor, rows: Sequence[Tensor]) -> None:
-    """Writes what `changes_of` has found into the tensors that hold the old values."""
+def _write_changes(body: Tensor, rows: Sequence[Tensor]) -> None:
+    """Writes what `_changes_of` has found into the tensors that hold the old values."""
     old = packed(rows, rows[0].dtype, rows[0].device)
     body = host.to_device(body, old.device)
     cut = len(body) - (len(old) + 7) // 8

@@ -259,7 +259,9 @@ class Site:
         number = part.copies.index(rank)
         low, high = part.cuts[number : number + 2]
         held = held.detach()
-        return (held.view(1) if held.dim() == 0 else held).narrow(axis(held.shape), low, high - low)
+        return (held.view(1) if held.dim() == 0 else held).narrow(
+            flat.row_axis(held.shape), low, high - low
+        )
 
     def _part(
         self, shape: tuple[int, ...], mesh: DeviceMesh | None, placements: tuple[Any, ...] | None
@@ -269,7 +271,7 @@ class Site:
             held, offset = _place(shape, mesh, placements)
             copies = self._copies(mesh, placements)
         low, high = _span(shape, held, offset)
-        rows, c = (held[axis(held)] if held else 1), len(copies)
+        rows, c = (held[flat.row_axis(held)] if held else 1), len(copies)
         cuts = tuple(rows * number // c for number in range(c + 1))
         number = copies.index(self.rank)
         cut = cuts[number : number + 2]
@@ -490,11 +492,6 @@ def is_sharded(p: Tensor) -> bool:
     return module is not None and isinstance(p, module.DTensor)
 
 
-def axis(shape: Sequence[int]) -> int:
-    """Returns the axis along which a tensor's rows are counted: the first longer than one."""
-    return next((number for number, n in enumerate(shape) if n > 1), 0)
-
-
 def cells_of(p: Tensor) -> tuple[slice, ...]:
     """Returns which cells of the whole tensor this rank holds, as a slice for each axis."""
     if not is_sharded(p):
@@ -518,7 +515,7 @@ def span_of(p: Tensor) -> tuple[int, int, bool]:
 
 
 def _by_rows(shape: tuple[int, ...], held: tuple[int, ...]) -> bool:
-    after = axis(shape) + 1
+    after = flat.row_axis(shape) + 1
     return held[after:] == shape[after:]
 
 

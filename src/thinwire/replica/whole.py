@@ -1,15 +1,10 @@
-"""The whole model of a site on its first rank, and vectors between it and the ranks' parts.
-
-What that rank sends for its site does not depend on how many ranks share the model, or how.
-"""
+"""Whole tensors on a site's first rank, and copies between them and the ranks' parts."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from math import prod
-from operator import getitem
 from typing import Any, cast
 
 import torch
@@ -17,28 +12,29 @@ from torch import Tensor, nn
 
 from thinwire.base import flat, host
 from thinwire.internals.torch import own_parameters, saved_buffers
-from thinwire.replica.news import changes_of, write_changes
-from thinwire.replica.parameters import Given, tensors_of
+from thinwire.replica.parameters import tensors_of
 from thinwire.replica.site import (
-    BLOCK,
     Named,
     Site,
     all_in_site,
-    axis,
     cells_of,
     is_sharded,
     local,
     packed,
     real_shape,
 )
-from thinwire.transport.base import CommCoroutine, Recv, Send, at_site, sendrecv
+from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, at_site, sendrecv
 from thinwire.wire.body import Reader, as_tensor
 from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
+from thinwire.wire.parts import Box
 
 Cells = tuple[slice, ...]
 """Some entries of a tensor: a slice for each axis."""
 Tensors = Tensor | Sequence[Tensor]
 """Tensors, or a vector that holds them one after another."""
+BLOCK, IN_A_FRAME = 1 << 22, 1 << 18
+"""Entries that are copied at a time, and that one frame has. All ranks of a machine hold that much
+on its host at once."""
 
 
 class Mirror(nn.Module):
@@ -91,27 +87,14 @@ def assembled(t: Tensor, site: Site, at: Address) -> CommCoroutine[Tensor | None
     return None if whole is None else whole.view(t.shape)
 
 
-def whole_model(given: Given, site: Site, at: Address) -> CommCoroutine[Given]:
-    """Returns the whole model on a site's first rank; all its ranks must call this.
-
-    Memory: on that rank's host, a copy of all tensors but the frozen ones that are not sharded.
-    """
-    sharded = {}
-    for t in (t for _, t in tensors_of(given) if is_sharded(t)):
-        sharded[id(t)] = yield from assembled(t, site, at)
-
-    def whole(t: Tensor) -> Tensor | None:
-        if (held := sharded.get(id(t), t)) is None or site.rank:
-            return None
-        if held is t and isinstance(t, nn.Parameter) and not t.requires_grad:
-            return t
-        held = held.detach().to(host.CPU, copy=held is t)
-        is_weight = isinstance(t, nn.Parameter) or t.requires_grad
-        return nn.Parameter(held, t.requires_grad) if is_weight else held
-
-    if isinstance(given, nn.Module):
-        return Mirror(given, whole)
-    return [(name, held) for name, t in tensors_of(given) if (held := whole(t)) is not None]
+def whole_parameters(named: Named, site: Site, at: Address) -> CommCoroutine[Named]:
+    """Returns whole copies on the host of a site's first rank; all its ranks must call this."""
+    copies = []
+    for name, p in named:
+        whole = (yield from assembled(p, site, at)) if is_sharded(p) else p
+        if whole is not None and site.rank == 0:
+            copies.append((name, nn.Parameter(whole.detach().to(host.CPU, copy=whole is p))))
+    return copies
 
 
 class Parts:
@@ -134,6 +117,11 @@ class Parts:
         """Asks all ranks of the site for their parts."""
         return Parts(named, site, (yield from cells_in_site([p for _, p in named], site, at)))
 
+    @property
+    def boxes(self) -> list[list[Box]]:
+        """For each rank and tensor, the entries that the rank is responsible for."""
+        return [[_box_of(cells) for cells in each] for each in self._cells]
+
     def gather(self, own: Tensors, whole: Tensors | None, at: Address) -> CommCoroutine[None]:
         """Copies each rank's `own` parts into `whole`, which the first rank gives."""
         return self._copy(own, whole, at, gathers=True)
@@ -149,39 +137,14 @@ class Parts:
         """Copies `whole`, which the first rank gives, into each rank's `own` parts."""
         return self._copy(own, whole, at, gathers=False)
 
-    def scatter_changes(
-        self, wholes: Sequence[Tensor], own: Tensor, at: Address
-    ) -> CommCoroutine[list[Callable[[], None]]]:
-        """Like `scatter` in frames, but sends only the entries that have changed.
-
-        Args:
-            wholes: on the first rank, the old vector and the new one.
-            own: this rank's part of the old one.
-            at: this rank's address in the site.
-
-        Returns:
-            Functions that write the changes into `own`.
-        """
-        site, both = self._site, [_shaped(whole, self._shapes) for whole in wholes]
-        mine = _shaped(own, [_shape_of(cells) for cells in self._cells[site.rank]])
-        writes: list[Callable[[], None]] = []
-        for rank in [site.rank] if site.rank else range(site.size):
-            cells = self._cells[rank]
-            for block, _ in _blocks(cells, [own.dtype] * len(cells)):
-                if site.rank:
-                    yield from at_site(_receive(length := host.ints([0]), 0, at))
-                    yield from at_site(
-                        _receive(body := host.empty(int(length), torch.uint8), 0, at)
-                    )
-                else:
-                    views = (list(map(getitem, each[block], cells[block])) for each in both)
-                    body = changes_of(*(packed(each, own.dtype, host.CPU) for each in views))
-                if rank != site.rank:
-                    yield from at_site(_send(host.ints([len(body)]), rank, at))
-                    yield from at_site(_send(body, rank, at))
-                elif len(body):
-                    writes.append(partial(write_changes, body, mine[block]))
-        return writes
+    def gather_each(
+        self, own: Sequence[Tensor], take: Callable[[int, Tensor], None], at: Address
+    ) -> CommCoroutine[None]:
+        """Calls `take` on the first rank with each tensor's number and all its entries, in turn."""
+        for t, p in enumerate(self._params):
+            one = Parts([("", p)], self._site, [cells[t : t + 1] for cells in self._cells])
+            if (whole := (yield from one.gathered(own[t].detach().reshape(-1), at))) is not None:
+                take(t, whole)
 
     def _copy(
         self, own: Tensors, whole: Tensors | None, at: Address, gathers: bool
@@ -227,6 +190,11 @@ def _shape_of(cells: Cells) -> tuple[int, ...]:
     return tuple(each.stop - each.start for each in cells)
 
 
+def _box_of(cells: Cells) -> Box:
+    # Torch gives an empty shard any offset.
+    return tuple((each.start, each.stop) if prod(_shape_of(cells)) else (0, 0) for each in cells)
+
+
 def _shaped(tensors: Tensors, shapes: Sequence[tuple[int, ...]]) -> list[Tensor]:
     if isinstance(tensors, Tensor):
         tensors = tensors.split_with_sizes(list(map(prod, shapes)))
@@ -251,21 +219,22 @@ def _on(vector: Tensor, device: torch.device) -> Tensor:
 def _cells(p: Tensor, site: Site) -> list[list[int]]:
     shape, part = local(p).shape or (1,), site.part(p)
     cells = [[cell.start, cell.stop] for cell in cells_of(p)] or [[0, n] for n in shape]
-    rows, number = cells[axis(shape)], part.copies.index(site.rank)
+    rows, number = cells[flat.row_axis(shape)], part.copies.index(site.rank)
     rows[:] = [rows[0] + cut for cut in part.cuts[number : number + 2]]
     return cells
 
 
 def _send(vector: Tensor, to: int, at: Address) -> CommCoroutine[None]:
-    for low in range(0, len(vector), BLOCK):
-        body = host.bytes_of(vector[low : low + BLOCK])
+    for low in range(0, len(vector), IN_A_FRAME):
+        body = host.bytes_of(vector[low : low + IN_A_FRAME])
         frame = seal(Kind.VECTOR, replace(at, part=BUFFER_PART), body)
-        yield from sendrecv((Send(to, frame, len(frame)),))
+        # Else all frames would wait in memory until the receiver asks for them.
+        yield CommStep((Send(to, frame, len(frame)),), flush=True)
 
 
 def _receive(vector: Tensor, rank: int, at: Address) -> CommCoroutine[None]:
-    for low in range(0, len(vector), BLOCK):
-        block = vector[low : low + BLOCK].view(torch.uint8)
+    for low in range(0, len(vector), IN_A_FRAME):
+        block = vector[low : low + IN_A_FRAME].view(torch.uint8)
         (frame,) = yield from sendrecv(recvs=(Recv(rank, HEADER + len(block)),))
         _, body = unseal(frame, replace(at, rank=rank, part=BUFFER_PART), Kind.VECTOR)
         reader = Reader(body, f"frame from rank {rank} of this site, round {at.round}")

@@ -17,7 +17,7 @@ from thinwire.exchange.hub import Head
 from thinwire.optimizer import LocalSGD
 from thinwire.runs.log import RunLog
 from thinwire.wire.body import CLASSES, Reader
-from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, address_of, part_of
+from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, address_of, kind_of, part_of
 from thinwire.wire.sections import sections
 
 PAYLOADS = (KEYS[Kind.UPDATE], KEYS[Kind.REPAIR_REQUEST])
@@ -99,7 +99,8 @@ class Measured:
         parts, round, covered = o.worker.parts, address_of(frame).round, None
         C = o.compressor.in_round(density_turn(o.H, round // len(parts)))
         if kind in PAYLOADS and part != BUFFER_PART:
-            spans = parts[round % len(parts)].spans
+            in_parts = kind_of(frame) == Kind.PARTS
+            spans = o.worker.whole_spans if in_parts else parts[round % len(parts)].spans
             covered = o.exchange.payload_spans(C, spans, o.worker.place[1], part)
         if covered is None:
             return {"header": HEADER, "value": len(frame) - HEADER}

@@ -95,10 +95,10 @@ class StateTransfer:
 
 @dataclass(frozen=True, eq=False)
 class ReceivedState:
-    """A `StateTransfer` that has arrived and is valid; its long vectors are still in the frame."""
+    """A `StateTransfer` that has arrived and is valid; long vectors may still be in the frame."""
 
     history: Any
-    anchor: Floats
+    anchor: Floats | Tensor
     outer: dict[str, Floats | Tensor]
     buffers: Tensor
 
@@ -110,8 +110,9 @@ class ReceivedState:
             overwrite: whether to use the memory of its vectors, as rounds in place do.
         """
 
-        def read(new: Floats, old: Tensor) -> Tensor:
-            return new.copy_to(old if overwrite else host.like(old))
+        def read(new: Floats | Tensor, old: Tensor) -> Tensor:
+            place = old if overwrite else host.like(old)
+            return new.copy_to(place) if isinstance(new, Floats) else place.copy_(new)
 
         outer = {
             name: read(new, state.outer[name]) if isinstance(new, Floats) else new
@@ -195,10 +196,11 @@ def resumed(worker: Worker, saved: RoundState, sent_since: bool, name: str) -> R
     if residual is None:
         return now
     if sent_since:
-        LOG.warning(
-            "%s: its saved residual is of an older round and is dropped: a part of it was sent "
-            "since", name,
-        )  # fmt: skip
+        if worker.site.rank == 0:
+            LOG.warning(
+                "%s: its saved residual is of an older round and is dropped: a part of it was "
+                "sent since", name,
+            )  # fmt: skip
         return now
     return booked(worker, replace(now, exchange_state={**now.exchange_state, "residual": residual}))
 

@@ -242,10 +242,6 @@ class Group(ABC):
         """Returns a checksum of the first update that this worker sends; None for later ones."""
         if self._sent_first or not (round.local_steps and round.has_gradient):
             return None
-        if round.update is not None and not round.is_late:
-            # It speaks for a site, whose ranks hold the local steps.
-            self._sent_first = bool(round.update.any())
-            return checksum_of([round.update], round.worker.device) if self._sent_first else None
         anchors = flat.pieces(round.worker.anchor[round.part.entries], round.read)
         if all(map(piecewise.equal, anchors, round.read)):
             return None

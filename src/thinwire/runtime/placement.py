@@ -80,7 +80,7 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     """Returns the most that a plan adds to what the worker has on its card now."""
     if not plan.on_card:
         return Bytes(0, 0)
-    settings, state, d = worker.settings, worker.state, worker.spans.d
+    settings, state, d, fixed = worker.settings, worker.state, worker.spans.d, worker.members.fixed
     held = [local(p) for _, p in worker.named]
     model = sum(t.nbytes for t in held)
     copies = [c for p in worker.moved if (c := worker.copies.of(p)) is not None]
@@ -100,8 +100,8 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     round = part * (frames if by_tiles else 42)
     round += 2 * part if evens else 4 * min(part, BATCH["cuda"])
     round += d * (5 * worker.corrects_drift + 12 * (settings.ledger is not None))
-    # A bucket's site passes its update and its state through the first rank.
-    round += 4 * d * (worker.site.size > 1 and not worker.members.fixed)
+    # A bucket's site receives a stored state beside its own; `Isotropic` takes whole vectors there.
+    round += (12 if settings.outer.shapes else 4) * d * (worker.site.size > 1 and not fixed)
     evening = _evening_bytes(worker)
     if not (plan.overlaps and settings.overlaps):
         return Bytes(kept, kept + round + evening)
@@ -125,8 +125,7 @@ def _allowed(worker: Worker) -> list[Plan]:
     settings, fixed = worker.settings, worker.members.fixed
     if worker.card == host.CPU:
         return [PLANS[-1]]
-    # A bucket's site keeps its true residual on the first rank's host.
-    own = "residual" in worker.state.exchange_state and (fixed or worker.site.size == 1)
+    own = "residual" in worker.state.exchange_state
     narrows = own and settings.is_open("residual") and _works_in_place(worker)
     # Workers that come and go follow the schedule of the others.
     stages = settings.auto_stages

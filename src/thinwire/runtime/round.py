@@ -505,7 +505,8 @@ class Round:
             )  # fmt: skip
 
     def _exchange(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
-        worker, ctx, updates = self.worker, self.ctx(), self._updates(began, exchange)
+        worker, settings, ctx = self.worker, self.worker.settings, self.ctx()
+        updates = self._updates(began, exchange)
         if self.drift:
             updates = self._with_drift(updates)
         if self.note is not None:
@@ -515,7 +516,7 @@ class Round:
         else:
             pending, agreed = yield from statistics.beside(updates, self.shared, ctx)
             pending = replace(pending, shared=agreed)
-        if worker.site.size > 1 and worker.settings.exchange.sync_mode == "synchronous":
+        if min(worker.site.size, ctx.N) > 1 and settings.exchange.sync_mode == "synchronous":
             # A rank that has received all frames cannot know whether the others have. If one has
             # not, no rank applies the round.
             verdict = yield from decide({}, first_problem, ctx.address(ctx.rank, WATCH_PART), ctx.N)

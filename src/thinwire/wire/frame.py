@@ -73,6 +73,8 @@ class Kind(IntEnum):
     """Sent instead of a message: the program has changed this worker's model."""
     MEAN = 13
     """An owner's compressed mean of a piece of the model."""
+    PARTS = 14
+    """The compressed message of a worker whose ranks have each compressed their own entries."""
 
 
 TIMELESS = (Kind.HELLO, Kind.VERDICT)

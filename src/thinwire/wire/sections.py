@@ -9,7 +9,8 @@ from thinwire.base.host import Bytes
 from thinwire.compress import Compressor
 from thinwire.compress.slices import Slice, slice_bytes, slices_of
 from thinwire.wire.body import CLASSES, Reader, read_values
-from thinwire.wire.frame import HEADER, address_of
+from thinwire.wire.frame import HEADER, Kind, address_of, kind_of
+from thinwire.wire.parts import UpdateParts
 from thinwire.wire.update import read_places
 
 
@@ -22,7 +23,7 @@ def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, in
     Args:
         frame: the frame as it was sent.
         compressor: the operator that made its payload.
-        spans: the tensors that the payload covers.
+        spans: the tensors that the payload covers; for a frame of PARTS, the whole ones.
 
     Raises:
         FrameError: the frame holds no such payload.
@@ -38,15 +39,20 @@ def sections(frame: Bytes, compressor: Compressor, spans: Spans) -> dict[str, in
         >>> found["header"], found["scale"], found["value"]
         (26, 4, 5)
     """
-    reader = Reader(memoryview(frame)[HEADER:], "frame")
     if compressor.thins:
         compressor = compressor.in_round(address_of(frame).round)
-    found = dict.fromkeys(CLASSES, 0) | {"header": HEADER}
-    runs = slices_of(compressor, spans, slice_bytes(spans.d, host.CPU), 1)
-    for parts in runs:
-        for name, nbytes in _of_run(reader, parts, parts is runs[-1]).items():
-            found[name] += nbytes
-    return found
+    bodies: list[tuple[Bytes, Spans]] = [(memoryview(frame)[HEADER:], spans)]
+    if kind_of(frame) == Kind.PARTS:
+        sent = UpdateParts.read(frame, address_of(frame), spans)
+        bodies = [(body, sent.sharding.spans(number)) for number, body in sent.bodies.items()]
+    found = dict.fromkeys(CLASSES, 0)
+    for body, own in bodies:
+        reader = Reader(body, "frame")
+        runs = slices_of(compressor, own, slice_bytes(own.d, host.CPU), 1)
+        for parts in runs:
+            for name, nbytes in _of_run(reader, parts, parts is runs[-1]).items():
+                found[name] += nbytes
+    return found | {"header": len(frame) - sum(found.values())}
 
 
 def _of_run(reader: Reader, parts: tuple[Slice, ...], last: bool) -> dict[str, int]:

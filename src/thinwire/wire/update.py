@@ -6,10 +6,10 @@ memory; otherwise their bytes are kept, and read again when they are needed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, starmap
 
 import numpy as np
 import torch
@@ -63,6 +63,11 @@ class Update:
         payload = C.joined(runs, spans, key, device) if isinstance(C, ByTensor) else runs[0]
         return Update(C, payload, tuple(s for s, _ in kept), tuple(p for _, p in kept))
 
+    @property
+    def kept(self) -> int:
+        """How many entries it has."""
+        return self.payload.layout.kept
+
     def entries(self, cuts: Sequence[int]) -> Iterator[Entries]:
         """Yields the decoded entries from each cut to the next.
 
@@ -75,10 +80,36 @@ class Update:
             while cuts[end] < part.high:
                 end += 1
             if end > at:
-                yield from self._entries(part, places, [c - part.low for c in cuts[at : end + 1]])
+                own = cuts[at : end + 1]
+                yield from starmap(self._decoder(part, places, own), pairwise(own))
             at = end
 
-    def _entries(self, part: Slice, places: Places, cuts: list[int]) -> Iterator[Entries]:
+    def vectors(self, ranges: Sequence[tuple[int, int]]) -> Iterator[Tensor]:
+        """Yields the entries low:high of each range as a vector, with zeros where none was sent.
+
+        Args:
+            ranges: in order; two may overlap only inside one tensor.
+        """
+        edges, device = {edge for each in ranges for edge in each}, self.payload.device
+        slices, add = zip(self.slices, self.places, strict=True), kernels.active(device).add_entries
+        (part, places), decode = next(slices), None
+        for low, high in ranges:
+            vector, at = host.zeros(high - low, device), low
+            while at < high:
+                while part.high <= at:
+                    (part, places), decode = next(slices), None
+                if decode is None:
+                    inside = sorted(edge for edge in edges if part.low < edge < part.high)
+                    decode = self._decoder(part, places, [part.low, *inside, part.high])
+                end = min(high, part.high)
+                add(vector[at - low : end - low], decode(at, end), 1.0)
+                at = end
+            yield vector
+
+    def _decoder(
+        self, part: Slice, places: Places, cuts: Sequence[int]
+    ) -> Callable[[int, int], Entries]:
+        """Returns what decodes a slice's entries between any two of these cuts."""
         C, device = part.run.compressor, self.payload.device
         payload = self.payload.parts[part.run.number] if self.payload.parts else self.payload
         if not C.quantizer.by_block:
@@ -87,16 +118,20 @@ class Update:
             places = read_places(
                 reader_of(places, "an update that was valid", device), part, device
             )
-        firsts = _kept_before(places, cuts, part.layout.kept)
-        mask = None
+        before = _kept_before(places, [cut - part.low for cut in cuts], part.layout.kept)
+        firsts, index, mask = dict(zip(cuts, before, strict=True)), places, None
         if places is not None and places.dtype == torch.uint8:
-            mask, places = host.to_device(places, device), None
-        for low, (a, b) in zip(cuts, pairwise(firsts), strict=False):
+            mask, index = host.to_device(places, device), None
+
+        def decode(low: int, high: int) -> Entries:
+            a, b = firsts[low], firsts[high]
             if isinstance(payload.values, Tensor):
                 values = payload.values[part.first + a : part.first + b]
             else:
                 values = values_between(C, payload, part.first + a, part.first + b)
-            yield Entries(values, None if places is None else places[a:b], mask, low)
+            return Entries(values, None if index is None else index[a:b], mask, low - part.low)
+
+        return decode
 
 
 def _kept_before(places: Tensor | None, cuts: list[int], kept: int) -> list[int]:
