@@ -251,7 +251,8 @@ def record_machines() -> None:
             found, _ = run.values(card_jobs.counts, late=late, size=(96, 8, 4096))
         lines.append(
             f"| {way} | {late} | {found['to_device']:.2f} | {found['waits']} | "
-            f"{max(found['step_waits'])} | {found['evened']:.3f} | {found['held']:.1f} |"
+            f"{max(found['step_waits'])} | {found['evened']:.3f} | {found['compressed']:.3f} | "
+            f"{found['held']:.1f} |"
         )
     stored_tables.record("gpu_model", "machines", "python bench/gpu_model.py", lines)
 

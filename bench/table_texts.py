@@ -91,9 +91,8 @@ model, the anchor and the residual. Launches include torch's operations.
 ## Two machines of eight ranks
 
 A settled round with its four local steps, on the first rank, under DDP. Bytes are for each
-parameter, and "held" is what the card has beside the model during a step. In a bucket, as under
-`--join`, that rank also compresses for its machine on the host. After a round on time, anchor and
-residual go through its card to the other ranks; after a late one, only their changes travel.
+parameter, and "held" is what the card has beside the model during a step. The rows of a bucket hold
+for `--join`.
 
 {machines}
 

@@ -20,6 +20,7 @@ from tests.groups.ways import Me, net
 from tests.programs import other_engine
 from thinwire.algorithm import evening
 from thinwire.base import host
+from thinwire.exchange.updates import Codec
 from thinwire.machines.script import script
 from thinwire.replica import whole
 from thinwire.replica.site import Site
@@ -97,6 +98,8 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500), **more: Any)
     dist.broadcast = lambda tensor, *given: broadcast(fake.near(tensor), *given)
     dist.get_backend_config = lambda group: "cuda:nccl"
     evening.orthogonalized = lambda X: evened.append(X.numel()) or polar(X)
+    encode, compressed = Codec.encode, []
+    Codec.encode = lambda codec, u: compressed.append(len(u)) or encode(codec, u)
     method = tw.isoloco(H=4)
     method |= {"compressor": method["compressor"].settled, "outer": tw.Evened(plain=("0", "1"))}
     settings, shapes = placed(me, **method, late=late, **more), fake.language_model(*size)
@@ -114,6 +117,7 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500), **more: Any)
             if step == 15:  # Round 3 is the first in which the ranks do not compare their copies.
                 Far.counts.clear()
                 evened.clear()
+                compressed.clear()
             before, card.ms = card.streams[0].waits, card.ms + 250
             optimizer.step()
             waits.append(card.streams[0].waits - before)
@@ -131,6 +135,7 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500), **more: Any)
         "step": optimizer.runner.pacer.step_seconds,
         "held": held / d - 4,
         "evened": sum(evened) / (12 * size[0] ** 2 * size[1]),
+        "compressed": sum(compressed) / d,
         "races": card.races,
         "streams": len(card.streams),
     }

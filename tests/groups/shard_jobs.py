@@ -42,6 +42,7 @@ def trains(
 ) -> dict[str, Any]:
     """Returns the loss for each seed, and how far the last model has moved."""
     if joins:
+        tw.presets.SPARSE = (method or {}).get("compressor", tw.presets.SPARSE)
         join_jobs.enter(replace(me, rank=me.process), (me.each,) * 2, own_data=True)
         inside = init_device_mesh("cpu", (me.each,)) if dist.is_initialized() else None
     else:

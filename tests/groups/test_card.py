@@ -33,31 +33,29 @@ def test_ranks_that_divide_a_round_resume_to_the_bits_of_a_simulation(tmp_path, 
     assert same
 
 
+@pytest.mark.parametrize("way", ["process group", "bucket"])
 @pytest.mark.parametrize(("late", "copied", "held"), [(0, 0.2, 13), (2, 0.2, 13.5)])
-def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, late, copied, held):
+def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, way, late, copied, held):
     pytest.importorskip("triton", minversion="3.6")
-    with run_of(variant(2), tmp_path) as run:
+    with run_of(variant(2, way), tmp_path) as run:
         found, _ = run.values(jobs.counts, late=late)
     assert (found["races"], found["streams"]) == ([], 1 + bool(late))
     assert (found["step_waits"], found["step"], found["evened"]) == ([0, 0, 0], 0.25, 0.5)
+    assert found["compressed"] == 0.5
     assert found["to_device"] < copied, found
     assert found["waits"] <= 30, found
     assert found["held"] < held, found
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("way", "each"),
-    [("bucket", 2), *(pytest.param(*each, marks=rare) for each in [("bucket", 1), ("elastic", 2)])],
-)
+@rare
+@pytest.mark.parametrize(("way", "each"), [("bucket", 1), ("elastic", 2)])
 def test_late_rounds_have_their_own_stream_outside_a_process_group(tmp_path, way, each) -> None:
     pytest.importorskip("triton", minversion="3.6")
     with run_of(variant(each, way), tmp_path) as run:
         found, _ = run.values(jobs.counts, late=2)
     assert (found["races"], found["streams"], found["step_waits"]) == ([], 2, [0, 0, 0])
     assert found["evened"] == 1 / each
-    # A rank of a bucket's site gets the changes of its anchor and residual, with a bit an entry.
-    assert found["to_device"] < 0.2 + 0.4 * ((way, each) == ("bucket", 2)), found
+    assert found["to_device"] < 0.2, found
 
 
 @pytest.mark.slow
@@ -84,8 +82,7 @@ def test_a_machines_engine_gives_the_bits_that_frames_give(tmp_path, way, dtype,
         (tmp_path / engine).mkdir()
         with run_of(variant(2, way), tmp_path / engine) as run:
             found.append(run.values(jobs.trains_over, engine=engine, dtype=dtype, **settings)[0])
-    parts = way == "bucket"
-    assert [f.pop("framed") for f in found] == [(True, parts), (False, "residual" in settings)]
+    assert [f.pop("framed") for f in found] == [(True, False), (False, False)]
     same = found[0] == found[1]
     assert same
 
@@ -99,7 +96,7 @@ def sharded(folder, shards: int, job: str = "trains", **given):
 @pytest.mark.slow
 @pytest.mark.parametrize(("joins", "late"), [(False, 2), (True, 0)])
 def test_shards_are_evened_out_as_whole_matrices(tmp_path, joins, late) -> None:
-    # In a process group each rank compresses its own part, which would hide the difference.
+    # Each rank compresses its own part, which would hide the difference.
     given = {"joins": joins, "seeds": 1, "steps": 9, "method": {"compressor": None, "late": late}}
     one, two = (torch.tensor(sharded(tmp_path, n, **given)["moved"]) for n in (1, 2))
     assert (one - two).norm() < 0.05 * one.norm()

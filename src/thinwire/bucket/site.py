@@ -168,6 +168,8 @@ class WholeWorker:
                 worker.resume_as(stored)
             if worker.site.size == 1:
                 return handshake(worker)
+            # Machines join after a forward pass, in which each rank has seen its own batch.
+            worker.shared.write(self._run(self._as_first(worker.shared.common)))
             start = self._hash()
             self._each_frozen(lambda name, whole: sums.update({name: piecewise.checksum(whole)}))
             if self._steps_on_first and (anchor := self._gathered(worker.anchor)) is not None:
