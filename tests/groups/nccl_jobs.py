@@ -113,3 +113,17 @@ def seeds_its_card(me: Me) -> list[int]:
         torch.ones(1, requires_grad=True).sum().backward()
         seeds.append(card.initial_seed())
     return seeds
+
+
+def ends_before_a_late_round(me: Me) -> dict[str, Any]:
+    """The second rank ends one step before a late round, which the first has begun."""
+    me.group()
+    model = tw.DistributedDataParallel(net(), H=4, late=2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    torch.manual_seed(me.rank)
+    for _ in range(8 - me.rank):
+        optimizer.zero_grad()
+        model(torch.randn(4, 16)).sum().backward()
+        optimizer.step()
+    dist.destroy_process_group()
+    return {"end": [p.tolist() for p in model.parameters()]}

@@ -38,3 +38,10 @@ def test_each_machines_cards_draw_their_own_numbers_from_the_scripts_seeds(tmp_p
     assert len({100, 101, second[1], third[1]}) == 4
     assert (second[2], third[2]) == (second[1], third[1])
     assert second[3] == third[3] != 5
+
+
+def test_a_rank_that_has_ended_takes_part_in_a_late_round_and_in_the_last(tmp_path) -> None:
+    with run_of("process group", tmp_path) as run:
+        first, second = run.values(jobs.ends_before_a_late_round)
+    assert not any("did not run" in log for log in run.logs)
+    assert first == second

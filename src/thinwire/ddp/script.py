@@ -412,6 +412,9 @@ class Script:
             running = [rounds for rounds in wrapped.rounds if rounds in self.rounds]
             try:
                 self.evaluation.put_back()
+                for rounds in () if has_failed() else running:
+                    # Only a wait tells a rank that has ended sooner to take part in a late round.
+                    rounds.runner.finish_begun()
                 finish = all_can_finish(
                     running, wrapped.process_group, wrapped.name, patience, wrapped.in_step
                 )
