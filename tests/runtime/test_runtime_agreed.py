@@ -218,7 +218,7 @@ def test_a_state_stays_while_another_thread_saves_it(start, monkeypatch) -> None
     wait = start(lambda state: go.wait(60) and files.append(copy.deepcopy(state)), state)
     try:
         run.steps(4)
-        monkeypatch.setattr(agreed_reads, "LONG_SAVE", 0.0)
+        monkeypatch.setattr(agreed_reads, "LONG_SAVE", 1)
         with pytest.warns(UserWarning, match="the thread 'Thread.*has held tensors"):
             run.steps(1)
     finally:

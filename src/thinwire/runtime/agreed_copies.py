@@ -14,7 +14,6 @@ import gc
 import queue
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import thread as pools
@@ -43,12 +42,12 @@ class Copy:
         copied: the copy.
 
     Attributes:
-        behind_since: the time of the first round that it lacks; None if it lacks none.
+        behind: how many rounds it lacks.
     """
 
     def __init__(self, of: Tensor, copied: Tensor) -> None:
         self.of, held = ref(of), local(copied)
-        self.behind_since: float | None = None
+        self.behind = 0
         # A subclass may have no memory of its own.
         self._is_plain = type(held) is Tensor
         self.memory: ref[Any] = ref(held.untyped_storage() if self._is_plain else copied)
@@ -57,7 +56,7 @@ class Copy:
 
     def write(self, values: Tensor) -> None:
         """Overwrites it, without raising the version by which a program's own write is found."""
-        self.behind_since, memory = None, self.memory()
+        self.behind, memory = 0, self.memory()
         if memory is None or values.shape != self._layout[1]:
             return
         if not self._is_plain:
@@ -89,10 +88,10 @@ def _forget_dropped() -> None:
 def fall_behind(tensors: Callable[[], Iterable[Tensor]]) -> list[list[Copy]]:
     """Notes that a round has moved these tensors; returns their copies, by state."""
     _forget_dropped()
-    moved, now = set(map(id, tensors() if _STATES else ())), time.monotonic()
+    moved = set(map(id, tensors() if _STATES else ()))
     states = [[c for c in copies if id(c.of()) in moved] for copies in _STATES]
-    for copy in (c for copies in states for c in copies if c.behind_since is None):
-        copy.behind_since = now
+    for copy in (c for copies in states for c in copies):
+        copy.behind += 1
     return list(filter(None, states))
 
 

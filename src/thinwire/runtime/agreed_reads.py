@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from weakref import ref
 
 import torch
@@ -37,12 +36,12 @@ NO_OVERLAP = (
     "late= overlaps nothing. For a moving average read model.parameters(), or leave out late="
 )
 HELD = (
-    "the thread {!r} has held tensors of state_dict() for {:.0f} s. They stay as they are "
+    "the thread {!r} has held tensors of state_dict() for {} rounds. They stay as they are "
     "meanwhile, since it may be saving them. If it needs the newest weights, give it a new "
     "state_dict() now and then"
 )
-LONG_SAVE = 120.0
-"""Seconds after which a thread that still holds a state is named."""
+LONG_SAVE = 32
+"""Rounds after which a thread that still holds a state is named."""
 
 
 class Reads:
@@ -86,7 +85,7 @@ class Reads:
         for copies, thread in zip(states, holder_of(states), strict=True):
             if thread is not None:
                 self._behind.append(copies)
-                self._name_holder(thread, copies[0].behind_since)
+                self._name_holder(thread, copies[0].behind)
                 continue
             buffers = self.buffers()
             for copy in copies:
@@ -94,11 +93,10 @@ class Reads:
                     values = self._values(tensor, buffers) if self.in_states else None
                     copy.write(local(tensor).detach() if values is None else values)
 
-    def _name_holder(self, thread: str, since: float | None) -> None:
-        seconds = 0.0 if since is None else time.monotonic() - since
-        if seconds >= LONG_SAVE and not self._named_holder:
+    def _name_holder(self, thread: str, rounds: int) -> None:
+        if rounds >= LONG_SAVE and not self._named_holder:
             self._named_holder = True
-            self._model.warn(HELD.format(thread, seconds), of_all=False)
+            self._model.warn(HELD.format(thread, rounds), of_all=False)
 
     @property
     def in_states(self) -> bool:
