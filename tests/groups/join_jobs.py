@@ -255,7 +255,7 @@ def returns(me, sizes, contained=False):
 
 def comes_after_the_end(me):
     enter(me, (2, 1), H=None)
-    step(model := net(), torch.optim.AdamW(model.parameters()), torch.arange(BATCH))
+    step(model := wrapped("ddp"), torch.optim.AdamW(model.parameters()), torch.arange(BATCH))
     return {"end": saved(model), "stages": script().rounds[0].H.since(0)}
 
 

@@ -112,9 +112,10 @@ def test_a_worker_that_joins_a_bucket_gets_its_statistics(sample: Path) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.parametrize("ranks", [[2], [0, 1]], ids=["one rank", "two ranks"])
 @samples("machines")
-def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path) -> None:
-    (found,) = ways.Run("bucket", 3, sample).values(join_jobs.comes_after_the_end, ranks=[2])
+def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path, ranks) -> None:
+    *_, found = ways.Run("bucket", 3, sample).values(join_jobs.comes_after_the_end, ranks=ranks)
     assert found["end"][::40] == near(read(sample)["model"])
     assert found["stages"] == read(sample)["stages"]
 

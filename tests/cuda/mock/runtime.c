@@ -415,7 +415,8 @@ static cudaError_t allocate(void **address, size_t bytes, int card) {
   *address = NULL;
   if (!bytes) return cudaSuccess;
   // The host pays only for pages that are written, so a test can fill a large card for free.
-  int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
+  // Linux counts shared pages apart, so a process's RssAnon is what it would take on a real host.
+  int flags = (card == PINNED ? MAP_PRIVATE : MAP_SHARED) | MAP_ANONYMOUS | MAP_NORESERVE;
   char *begin = mmap(NULL, bytes, PROT_READ | PROT_WRITE, flags, -1, 0);
   if (begin == MAP_FAILED) return fail(cudaErrorMemoryAllocation);
   if (!add_block((Block){begin, bytes, card})) {
