@@ -244,7 +244,7 @@ def record_machines() -> None:
     """Counts a settled round on two machines of eight ranks."""
     lines = [
         "| group | late | bytes to the device | waits | waits in a step | share of the evening "
-        "| bytes held |"
+        "| share of the compression | bytes held |"
     ]
     for way, late in product(("process group", "bucket"), (0, 2)):
         with TemporaryDirectory() as folder, run_of(variant(8, way), Path(folder)) as run:
