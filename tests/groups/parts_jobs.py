@@ -16,6 +16,7 @@ import thinwire as tw
 from tests import thresholds
 from tests.groups.ways import Me
 from tests.optimizers import noise
+from tests.programs import other_engine
 from tests.waiting import until
 from thinwire.bucket import presence
 
@@ -40,13 +41,14 @@ def whole(t: torch.Tensor) -> list[float]:
 def trains(
     me: Me, layouts: list[tuple[int, str]], method: dict[str, Any], steps: int = 12,
     wait: float = 120, sliced: bool = False, louder: int = -1, shapes: dict[str, Any] = SHAPES,
-    away: int = 0, poisoned: int = -1,
+    away: int = 0, poisoned: int = -1, apart: bool = False, every: int = 2,
 ) -> dict[str, Any]:  # fmt: skip
     """Trains to a position; `layouts` has each worker's ranks, and "copies", "rows" or "columns".
 
     Args:
         louder: the worker whose gradients are far too long.
         away: rounds for which the last worker is silent after its first one.
+        apart: whether each rank builds other weights.
         poisoned: the process that gets a NaN among its own entries.
     """
     places = [(w, r) for w, (size, _) in enumerate(layouts) for r in range(size)]
@@ -54,8 +56,10 @@ def trains(
     (size, how), site = layouts[worker], None
     if size > 1:
         store = f"file://{me.folder}/store-{me.life}-{worker}"
-        dist.init_process_group("gloo", store, timedelta(seconds=120), size, rank)
-        site, mesh = dist.group.WORLD, init_device_mesh("cpu", (size,))
+        engine = other_engine.NAME if how == "copies" else "gloo"
+        other_engine.init_process_group(store, timedelta(seconds=120), size, rank, engine=engine)
+        site = dist.group.WORLD
+        mesh = None if how == "copies" else init_device_mesh("cpu", (size,))
 
     def spread(t: torch.Tensor) -> torch.Tensor:
         if how == "copies":
@@ -64,14 +68,15 @@ def trains(
 
     model = nn.Module()
     for name, shape in shapes.items():
-        model.register_parameter(name, nn.Parameter(spread(noise(0, *shape)), name != "frozen"))
+        values = spread(noise(rank * apart, *shape).clone())
+        model.register_parameter(name, nn.Parameter(values, name != "frozen"))
     inner = torch.optim.SGD(model.parameters(), 0.125, foreach=False)
-    group = tw.Bucket(me.folder / "bucket", worker, N, wait=wait, every=2)
+    group = tw.Bucket(me.folder / "bucket", worker, N, wait=wait, every=every)
     # The worker that creates a run chooses its format.
     until(lambda: worker == 0 or (me.folder / "bucket/state").exists(), 120)
     with thresholds.shrunk(thresholds.MEMORY | thresholds.WIRE) if sliced else nullcontext():
         optimizer = tw.LocalSGD(model, inner, group=group, site=site, **{"H": 2, **method})
-        first = optimizer.round
+        first, unwritten = optimizer.round, 0
         while optimizer.position < steps:
             if away and (worker, optimizer.position) == (N - 1, 2):
                 until((me.folder / f"bucket/lists/{away}").exists, 120)
@@ -83,10 +88,13 @@ def trains(
             if me.rank == poisoned:
                 model.a.grad.to_local().fill_(float("nan"))
             optimizer.step()
+            if away:
+                optimizer.runner.finish_begun()
+                unwritten = max(unwritten, len(optimizer.worker.copies.unwritten))
         optimizer.finish()
         end = {name: whole(p) for name, p in model.named_parameters()}
         optimizer.leave()
-    return {"end": end, "first": first, "held": dict(optimizer.stats.held)}
+    return {"end": end, "first": first, "unwritten": unwritten, "held": dict(optimizer.stats.held)}
 
 
 def beside_an_earlier_release(me: Me) -> dict[str, Any]:

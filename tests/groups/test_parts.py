@@ -90,6 +90,17 @@ def test_without_compression_the_ranks_do_not_change_the_result(tmp_path, outer)
 
 
 @pytest.mark.slow
+def test_the_ranks_of_a_new_run_all_start_from_the_first_ones_weights(tmp_path) -> None:
+    ends, layouts = [], [(2, "copies"), (1, "copies")]
+    for apart in (False, True):
+        (folder := tmp_path / str(apart)).mkdir()
+        given = {"method": tw.isoloco(H=2), "shapes": dict.fromkeys("ab", (48, 40)), "steps": 4}
+        ends.append(trained(folder, layouts, apart=apart, **given)["end"])
+    same = ends[0] == ends[1]
+    assert same
+
+
+@pytest.mark.slow
 def test_a_bound_takes_the_norm_of_all_parts(tmp_path) -> None:
     method = tw.qsparse_local_sgd(H=2) | {"exchange": tw.Gather(bound=1.0), "watch": COMPARED}
     assert trained(tmp_path, UNEQUAL, method=method, louder=1)["held"] == {1: 6}
@@ -110,6 +121,16 @@ def test_a_machine_that_was_silent_takes_a_later_state(tmp_path, late) -> None:
     found = trained(tmp_path, layouts, method=method, steps=24, wait=3.0, away=8, sliced=True)
     assert not (tmp_path / "bucket/rounds/2").exists()
     assert "rounds ran without this worker" in found["logs"][1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("late", [0, 1])
+def test_ranks_share_their_rows_once_for_all_the_rounds_that_they_replay(tmp_path, late) -> None:
+    method = tw.isoloco(H=2) | {"late": late, "watch": COMPARED}
+    layouts = [(1, "copies"), (2, "copies")]
+    found = trained(tmp_path, layouts, method=method, steps=24, wait=3.0, away=8, every=100)
+    assert "rounds ran without this worker" in found["logs"][1]
+    assert found["unwritten"] == late
 
 
 @pytest.mark.slow

@@ -120,6 +120,20 @@ def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path, rank
     assert found["stages"] == read(sample)["stages"]
 
 
+def test_the_brake_continues_from_the_factors_that_a_site_of_a_bucket_has_stored() -> None:
+    def made() -> tw.LocalSGD:
+        inner = torch.optim.SGD((model := net()).parameters(), lr=0.1)
+        return tw.LocalSGD(model, inner, **tw.isoloco(H=1))
+
+    saved, optimizer = made().state_dict(), made()
+    names = [f"{name} 1" for name in optimizer.worker.spans.names]
+    saved["monitor"] = {"aside": {name: {"factors": torch.tensor([0.5])} for name in names}}
+    optimizer.load_state_dict(saved)
+    optimizer.worker.count_workers(2)
+    optimizer.step()
+    assert optimizer.worker.monitor.factors.tolist() == [0.5] * len(names)
+
+
 @samples("statistics-of-a-hub")
 def test_a_hub_restarts_with_its_statistics(sample: Path) -> None:
     pytest.importorskip("grpc")

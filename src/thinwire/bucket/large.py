@@ -21,7 +21,7 @@ from thinwire.errors import FrameError
 from thinwire.wire.frame import length
 
 PIECE = 1 << 24
-"""Bytes of a piece. A larger object has `PIECES` pieces."""
+"""Bytes of a piece, unless that would give more than `PIECES`."""
 PIECES = 64
 MARK = b'{"pieces"'
 """The start of an object that is stored in pieces; no frame and no archive begins like this."""

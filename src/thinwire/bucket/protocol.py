@@ -171,11 +171,18 @@ class ListedRounds(Group):
         """Adds this worker to the run; it then holds the run's newest model."""
         self._site = WholeWorker(worker, self.N)
         self._lead(lambda: self.joining(worker))
+        self.round_is_over(worker)
 
     def run(self, round: Round) -> CommCoroutine[None]:
         yield from compare_copies(round.worker, round.copies(), self.notes is not None)
         # The store carries the frames, so the worker's own transport carries nothing.
         self._lead(lambda: self.rounds(round), round)
+
+    def round_is_over(self, worker: Worker) -> None:
+        """Gives the worker the schedule that the run has chosen."""
+        stages, chosen = worker.settings.auto_stages, self.notes and self.notes.news.get("stages")
+        if stages and chosen:
+            worker.follow(stages.then(chosen))
 
     def keep_written(self, worker: Worker, written: bool) -> bool:
         """Takes the exact mean with the workers that end after the same round in the same way."""
@@ -245,7 +252,8 @@ class ListedRounds(Group):
         wait = self.wait or USUAL_WAIT
         self._ending = Ending(self.rank, terms.run, wait, terms.patience, terms.closes)
         yield from self._take((yield from self._first_state(worker, created)))
-        yield from self._catch_up(self._site.begin_empty_round(), careful=True)
+        if (yield from self._catch_up(self._site.begin_empty_round(), careful=True)):
+            self._site.end_empty_round()
         # Only now: a process that cannot join must not end the one that has this rank.
         yield from self._life.begin()
         if self.notes is not None:

@@ -9,7 +9,7 @@ numbers of ranks train together: a frame says which entries its parts cover.
 The first rank calls the methods of `WholeWorker` from inside `lead`. Each makes the other ranks
 call the same method, so the protocol need not know whether there are any.
 
-Cost: to store or load a state, the first rank holds the anchor on its host, 4 bytes a parameter.
+Cost: to store or load a state, the first rank holds the anchor and any outer momentum on its host.
 An outer step that needs whole tensors, such as `Isotropic`, runs there in every round.
 """
 
@@ -54,7 +54,9 @@ Confirm = Callable[[PendingRound], PendingRound]
 
 
 class WholeWorker:
-    """All ranks of one worker; they make it together. Arguments with a default are the first's.
+    """All ranks of one worker; they make it together.
+
+    If a method's argument has a default, only the first rank gives it.
 
     Args:
         worker: this rank's.
@@ -66,8 +68,8 @@ class WholeWorker:
     Attributes:
         round: the worker's round that is running.
         sharding: how the ranks divide the model.
-        stages: the schedule that the run has chosen for H="auto". The worker itself takes it only
-            when it applies a round: beside a late one, its ranks would do so at different steps.
+        stages: the schedule that the run has chosen for H="auto". The worker's own settings get it
+            only between rounds: beside a late one, its ranks would take it at different steps.
     """
 
     def __init__(self, worker: Worker, N: int) -> None:
@@ -170,6 +172,7 @@ class WholeWorker:
                 return handshake(worker)
             # Machines join after a forward pass, in which each rank has seen its own batch.
             worker.shared.write(self._run(self._as_first(worker.shared.common)))
+            self._run(worker.broadcast_in_site())  # This also renews their agreed copies.
             start = self._hash()
             self._each_frozen(lambda name, whole: sums.update({name: piecewise.checksum(whole)}))
             if self._steps_on_first and (anchor := self._gathered(worker.anchor)) is not None:
@@ -187,6 +190,12 @@ class WholeWorker:
         with self._for_all(self.begin_empty_round):
             self.round = Round.of(self.worker, self.worker.round, 0, 0, False)
             return self.round
+
+    def end_empty_round(self) -> None:
+        """Gives each rank the others' entries, after that round has replayed some of the run's."""
+        assert self.round is not None
+        with self._for_all(self.end_empty_round):
+            self._run(self.round.broadcast_in_site())
 
     # A round.
 
@@ -206,7 +215,8 @@ class WholeWorker:
             exchange = GatherListed(
                 agreed.feedback, agreed.bound, self._N, posts, lambda: attempt.weights, self
             )
-            attempt.coroutine = round.attempt(Place(rank, 1, run), exchange, self._confirmed)
+            place = Place(rank, 1, run)
+            attempt.coroutine = round.attempt(place, exchange, self._confirmed, replays=not posts)
             self._run(attempt.resume(None))
             return self._run(self._joined(attempt)) if posts else b""
 

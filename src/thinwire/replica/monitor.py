@@ -104,7 +104,9 @@ class Monitor:
         brake = Brake.at(start, self._sample) if brakes else None
         for name, record in self._records(trend, brake) if self._aside else ():
             kept = self._aside.get(name, record)
-            low, high = sorted(float(abs(each["values"]).max()) for each in (kept, record))
+            # A stored state of a bucket's site may hold the factors alone.
+            both = kept.get("values", record["values"]), record["values"]
+            low, high = sorted(float(abs(values).max()) for values in both)
             # Weights of another size were loaded, and have not grown to it.
             fields = ("factors", "earlier") if high > 4 * low else kept
             for field in record.keys() & kept.keys() & {*fields}:
@@ -119,13 +121,6 @@ class Monitor:
         if brake is not None:
             return brake.factors
         return np.array([aside.get(name, {}).get("factors", [1.0])[0] for name in self._names()])
-
-    def follow(self, factors: list[float], diverged: int | None) -> None:
-        """Takes the findings of the rank that watches the whole model for this one."""
-        self.forget()
-        pairs = zip(self._names(), factors, strict=True)
-        self._aside = {name: {"factors": np.array([factor])} for name, factor in pairs}
-        self.diverged = diverged
 
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""

@@ -187,7 +187,7 @@ class Group(ABC):
             # Programs save a wrapper, or the module in it. The method of a scripted module refuses.
             nn.Module.register_state_dict_pre_hook(unwrapped_module(given), SaveHook(worker.unsent))  # type: ignore[no-untyped-call]
         finalize(worker, worker.unsent.ended)
-        self._entered, self._sent_first = ref(worker), False
+        self._entered = ref(worker)
         return self, worker
 
     def _join_or_refuse(self, members: Membership, worker: Worker | None) -> None:
@@ -221,7 +221,7 @@ class Group(ABC):
 
     def release(self) -> None:
         """Lets another optimizer use this group."""
-        self._entered = None
+        self._entered, self._sent_first = None, False
 
     def skip_first_checksum(self) -> None:
         """Keeps workers from being warned of identical updates, which have another cause."""
@@ -237,6 +237,9 @@ class Group(ABC):
         if not (self._sent_first or members.is_simulated or members.size < 2 or members.site.rank):
             grads = [p.grad for _, p in round.trained if p.grad is not None]
             round.has_gradient = not grads or any(g.is_sparse or local(g).any() for g in grads)
+
+    def round_is_over(self, worker: Worker) -> None:  # noqa: B027
+        """Is called between two local steps, before a round is applied; on all ranks of a site."""
 
     def first_checksum(self, round: Round) -> int | None:
         """Returns a checksum of the first update that this worker sends; None for later ones."""

@@ -121,7 +121,6 @@ class Round:
     Attributes:
         params: if it is late, copies of the parameters that it reads; at its end, its result.
         whole: if it is late, the result for each of `tensors`, without the local steps since.
-        has_met: whether the ranks of its site have run `meet`.
         in_rows: whether `begun` and `whole` have only this rank's rows.
         earlier: the late rounds that were still on their way when it began.
         taken: local steps since it began.
@@ -153,7 +152,6 @@ class Round:
     shared: Tensor | None = None
     params: list[Tensor] = field(default_factory=list)
     whole: list[Tensor] = field(default_factory=list)
-    has_met: bool = False
     in_rows: bool = False
     earlier: list[Round] = field(default_factory=list)
     taken: int = 0
@@ -234,7 +232,6 @@ class Round:
         infos = yield from all_in_site(own | {"lacks": worker.lead.released}, site, worker.at_site)
         if any(info["lacks"] for info in infos):
             yield from worker.share_residual()
-        self.has_met = True
         self._divided = plain and all(info["round"] == own["round"] for info in infos)
         # One rank alone may have found a write, as after its own score. If the others were late
         # and it were not, their copies would differ from then on.
@@ -360,6 +357,7 @@ class Round:
         exchange: Exchange | None = None,
         confirm: Callable[[PendingRound], CommCoroutine[PendingRound]] | None = None,
         share: float = 1.0,
+        replays: bool = False,
     ) -> CommCoroutine[RoundReport]:
         """Exchanges updates, commits the result to the worker's state, and returns the report.
 
@@ -369,6 +367,8 @@ class Round:
             confirm: runs between exchange and commit, and returns what to commit. If it raises an
                 error, the worker stays as it was.
             share: a factor on the direction that the outer step gets.
+            replays: whether it applies a round that the worker has missed. Each rank of a site
+                then gets only its own entries; `broadcast_in_site` must follow the last of many.
 
         Raises:
             ConfigError: programs have changed their models since the last round, and differently.
@@ -383,17 +383,18 @@ class Round:
         if confirm is not None:
             pending = yield from confirm(pending)
         with self.coding.running():
-            self.report = yield from self._conclude(pending, share, before)
+            self.report = yield from self._conclude(pending, share, before, replays)
         return self.report
 
     def _conclude(
-        self, pending: PendingRound, share: float, before: tuple[int, ...]
+        self, pending: PendingRound, share: float, before: tuple[int, ...], replays: bool
     ) -> CommCoroutine[RoundReport]:
         """Commits the round, and shares its result and its report inside this site."""
         # A program that catches Ctrl-C and saves must not find half of a round applied.
         with in_place.uninterrupted(), self.worker.lock:
             report = self._commit(pending, share, before)
-        yield from self.broadcast_in_site()
+        if not replays:
+            yield from self.broadcast_in_site()
         yield from self._watch(report.round)
         if pending.drifts:
             yield from self._take_drifts(pending.drifts)

@@ -528,6 +528,7 @@ class RoundRunner:
             self._drop(round)
             raise
         self._on_way.popleft()
+        self.group.round_is_over(worker)
         noted, times = round.noted or [], NUMBERS * round.has_times
         round.report, self.noted = report, noted[times:] or self.noted
         if not round.in_rows:
