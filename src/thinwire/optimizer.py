@@ -643,7 +643,14 @@ def only_makes_state(inner: torch.optim.Optimizer) -> bool:
     if any("lr" not in g or g["lr"] != 0 for g in inner.param_groups):
         return False
     grads = [p.grad for g in inner.param_groups for p in g["params"] if p.requires_grad]
-    return all(grad is not None and not bool(grad.any()) for grad in grads)
+    return all(grad is not None and _is_zero(grad) for grad in grads)
+
+
+def _is_zero(grad: Tensor) -> bool:
+    if (mesh := getattr(grad, "device_mesh", None)) is not None:
+        # All ranks answer together, and NCCL serves no shard that is offloaded to the host.
+        grad = grad.to(mesh.device_type)
+    return not bool(grad.any())
 
 
 def _adopt_anew(shown: ref[LocalSGD], _inner: torch.optim.Optimizer) -> None:
