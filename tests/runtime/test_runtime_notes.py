@@ -44,7 +44,7 @@ def test_an_exchange_that_decides_nothing_says_nothing(caplog) -> None:
 
 def test_a_run_that_could_not_learn_says_so_when_it_ends(caplog) -> None:
     C = tw.TopK(density=0.01)
-    run = SimpleNamespace(anchor=torch.zeros(4), residual=None, stats=Stats())
+    run = SimpleNamespace(anchor=torch.zeros(4), residual=None, stats=Stats(), round=3)
     run.settings = SimpleNamespace(compressor=C)
     progress, run.stats.rounds = Summary(run), 3
     run.anchor = torch.ones(4)
@@ -57,3 +57,12 @@ def test_a_run_that_could_not_learn_says_so_when_it_ends(caplog) -> None:
         found = [record.message for record in caplog.records if record.levelname == "WARNING"]
         assert len(found) == len(said)
         assert all(part in message for part, message in zip(said, found, strict=True))
+
+
+def test_a_worker_that_has_seen_only_the_last_rounds_does_not_judge_the_run(caplog) -> None:
+    run = SimpleNamespace(anchor=torch.zeros(4), residual=torch.ones(4), stats=Stats(), round=100)
+    run.settings = SimpleNamespace(compressor=tw.TopK(density=0.01))
+    progress, run.stats.rounds = Summary(run), 3
+    progress.look(run)
+    progress.ended(run.stats, os.getpid())
+    assert "too short" not in caplog.text

@@ -34,6 +34,9 @@ class Summarized(Protocol):
     stats: Stats
 
     @property
+    def round(self) -> int: ...
+
+    @property
     def spans(self) -> Spans: ...
 
     @property
@@ -201,6 +204,8 @@ class Summary:
 
     def look(self, run: Summarized) -> None:
         """Judges the run as if it ended here."""
+        if run.round > run.stats.rounds:
+            self.forget_start()  # This worker has seen only a part of the run.
         if run.residual is not None and self._start is not None:
             now, left = sampled(run.anchor).to(self._start.device), sampled(run.residual)
             C, rounds = run.settings.compressor, run.stats.rounds
