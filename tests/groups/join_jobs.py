@@ -253,6 +253,53 @@ def returns(me, sizes, contained=False):
     return {"end": saved(model), "rates": rates}
 
 
+def shards_on_one_rank(me, sizes):
+    """The same script on all machines, so FSDP2 also runs on a machine with one rank."""
+    enter(me, sizes)
+    if not dist.is_initialized():
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    optimizer = torch.optim.AdamW((model := wrapped("fsdp2")).parameters(), 0.01)
+    for rows in islice(batches("sampler"), 8):
+        step(model, optimizer, rows)
+    return {"end": saved(model)}
+
+
+def evaluates_before_a_closure(me):
+    """As Lightning does. The evaluation leaves FSDP2's root with whole weights."""
+    from torch.distributed import fsdp
+
+    enter(me, (2,))
+    model = fsdp.fully_shard(net(), mesh=dist.device_mesh.init_device_mesh("cpu", (2,)))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for number, rows in enumerate(islice(batches("sampler"), 8)):
+        if number in (0, 5):
+            with torch.no_grad():
+                model.eval()(X)
+        optimizer.zero_grad()
+        optimizer.step(
+            lambda rows=rows: nn.functional.cross_entropy(
+                model.train()(X[rows]), Y[rows]
+            ).backward()
+        )
+    return {"end": saved(model), "rounds": script().rounds[0].round}
+
+
+def ends_behind(me):
+    """The second machine is two steps behind, so it takes two steps after the last round."""
+    machine, _ = enter(me, (1, 1))
+    optimizer = torch.optim.SGD((model := net()).parameters(), 0.1)
+    for number, rows in enumerate(islice(batches("sampler"), 10 if machine else 8)):
+        step(model, optimizer, rows)
+        if (machine, number) == (0, 0):
+            script().rounds[0].taken += 2  # As if it had resumed from a newer checkpoint.
+    with torch.no_grad():
+        model.eval()(X)
+    end, unsent = saved(model), script().rounds[0].worker.unsent
+    script().end(60.0)
+    unsent.ended()  # As at the exit of a script.
+    return {"end": end}
+
+
 def comes_after_the_end(me):
     enter(me, (2, 1), H=None)
     step(model := wrapped("ddp"), torch.optim.AdamW(model.parameters()), torch.arange(BATCH))

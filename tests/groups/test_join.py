@@ -133,6 +133,21 @@ def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines,
     assert "machine 0 has finished with a round at step 40" in run.logs[1]
 
 
+def test_a_script_that_ends_behind_the_run_is_not_told_that_its_model_lacks_steps(machines) -> None:
+    one_model(run := machines((1, 1)), run.values(jobs.ends_behind))
+    assert "lacks the last" not in run.logs[1]
+
+
+def test_fsdp2_gets_rounds_if_an_evaluation_comes_before_a_step_with_a_closure(machines) -> None:
+    ends = (run := machines((2,))).values(jobs.evaluates_before_a_closure)
+    one_model(run, ends)
+    assert ends[0]["rounds"] == 2
+
+
+def test_fsdp2_on_one_rank_trains_with_fsdp2_on_two(machines) -> None:
+    one_model(run := machines((2, 1)), run.values(jobs.shards_on_one_rank, sizes=(2, 1)))
+
+
 def test_a_long_wait_is_neither_a_slow_line_nor_a_timeout_inside_a_machine(machines) -> None:
     ends = (run := machines((2, 1))).values(jobs.outlives, sizes=(2, 1))
     assert ends[0]["measured"] == [0, 2, 4]

@@ -11,7 +11,8 @@ from thinwire.base.heap import Wrapper, objects_of
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import own_modules, own_parameters
 from thinwire.replica.held import params_of
-from thinwire.replica.parameters import Part
+from thinwire.replica.parameters import Part, gathers_weights
+from thinwire.replica.site import is_sharded
 from thinwire.replica.whole import Mirror
 
 FSDP1 = (
@@ -33,6 +34,10 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
         ConfigError: the model is sharded in a way that rounds cannot follow.
     """
     params = params_of(optimizer)
+    for module in gathers_weights(params) if any(map(is_sharded, params)) else ():
+        # After an evaluation it holds whole weights in place of the optimizer's shards, and a step
+        # with a closure, as Lightning's, begins before the next forward pass.
+        module.reshard()
     # A forward pass would not do: compiled code hides its calls, and Lightning calls no root.
     modules = [m for m in objects_of(nn.Module, params[0]) if _is_built(m)]
     lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}

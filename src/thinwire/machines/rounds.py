@@ -7,9 +7,11 @@ of the furthest script, and when that one has finished, it keeps the finished mo
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -100,6 +102,8 @@ class Joined(Rounds):
         self.keep_site_in_step(InStep(site, name, lambda *_: False), name)
         self.runner.on_begin.append(self._write_note)
         self.runner.on_applied.append(lambda _: self._take_news())
+        unsent = self.worker.unsent
+        unsent.lacks = partial(_lacked_beyond_front, weakref.ref(self), unsent.lacks)
         self._take_news()
         other, self.origin = self._notes.news["other start"], self._notes.news["origin"]
         warns = other and not self.round and self.worker.members.is_first
@@ -293,3 +297,11 @@ class Joined(Rounds):
         return (
             {**state, KEY: {STEPS: self.taken, RUN: self.origin, **later}} if self.taken else state
         )
+
+
+def _lacked_beyond_front(
+    rounds: weakref.ref[Joined], lacks: Callable[[], tuple[int, int]]
+) -> tuple[int, int]:
+    """Returns what the agreed model lacks; for a script that is behind the run, that is nothing."""
+    own = rounds()
+    return (0, 0) if own and own.front and own.taken <= own.front.step else lacks()

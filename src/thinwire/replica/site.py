@@ -281,6 +281,8 @@ class Site:
     def _copies(self, mesh: DeviceMesh, placements: tuple[Any, ...]) -> tuple[int, ...]:
         """Returns the ranks of the site that hold the same entries of a DTensor as this one."""
         there = mesh.mesh.flatten().tolist()
+        if len(there) == self.size == 1:
+            return (self.rank,)  # FSDP2 on a single card: such a site names no ranks.
         if not set(there) <= set(self.ranks):
             raise ConfigError(
                 f"a tensor of the model is on ranks {there}, but this site is ranks "
