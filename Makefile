@@ -52,9 +52,11 @@ cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of t
 	.venv-cuda/bin/thinwire doctor --warm
 	TEST_CARDS=mock .venv-cuda/bin/python -m pytest tests/cuda $(TESTS)
 
-# Where torch and the other requirements are there already: PYTHONPATH=src python -m thinwire_cli doctor --gpu
-gpu: .venv/ready ## all that only a GPU can tell, in ten minutes: thinwire-gpu.json and thinwire-gpu.md
-	$(BIN)/thinwire doctor --gpu
+# The doctor needs no more than thinwire itself, and writes thinwire-gpu.json and thinwire-gpu.md.
+# The scripts run even if it fails. pytest names those that need more cards than there are.
+gpu: .venv-cuda/ready ## on real cards: the kernels and their speed, then the scripts of `make cuda`
+	.venv-cuda/bin/thinwire doctor --gpu; doctor=$$?; \
+	TEST_CARDS=real .venv-cuda/bin/python -m pytest -rs tests/gpu tests/cuda $(TESTS) && exit $$doctor
 
 dist: .venv/ready ## build the wheel, install it in a new environment, and have two workers talk there
 	rm -rf dist

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from thinwire_cli import gpu, main
-from thinwire_cli.gpu import PARTS, Part, parts, script, speed
+from thinwire_cli.gpu import PARTS, Part, parts, speed
 
 pytest.importorskip("triton", minversion="3.6")
 SMALL = {"device": "cpu", "small": True}
@@ -28,9 +28,7 @@ def test_without_a_gpu_it_says_so_and_ends_with_0(capsys, tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [part.name for part in PARTS if part.N == 1 and ".script:" not in part.target]
-)
+@pytest.mark.parametrize("name", [part.name for part in PARTS if part.N == 1])
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.in_ci("operations", "parameters", "evening", "speed", "long_vectors", "sanitizer")
 def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
@@ -51,43 +49,6 @@ def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -
             assert found["ok"], found
             rounds = [row.get("round") for row in found["rows"]]
             assert rounds == ([None] * 2 if part.name != "rounds" else ["0", "1", "settled"])
-
-
-@pytest.mark.network
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("layout", ["two ranks", "two machines of two ranks"])
-def test_a_script_runs_and_resumes_beside_a_stand_in_for_nccl(layout: str, monkeypatch) -> None:
-    rows: list[dict[str, Any]] = []
-    monkeypatch.setattr(script, "LAYOUTS", {layout: script.LAYOUTS[layout]})
-    script.script(0, 1, SMALL, lambda event, **row: rows.append(row))
-    assert rows == [{"layout": layout, "ok": True, "fault": ""}]
-
-
-@pytest.mark.network
-@pytest.mark.exhaustive
-def test_the_script_joins_two_machines_beside_a_stand_in_for_nccl() -> None:
-    rows: list[dict[str, Any]] = []
-    script.joined(0, 1, SMALL, lambda event, **row: rows.append(row))
-    assert [row["fault"] for row in rows] == ["", ""]
-
-
-@pytest.mark.parametrize(
-    ("run", "change", "fault"),
-    [
-        (0, {}, ""),
-        (0, {"log": ""}, "no round"),
-        (0, {"log": "with DDP inside; training ended after"}, "machines"),
-        (0, {"digest": "b"}, "different models"),
-        (0, {"scores": [1.0, float("nan")]}, "the loss went"),
-        (1, {"first": 0}, "did not resume"),
-        (1, {"digest": "b"}, "another model"),
-    ],
-)
-def test_what_is_wrong_with_a_script_is_named(run: int, change: dict, fault: str) -> None:
-    right = {"log": "training ended after", "scores": [1.0, 0.1], "digest": "a", "first": 13}
-    runs = [[right | (change if number == run else {}), right] for number in range(2)]
-    found = script.judge(*runs, in_sites=False)
-    assert (fault in found, bool(found)) == (True, bool(fault))
 
 
 def hangs(rank: int, N: int, args: dict[str, Any], say: Any) -> None:

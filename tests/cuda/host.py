@@ -46,24 +46,21 @@ class Command:
 
     def kill(self) -> None:
         """Ends all its processes at once, as a power cut would."""
-        if self.process.poll() is None:
-            # Launchers give their ranks sessions of their own, so no process group has them all.
-            for pid in _with_descendants(self.process.pid):
+        while writers := self._processes():
+            for pid in writers:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
+            time.sleep(0.05)
         self.process.wait()
 
-
-def _with_descendants(pid: int) -> list[int]:
-    children: dict[int, list[int]] = {}
-    for file in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # The process has ended meanwhile.
-            parent = int(file.read_text().rpartition(")")[2].split()[1])
-            children.setdefault(parent, []).append(int(file.parent.name))
-    found = [pid]
-    for each in found:
-        found += children.get(each, [])
-    return found
+    def _processes(self) -> list[int]:
+        """Returns all that print into its log. Forked ranks are no children of the command."""
+        found = []
+        for stream in Path("/proc").glob("[0-9]*/fd/2"):
+            with suppress(OSError):  # The process has ended meanwhile, or is another user's.
+                if stream.readlink() == self._log.resolve():
+                    found.append(int(stream.parts[2]))
+        return found
 
 
 class Host:

@@ -66,5 +66,6 @@ def test_copies_are_counted_in_both_directions(host: Host) -> None:
     host.finish(start(host, "copies"))
 
 
+@pytest.mark.exhaustive
 def test_interpreted_kernels_pass_the_self_check_in_the_memory_of_a_card(host: Host) -> None:
     host.finish(start(host, "interpreted_kernels", MOCK_CUDA_INTERPRET="1"))

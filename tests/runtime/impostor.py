@@ -2,6 +2,10 @@
 
 It is as strict as a device where it matters: an operation that mixes it with a vector of the host
 fails, and so does reading its memory from the host. All that leaves it is written down.
+
+It is for what the mock in `tests/cuda` cannot show: the order of kernels between streams, and the
+number of waits and launches. It also needs no CUDA build, so tests of single rounds are quick.
+Whole scripts, contexts and NCCL belong on the mock.
 """
 
 from __future__ import annotations

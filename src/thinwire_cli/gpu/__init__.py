@@ -1,7 +1,7 @@
-"""For developers. `thinwire doctor --gpu` runs all tests that need a GPU, and writes two reports.
+"""For developers. `thinwire doctor --gpu` tests kernels and rounds on a GPU, and reports.
 
 Each part runs in processes of its own. If one fails, hangs or loses the device, only that part
-ends, and the others continue.
+ends, and the others continue. `make gpu` also runs whole training scripts: see `tests/cuda`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Part:
     @property
     def target(self) -> str:
         """The function that its processes run."""
-        file = {"speed": "speed", "script": "script", "joined": "script"}.get(self.name, "parts")
+        file = "speed" if self.name == "speed" else "parts"
         return f"thinwire_cli.gpu.{file}:{self.name}"
 
 
@@ -54,8 +54,6 @@ PARTS = (
     Part("presets", "Every preset: bit-identical to the host", 90),
     Part("mixed", "A rank on the device and one on the host", 60, 2),
     Part("nccl", "Two cards by NCCL", 60, 2),
-    Part("script", "A script for DDP under thinwire run, over NCCL, and its resume", 180),
-    Part("joined", "The same script on two machines with --join, also under FSDP2", 180),
     Part("overlap", "Late rounds on their own stream; waits in a local step", 60, 2),
     Part("full_card", "A card that is nearly full, beside one with room", 120, 2),
     Part("evening", "Evening, compared with a matrix product and with the host", 30),

@@ -180,6 +180,16 @@ static Number combined(Number a, Number b, Reduction reduction) {
 // `messages` holds those of all ranks, one after the other.
 static void reduce(const Call *call, const char *messages) {
   int size = call->communicator->size;
+  if (call->type == F32 && (call->reduction == SUM || call->reduction == MEAN)) {
+    // The gradients of a real model, for which the general loop would take seconds.
+    const float *values = (const float *)messages;
+    for (size_t i = 0; i < call->count; i++) {
+      float sum = values[i];
+      for (int rank = 1; rank < size; rank++) sum += values[rank * call->count + i];
+      ((float *)call->to)[i] = call->reduction == MEAN ? sum / size : sum;
+    }
+    return;
+  }
   for (size_t i = 0; i < call->count; i++) {
     Number value = load(messages, i, call->type);
     for (int rank = 1; rank < size; rank++)

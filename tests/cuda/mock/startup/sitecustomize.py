@@ -4,7 +4,11 @@ import sys
 from importlib import import_module
 from importlib.machinery import PathFinder
 
-AFTER = {"torch": "tests.cuda.mock.operations", "thinwire.kernels.gpu": "tests.cuda.mock.kernels"}
+AFTER = {
+    "torch": "tests.cuda.mock.operations",
+    "thinwire.kernels.gpu": "tests.cuda.mock.kernels",
+    "trl.kernels.chunked_logprob": "tests.cuda.mock.trl_loss",
+}
 """Modules, and the part of the mock that is installed once each is imported."""
 
 

@@ -1,0 +1,86 @@
+"""Scripts with a loop of their own. Each run skips a step, evaluates on one rank, and saves."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cuda.host import Host
+from tests.cuda.runs import LIBRARIES, ON_TIME_AND_LATE, Run
+
+SHARDED = [
+    pytest.param([way, *more], id=" ".join([way, *more]))
+    for way in ("fsdp2", "zero1", "zero2", "zero3")
+    for more in ([], ["--offload"])
+]
+
+
+def imports_of(way: list[str]) -> tuple[str, ...]:
+    return LIBRARIES if way[0].startswith("zero") else ()
+
+
+@pytest.mark.in_ci("two ranks")
+@pytest.mark.parametrize("sizes", [(2,), (2, 2)], ids=["two ranks", "two machines of two"])
+def test_the_prefix_resumes_bit_identically_after_a_kill(
+    host: Host, sizes: tuple[int, ...]
+) -> None:
+    run = Run(host, "prefix", sizes, ["loop.py", "ddp", "--overflow-on", 1])
+    host.finish(*run.start_all())
+    whole = run.check()
+    for machine, command in enumerate(run.start_all("--pause-at", 18)):
+        run.kill_when_paused(machine, command)
+    host.finish(*run.start_all("--resume"))
+    assert run.check() == whole
+
+
+@pytest.mark.in_ci("fsdp2*")
+@pytest.mark.parametrize("way", [pytest.param(["ddp"], id="ddp"), *SHARDED])
+def test_joined_machines_end_with_one_model_after_a_kill(host: Host, way: list[str]) -> None:
+    run = Run(host, "join", (2, 2), ["loop.py", *way], imports=imports_of(way))
+    first = run.start(0, "--overflow-on", 1)
+    run.kill_when_paused(1, run.start(1, "--pause-at", 18))
+    host.finish(first, run.start(1, "--resume"))
+    # These two offload the weights themselves, so no state is placed on a card.
+    run.check(places=[] if way in (["fsdp2", "--offload"], ["zero3", "--offload"]) else ["GPU"])
+
+
+@pytest.mark.parametrize("way", ["prefix", "join"])
+@pytest.mark.exhaustive
+def test_machines_of_one_card_train_without_any_option(host: Host, way: str) -> None:
+    run = Run(host, way, (1, 1), ["loop.py", "ddp", "--steps", 96], options=())
+    host.finish(*run.start_all())
+    # The clock chooses H, so the last step need not end a round.
+    run.check(expected=["was last saved before the closing round"])
+
+
+@pytest.mark.parametrize("way", ["prefix", "join"])
+@pytest.mark.exhaustive
+def test_rounds_run_with_their_state_offloaded(host: Host, way: str) -> None:
+    options = [*ON_TIME_AND_LATE, "--set", "outer_on=cpu"]
+    run = Run(host, way, (2, 2), ["loop.py", "ddp", "--device-id"], options)
+    host.finish(*run.start_all())
+    run.check(places=["host"])
+
+
+@pytest.mark.parametrize("way", SHARDED)
+@pytest.mark.exhaustive
+def test_the_prefix_says_that_sharding_needs_join(host: Host, way: list[str]) -> None:
+    run = Run(host, "prefix", (2,), ["loop.py", *way, "--steps", 4], imports=imports_of(way))
+    host.finish(command := run.start(0))
+    assert "has found nothing to take over" in command.output
+    assert len({end["model"] for end in run.ends()}) == 1
+
+
+@pytest.mark.parametrize(("way", "inside"), [("prefix", "ddp"), ("join", "ddp"), ("join", "fsdp2")])
+@pytest.mark.exhaustive
+def test_a_nearly_full_card_trains_beside_one_with_room(host: Host, way: str, inside: str) -> None:
+    host.cards(2, 2)  # Machines that shared real cards would fill each other's.
+    run = Run(host, way, (2, 2), ["loop.py", inside, "--width", 1024, "--device-id"])
+    host.finish(run.start(0, "--free-mib", 4), run.start(1))
+    run.check(places=["GPU", "host"])
+
+
+@pytest.mark.exhaustive
+def test_a_machine_of_eight_ranks_trains_with_one_of_one(host: Host) -> None:
+    run = Run(host, "join", (8, 1), ["loop.py", "fsdp2", "--device-id"])
+    host.finish(run.start(0, "--overflow-on", 7), run.start(1))
+    run.check()
