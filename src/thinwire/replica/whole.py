@@ -141,10 +141,16 @@ class Parts:
         self, own: Sequence[Tensor], take: Callable[[int, Tensor], None], at: Address
     ) -> CommCoroutine[None]:
         """Calls `take` on the first rank with each tensor's number and all its entries, in turn."""
-        for t, p in enumerate(self._params):
-            one = Parts([("", p)], self._site, [cells[t : t + 1] for cells in self._cells])
-            if (whole := (yield from one.gathered(own[t].detach().reshape(-1), at))) is not None:
-                take(t, whole)
+        whole = [tuple(slice(0, n) for n in shape) for shape in self._shapes]
+        for block, entries in _blocks(whole, [t.dtype for t in own]):
+            named = [("", p) for p in self._params[block]]
+            some = Parts(named, self._site, [cells[block] for cells in self._cells])
+            dtype, is_first = own[block.start].dtype, self._site.rank == 0
+            vector = torch.empty(entries, dtype=dtype, device=host.CPU) if is_first else None
+            yield from some.gather(own[block], vector, at)
+            wholes = [] if vector is None else _shaped(vector, self._shapes[block])
+            for t, tensor in enumerate(wholes, block.start):
+                take(t, tensor)
 
     def _copy(
         self, own: Tensors, whole: Tensors | None, at: Address, gathers: bool
