@@ -17,7 +17,7 @@ pytestmark = pytest.mark.exhaustive
 MODEL = "distilbert/distilgpt2"
 SFT = {
     "dtype": "float32", "bf16": True, "fsdp": True, "fsdp_config": {"version": 2},
-    "max_steps": 8, "save_steps": 4, "logging_steps": 1, "learning_rate": 3e-4,
+    "max_steps": 8, "save_steps": 2, "save_total_limit": 2, "logging_steps": 1, "learning_rate": 3e-4,
     "per_device_train_batch_size": 2, "max_length": 32, "activation_checkpointing": False,
     "report_to": "none", "disable_tqdm": True,
 }  # fmt: skip
@@ -60,11 +60,13 @@ def test_two_machines_fine_tune_one_model_although_one_is_killed(host: Host) -> 
     host.wait_until(lambda: len(losses(killed)) > SFT["save_steps"], first, killed)
     killed.kill()
     assert not (host.folder / "out-1/model.safetensors").exists()
-    returned = start(1, "--resume_from_checkpoint", "out-1/checkpoint-4")
+    returned = start(1, "--resume_from_checkpoint", "out-1/checkpoint-2")
     host.finish(first, returned)
 
     assert filecmp.cmp(*(host.folder / f"out-{m}/model.safetensors" for m in (0, 1)), shallow=False)
-    assert re.search(r"machine 1 continues the run in \S+ at round [1-9]", returned.output)
+    # It has come back in time to train, and to send updates.
+    assert "it takes no step" not in returned.output
+    assert re.search(r"training ended after [1-3] rounds?: sent [\d.]+ MB", returned.output)
     for command in (first, returned):
         assert losses(command)[-1] < losses(first)[0] / 2
         assert places_in(command.output) == {"GPU"}
