@@ -83,7 +83,7 @@ def test_workers_join_adopt_train_and_hold_the_hubs_bits(
 
 @pytest.mark.parametrize("few", [0, 1 << 20])
 def test_a_hub_that_comes_back_goes_on_and_its_workers_go_on_by_themselves(
-    tmp_path: Path, few: int, monkeypatch
+    tmp_path: Path, few: int, monkeypatch, caplog
 ) -> None:
     monkeypatch.setattr(server_module, "FEW", few)
     first = Live(tmp_path)
@@ -93,7 +93,7 @@ def test_a_hub_that_comes_back_goes_on_and_its_workers_go_on_by_themselves(
     first.stop()
     trained = threading.Thread(target=train, args=(optimizer, model, 3))
     trained.start()
-    time.sleep(0.3)
+    until(lambda: "trying again" in caplog.text)
     second = Live(tmp_path, listen=f"127.0.0.1:{first.port}")
     assert second.state.applied >= before.applied
     trained.join(60)

@@ -23,12 +23,21 @@ waits.TICK, waits.LONG = 0.2, 1.0
 folder, rank = pathlib.Path(sys.argv[1]), int(os.environ["RANK"])
 logging.basicConfig(filename=folder / f"log{rank}", level="INFO")
 
-def stage(name):
-    (folder / f"{name}{rank}").touch()
-    until = time.monotonic() + 120
-    while not (folder / name).exists():
-        assert time.monotonic() < until
+def until(holds):
+    end = time.monotonic() + 120
+    while not holds():
+        assert time.monotonic() < end
         time.sleep(0.05)
+
+def all_has_arrived():
+    tables = pathlib.Path("/proc/self/net").glob("tcp*")
+    rows = [row.split() for table in tables for row in table.read_text().splitlines()[1:]]
+    return all(row[4].startswith("00000000:") for row in rows if row[3] == "01")
+
+def stage(name):
+    until(all_has_arrived)  # Else the test might cut the line under the last packets.
+    (folder / f"{name}{rank}").touch()
+    until((folder / name).exists)
 
 def made(**settings):
     torch.manual_seed(0)
@@ -87,7 +96,6 @@ def test_a_run_outlives_a_firewall_and_a_dead_line_and_names_the_cause(tmp_path,
 
     def cut():
         hosts.relay.forget_idle(None)
-        time.sleep(0.5)  # The last packets of the barrier are on their way.
         hosts.relay.cut(1)
 
     def meanwhile():

@@ -6,11 +6,13 @@ import logging
 import os
 import signal
 import time
+from pathlib import Path
 
 import pytest
 
 import thinwire as tw
 from tests.runtime.runtime_cases import Run
+from tests.waiting import until
 from thinwire.transport.waits import Watchdog
 from thinwire_cli.local_group import LocalGroup
 
@@ -132,14 +134,16 @@ def wait_for(rank: int, N: int, args: dict, say) -> None:
     except tw.TransportError as error:
         took = time.monotonic() - began
         say("raised", kind=type(error).__name__, text=str(error), after=took)
-        time.sleep(2.0)  # The others must not find this one gone before they time out.
+        # The other rank must not find this one gone before it times out, too.
+        until(Path(args["both raised"]).exists)
 
 
 @pytest.mark.network
 @pytest.mark.slow
-def test_a_stopped_rank_is_named_after_the_deadline_and_ends_the_run_after_the_hard_one() -> None:
+def test_a_stopped_rank_is_named_after_the_deadline_and_ends_the_run_after_the_hard_one(tmp_path):
     hard, pids, logs, raised = 3.0, {}, {}, {}
-    with LocalGroup(3, "tests.runtime.test_runtime_late:wait_for", {"hard": hard}) as ranks:
+    given = {"hard": hard, "both raised": str(tmp_path / "raised")}
+    with LocalGroup(3, "tests.runtime.test_runtime_late:wait_for", given) as ranks:
         for message in ranks.messages():
             rank = message["rank"]
             if message["event"] == "pid":
@@ -150,6 +154,7 @@ def test_a_stopped_rank_is_named_after_the_deadline_and_ends_the_run_after_the_h
                 raised[rank] = message
             if len(raised) == 2:
                 break
+        (tmp_path / "raised").touch()
         os.kill(pids[1], signal.SIGCONT)
     assert all("waits for rank 1" in logs[rank] for rank in (0, 2))
     for rank in (0, 2):

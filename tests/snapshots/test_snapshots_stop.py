@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -33,6 +36,14 @@ def until(holds: Callable[[], object]) -> None:
     while not holds():
         assert time.monotonic() < end
         time.sleep(0.01)
+
+
+def writer_waits_in(function: str) -> bool:
+    """Returns whether the writer has begun to copy a round, and has called this from there."""
+    writers = [t.ident for t in threading.enumerate() if t.name == "thinwire-last-round"]
+    frames = [frame for thread, frame in sys._current_frames().items() if thread in writers]
+    calls = (pairwise(each.name for each in traceback.extract_stack(frame)) for frame in frames)
+    return any(("_copy", function) in each for each in calls)
 
 
 class Line(Alone):
@@ -123,7 +134,7 @@ def test_nothing_is_copied_in_the_middle_of_a_step(tmp_path: Path) -> None:
         kept = moments.clone()
         moments.fill_(float("inf"))
         program.snapshots.stop()
-        time.sleep(0.2)
+        until(lambda: files_of(tmp_path) or writer_waits_in("wait"))
         assert files_of(tmp_path) == []
         moments.copy_(kept)
 
@@ -140,7 +151,7 @@ def test_nothing_is_copied_while_a_round_is_committed(tmp_path: Path, monkeypatc
 
     def slow(round, *given):
         program.snapshots.stop()
-        time.sleep(0.2)
+        until(lambda: files_of(tmp_path) or writer_waits_in("__enter__"))
         assert files_of(tmp_path) == []
         return store(round, *given)
 
