@@ -108,7 +108,8 @@ class Run:
         return {
             "step": self.keepers[0].step,
             "round": [w.round for w in self.workers],
-            "model": [checksum(m.state_dict().values()) for m in self.models],
+            # Each worker's own tensors: amid a round, a plain state_dict() gives the agreed model.
+            "model": [checksum(m.state_dict(keep_vars=True).values()) for m in self.models],
             "anchor": [checksum([w.anchor]) for w in self.workers],
             "residual": [checksum([w.residual]) for w in self.workers],
             "uplink": [w.stats.uplink for w in self.workers],
