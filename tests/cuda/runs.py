@@ -20,6 +20,7 @@ OF_THE_CLOCK = ("is slow: its steps take", r"round \d+: waits for machine")
 OF_LIBRARIES = (
     r"barrier\(\): using the device under current context",
     "(all_gather_into|reduce_scatter)_tensor` is deprecated",
+    "The AccumulateGrad node's stream does not match",  # Lightning makes DDP on another stream.
     r"site-packages/(lightning|transformers|accelerate|deepspeed)/",
 )
 """Warnings that DeepSpeed and the trainers cause without thinwire, too."""

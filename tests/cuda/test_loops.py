@@ -32,7 +32,7 @@ def test_the_prefix_resumes_bit_identically_after_a_kill(
     assert run.check() == whole
 
 
-@pytest.mark.in_ci("fsdp2*")
+@pytest.mark.in_ci("fsdp2 --offload")
 @pytest.mark.parametrize("way", [pytest.param(["ddp"], id="ddp"), *SHARDED])
 def test_joined_machines_end_with_one_model_after_a_kill(host: Host, way: list[str]) -> None:
     run = Run(host, "join", (2, 2), ["loop.py", *way], imports=imports_of(way))
