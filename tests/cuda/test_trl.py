@@ -17,9 +17,9 @@ pytestmark = pytest.mark.exhaustive
 MODEL = "distilbert/distilgpt2"
 SFT = {
     "dtype": "float32", "bf16": True, "fsdp": True, "fsdp_config": {"version": 2},
-    "max_steps": 8, "save_steps": 2, "save_total_limit": 2, "logging_steps": 1, "learning_rate": 3e-4,
+    "max_steps": 8, "save_steps": 2, "save_total_limit": 2, "logging_steps": 1,
     "per_device_train_batch_size": 2, "max_length": 32, "activation_checkpointing": False,
-    "report_to": "none", "disable_tqdm": True,
+    "learning_rate": 3e-4, "report_to": "none", "disable_tqdm": True,
 }  # fmt: skip
 
 

@@ -10,6 +10,7 @@ import torch
 
 import thinwire as tw
 from thinwire import kernels
+from thinwire.algorithm.sample import Sample
 from thinwire.base import host
 
 pytestmark = [
@@ -86,7 +87,10 @@ def test_only_what_is_said_is_brought_to_the_host(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(host, "to_cpu", bring)
     compressor = tw.TopK(k=50, scope="global") >> tw.QSGD(bits=4)
-    trained(2, "cuda", {"compressor": compressor, "exchange": tw.Gather()}, rounds=2)
-    # The start, which all ranks compare, and then at most the kept entries.
+    cluster = trained(2, "cuda", {"compressor": compressor, "exchange": tw.Gather()}, rounds=2)
+    # The start, which all ranks compare, and the sample of it by which each watches for divergence.
+    sample = len(Sample.of(cluster.workers[0].worker.spans))
     assert sorted(brought)[-2:] == [D, D]
-    assert sorted(brought)[-3] <= 50
+    assert sorted(brought)[-3] <= sample
+    # Then only the bytes of the kept entries: an index and a code take under three.
+    assert sorted(brought)[-5] <= 3 * 50
