@@ -2,7 +2,7 @@
 
     .venv-cuda/bin/python -m tests.cuda.mock python bench/machine_memory.py
 
-`make cuda` sets up that environment. It needs 20 GB and about ten minutes. The mock keeps the
+`make cuda` sets up that environment. It needs 16 GB and about ten minutes. The mock keeps the
 cards' memory apart from a process's own, which is read whenever bytes reach or leave the host.
 """
 
@@ -159,13 +159,12 @@ def row(how: str, shapes: list[Any]) -> str:
                 sys.exit(f"a rank has ended with {process.exitcode}")
         found = [json.loads((folder / f"{rank}.json").read_text()) for rank in range(RANKS)]
     held = (f"{sum(each[phase] for each in found) / d:.1f}" for phase in PHASES)
-    return f"| {how} | {max(each['copied'] for each in found) / d:.2f} | {' | '.join(held)} |"
+    copied = max(each["copied"] for each in found) / d
+    return f"| {how} | {d / 1e6:.0f} M | {copied:.2f} | {' | '.join(held)} |"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--width", type=int, default=768, help="another one is not stored")
-    width = parser.parse_args().width
+    argparse.ArgumentParser(description=__doc__.partition("\n")[0]).parse_args()
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
     cpu.warm()
@@ -173,12 +172,12 @@ def main() -> None:
     host.KEPT = host.SHELF = 0
     ctypes.CDLL(None).mallopt(-3, 1 << 17)  # M_MMAP_THRESHOLD
     evening.BATCH["cuda"] = 1 << 22  # So that eight cards fit into this host.
-    lines = [f"| inside | to a card | {' | '.join(PHASES)} |"]
-    for how in ("FSDP2", "DDP"):
+    lines = [f"| inside | parameters | to a card | {' | '.join(PHASES)} |"]
+    # Under DDP each card holds the whole model, and eight of GPT-2's size do not fit.
+    for how, width in (("FSDP2", 768), ("DDP", 480)):
         lines.append(row(how, language_model(width, 12, 50257 * width // 768)))
         print(lines[-1], flush=True)
-    if width == 768:
-        stored_tables.record("gpu_model", "host", COMMAND, lines)
+    stored_tables.record("gpu_model", "host", COMMAND, lines)
 
 
 if __name__ == "__main__":

@@ -98,7 +98,7 @@ for `--join`.
 
 ## The host of a joined machine
 
-A machine of eight ranks trains a GPT-2 of 124 M parameters with a machine of one rank, through an
+A machine of eight ranks trains a GPT-2 with a machine of one rank, through an
 encrypted folder. It runs torch's CUDA build on [a mock of the cards](../../tests/cuda/README.md),
 with the compressor of a settled run. Figures are bytes for each parameter. "To a card" is the most
 that one rank copies in a round. The others are memory on the host: the sum of each rank's peak,
