@@ -34,6 +34,7 @@ from torch.distributed.fsdp import fully_shard
 import thinwire as tw
 from tests.cuda import mock
 from tests.runtime.impostor import language_model
+from tests.waiting import until
 from thinwire.algorithm import evening
 from thinwire.base import host
 from thinwire.base.encryption import SharedKey, make_key_file
@@ -94,17 +95,19 @@ def train(folder: Path, rank: int, how: str, shapes: list[Any], peaks: Peaks | N
     if how == "FSDP2" and not machine:
         fully_shard(model, mesh=init_device_mesh("cuda", (RANKS,)))
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
-    method = tw.isoloco(H=2) | {"outer": tw.Evened(plain=("0.*", "1.*")), "late": 1}
+    # To even out matrices takes the mock minutes, and only memory of the cards.
+    method = tw.isoloco(H=2) | {"outer": tw.Evened(plain=("*",)), "late": 1}
     method["compressor"] = method["compressor"].settled
     site = None if machine else dist.group.WORLD
 
     @inner.register_step_post_hook
     def learn(*_: Any) -> None:
         torch.manual_seed(optimizer.position + 1000 * machine)
+        noise = torch.randn(1 << 20, device=device)
         for p in model.parameters():
             own = p.detach().to_local() if hasattr(p, "to_local") else p.detach()
             for piece in own.view(-1).split(1 << 20) if optimizer.position % 2 else ():
-                piece.add_(torch.randn_like(piece))
+                piece.add_(noise[: len(piece)])
 
     def join() -> tw.LocalSGD:
         group = tw.Bucket(folder, machine, 2, wait=3600, every=3, key=folder.with_name("key"))
@@ -115,6 +118,8 @@ def train(folder: Path, rank: int, how: str, shapes: list[Any], peaks: Peaks | N
             for _ in range(count):
                 optimizer.step()
 
+    # As under --join, the run must have the format that a worker of several ranks gives it.
+    until(lambda: not machine or (folder / "state").exists(), 3600)
     optimizer = join()
     optimizer.worker.configure("script", late=0)
     steps("the first round", 2)
@@ -141,7 +146,7 @@ def one_rank(folder: Path, rank: int, how: str, shapes: list[Any]) -> None:
     copied = train(folder / "large", rank, how, shapes, peaks := Peaks())
     (folder / f"{rank}.json").write_text(json.dumps({**peaks.found, "copied": copied}))
     if rank < RANKS:
-        dist.barrier()
+        dist.barrier(device_ids=[rank])
 
 
 def row(how: str, shapes: list[Any]) -> str:

@@ -100,7 +100,7 @@ for `--join`.
 
 A machine of eight ranks trains a GPT-2 with a machine of one rank, through an
 encrypted folder. It runs torch's CUDA build on [a mock of the cards](../../tests/cuda/README.md),
-with the compressor of a settled run. Figures are bytes for each parameter. "To a card" is the most
+with the compressor of a settled run, and without evening, which runs on the cards. Figures are bytes for each parameter. "To a card" is the most
 that one rank copies in a round. The others are memory on the host: the sum of each rank's peak,
 without the temporaries of the mock's kernels.
 

@@ -156,10 +156,11 @@ class Parts:
         self, own: Tensors, whole: Tensors | None, at: Address, gathers: bool
     ) -> CommCoroutine[None]:
         site = self._site
-        engine = yield from site.all_can_use_engine(self._params, at)
         mine = _shaped(own, [_shape_of(cells) for cells in self._cells[site.rank]])
+        # Parts on the host go in frames: through a card, each rank would keep pinned memory.
+        engine = yield from site.all_can_use_engine(mine, at)
         wholes = [] if whole is None else _shaped(whole, self._shapes)
-        card = self._params[0].device if engine else host.CPU
+        card = mine[0].device if engine else host.CPU
         for rank, cells in enumerate(self._cells):
             source, target = (rank, 0) if gathers else (0, rank)
             if site.rank not in (0, rank) and not (engine and rank):
