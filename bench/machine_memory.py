@@ -2,7 +2,7 @@
 
     .venv-cuda/bin/python -m tests.cuda.mock python bench/machine_memory.py
 
-`make cuda` sets up that environment. It needs 16 GB and about ten minutes. The mock keeps the
+`make cuda` sets up that environment. It needs 16 GB and some minutes. The mock keeps the
 cards' memory apart from a process's own, which is read whenever bytes reach or leave the host.
 """
 
