@@ -6,6 +6,13 @@ import atexit
 import threading
 from collections.abc import Callable
 from importlib import import_module
+from types import FrameType
+from typing import Any
+
+
+def variables_of(frame: FrameType) -> list[Any]:
+    """Returns the values of a running function's variables."""
+    return list(frame.f_locals.values())
 
 
 def when_main_thread_ends(call: Callable[[], None]) -> None:

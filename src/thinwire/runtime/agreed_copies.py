@@ -28,6 +28,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from thinwire.internals.python import variables_of
 from thinwire.replica.site import local
 
 WIDEST, DEEPEST = 10_000, 8
@@ -113,7 +114,7 @@ def _variables(frame: FrameType | None) -> Iterator[Any]:
     while frame is not None:
         ours = frame.f_globals.get("__name__", "").startswith("thinwire.")
         if not ours and frame.f_code.co_name != "<module>":
-            yield from list(frame.f_locals.values())
+            yield from variables_of(frame)
         if frame.f_code is queue.Queue.get.__code__:
             return  # It waits for work, and its caller's variables are left from the last.
         frame = frame.f_back
