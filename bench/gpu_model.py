@@ -248,6 +248,7 @@ def record_machines() -> None:
     ]
     for way, late in product(("process group", "bucket"), (0, 2)):
         with TemporaryDirectory() as folder, run_of(variant(8, way), Path(folder)) as run:
+            run.patience = 900  # Sixteen ranks share this host's cores.
             found, _ = run.values(card_jobs.counts, late=late, size=(96, 8, 4096))
         lines.append(
             f"| {way} | {late} | {found['to_device']:.2f} | {found['waits']} | "
