@@ -100,13 +100,15 @@ for `--join`.
 
 A machine of eight ranks trains a GPT-2 with a machine of one rank, through an
 encrypted folder. It runs torch's CUDA build on [a mock of the cards](../../tests/cuda/README.md),
-with the compressor of a settled run, and without evening, which runs on the cards. Figures are bytes for each parameter. "To a card" is the most
-that one rank copies in a round. The others are memory on the host: the sum of each rank's peak,
-without the temporaries of the mock's kernels. The ranks peak at different times, so this is an upper
-limit. Some 25 MB of each rank are pinned blocks and other buffers.
+with the compressor of a settled run, and without evening, which runs on the cards.
 
-At the start the state waits on the host, and under DDP each rank's copy of the model does, too. In a
-late round under DDP, each rank's host receives the changed entries of all.
+Figures are bytes for each parameter. "To a card" is the most that one rank copies in a round. The
+others are memory on the host: the sum of each rank's peak, without the temporaries of the mock's
+kernels. The ranks peak at different times, so this is an upper limit. Some 25 MB of each rank are
+pinned blocks and other buffers.
+
+At the start the state waits on the host, and under DDP each rank's copy of the model does, too. In
+a late round under DDP, each rank's host receives the changed entries of all.
 
 {host}
 
