@@ -244,16 +244,15 @@ def record_machines() -> None:
     """Counts a settled round on two machines of eight ranks."""
     lines = [
         "| group | late | bytes to the device | waits | waits in a step | share of the evening "
-        "| share of the compression | bytes held |"
+        "| bytes held |"
     ]
-    for way, late in product(("process group", "bucket"), (0, 2)):
+    for way, late in product(("process group",), (0, 2)):
         with TemporaryDirectory() as folder, run_of(variant(8, way), Path(folder)) as run:
             run.patience = 900  # Sixteen ranks share this host's cores.
             found, _ = run.values(card_jobs.counts, late=late, size=(96, 8, 4096))
         lines.append(
             f"| {way} | {late} | {found['to_device']:.2f} | {found['waits']} | "
-            f"{max(found['step_waits'])} | {found['evened']:.3f} | {found['compressed']:.3f} | "
-            f"{found['held']:.1f} |"
+            f"{max(found['step_waits'])} | {found['evened']:.3f} | {found['held']:.1f} |"
         )
     stored_tables.record("gpu_model", "machines", "python bench/gpu_model.py", lines)
 

@@ -91,8 +91,8 @@ model, the anchor and the residual. Launches include torch's operations.
 ## Two machines of eight ranks
 
 A settled round with its four local steps, on the first rank, under DDP. Bytes are for each
-parameter, and "held" is what the card has beside the model during a step. The rows of a bucket hold
-for `--join`.
+parameter, and "held" is what the card has beside the model during a step. The next table has the
+figures for `--join`.
 
 {machines}
 
