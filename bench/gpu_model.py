@@ -20,7 +20,6 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -246,7 +245,8 @@ def record_machines() -> None:
         "| group | late | bytes to the device | waits | waits in a step | share of the evening "
         "| bytes held |"
     ]
-    for way, late in product(("process group",), (0, 2)):
+    way = "process group"  # machine_memory.py measures a bucket.
+    for late in (0, 2):
         with TemporaryDirectory() as folder, run_of(variant(8, way), Path(folder)) as run:
             run.patience = 900  # Sixteen ranks share this host's cores.
             found, _ = run.values(card_jobs.counts, late=late, size=(96, 8, 4096))

@@ -148,12 +148,7 @@ class WholeWorker:
 
     def together(self, act: Callable[[], R]) -> CommCoroutine[R]:
         """Calls `act` on each rank; if it fails on one, all raise its error."""
-
-        def alone() -> CommCoroutine[R]:
-            yield from ()
-            return act()
-
-        return self.worker.fail_together(alone())
+        return self.worker.on_each(act)
 
     def collect(self, own: Any) -> CommCoroutine[list[Any]]:
         """Returns what each rank has given, as JSON."""

@@ -33,8 +33,8 @@ Cells = tuple[slice, ...]
 Tensors = Tensor | Sequence[Tensor]
 """Tensors, or a vector that holds them one after another."""
 BLOCK, IN_A_FRAME = 1 << 22, 1 << 18
-"""Entries that are copied at a time, and that one frame has. All ranks of a machine hold that much
-on its host at once."""
+"""The entries of one copy, and of one frame. Both are small, since all ranks of a machine may hold
+that much on its host at once."""
 
 
 class Mirror(nn.Module):

@@ -277,15 +277,18 @@ class Worker:
         """Runs a coroutine with other sites; if it fails on a rank of this site, it does on all."""
         return fail_together(coroutine, self.site, self.at_site)
 
-    def on_first(self, act: Callable[[], object]) -> CommCoroutine[None]:
-        """Calls `act` on the first rank of this site; if it fails, all ranks raise its error."""
+    def on_each(self, act: Callable[[], R]) -> CommCoroutine[R]:
+        """Calls `act` on each rank of this site; if it fails on one, all ranks raise its error."""
 
-        def alone() -> CommCoroutine[None]:
-            if self.site.rank == 0:
-                act()
+        def alone() -> CommCoroutine[R]:
             yield from ()
+            return act()
 
         return self.fail_together(alone())
+
+    def on_first(self, act: Callable[[], object]) -> CommCoroutine[None]:
+        """Calls `act` on the first rank of this site; if it fails, all ranks raise its error."""
+        yield from self.on_each(act if self.site.rank == 0 else lambda: None)
 
     # Its model.
 
