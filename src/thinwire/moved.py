@@ -69,8 +69,10 @@ MOVED: dict[str, tuple[str, ...]] = {
     "units": ("base.units",),
     "worker": ("replica.worker",),
 }
-"""Modules of 0.1.0 that have another name today; several where one was split. The list is closed:
-inner modules are private, so one that moves gets no entry."""
+"""Modules of 0.1.0 that have another name today; several where one was split."""
+PRIVATE: dict[str, str] = {}
+"""Private modules of later releases, and the one that does most of their work today. They can still
+be imported, but have no stubs, and the names inside them may have changed."""
 COMMANDS = "thinwire.cli"
 """The package that is `thinwire_cli` today, with all its modules."""
 MOVED_COMMANDS = {"thinwire.cli.report_figures": "thinwire_cli.report.figures"}
@@ -86,7 +88,8 @@ def today(name: str) -> tuple[str, ...]:
     if name == COMMANDS or name.startswith(f"{COMMANDS}."):
         return (MOVED_COMMANDS.get(name, name.replace(COMMANDS, "thinwire_cli", 1)),)
     package, _, module = name.partition(".")
-    return tuple(f"thinwire.{now}" for now in MOVED.get(module, ()) if package == "thinwire")
+    homes = (PRIVATE[module],) if module in PRIVATE else MOVED.get(module, ())
+    return tuple(f"thinwire.{now}" for now in homes if package == "thinwire")
 
 
 class MovedModules:

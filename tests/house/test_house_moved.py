@@ -11,7 +11,7 @@ import pytest
 
 import thinwire as tw
 from tests.house.house_source import SRC
-from thinwire.moved import MOVED, today
+from thinwire.moved import MOVED, PRIVATE, today
 
 STUBS = SRC / "thinwire-stubs"
 TAUGHT = {
@@ -39,9 +39,15 @@ def test_an_old_module_warns_and_has_the_names_of_todays(old: str) -> None:
     assert stub.splitlines() == [f"from {home} import *" for home in sorted(today(name))]
 
 
+def test_a_private_module_of_a_release_can_be_imported() -> None:
+    for old, new in PRIVATE.items():
+        with pytest.warns(DeprecationWarning, match="is now"):
+            assert import_module(f"thinwire.{old}") is import_module(f"thinwire.{new}")
+
+
 def test_there_is_no_stub_without_an_old_module_and_no_old_name_hides_a_new_one() -> None:
     assert len(list(STUBS.rglob("*.pyi"))) == len(MOVED)
-    for old in MOVED:
+    for old in (*MOVED, *PRIVATE):
         path = SRC / "thinwire" / old.replace(".", "/")
         assert not path.with_suffix(".py").exists()
         assert not (path / "__init__.py").exists()
