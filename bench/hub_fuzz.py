@@ -1,7 +1,7 @@
 """100,000 altered or random messages against a live hub: each refused, nothing changed, no growth.
 
-The messages and the checks are those of `tests/hub/test_hub_fuzz.py`, whose quick slice runs with
-every test run.
+The messages and the checks are those of `tests/hub/test_service_fuzz.py`, whose quick slice runs
+with every test run.
 
     python bench/hub_fuzz.py
 """
@@ -20,7 +20,7 @@ from thinwire.kernels import cpu
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from tests.hub.test_hub_fuzz import check_fuzz
+from tests.hub.test_service_fuzz import check_fuzz
 
 
 def main() -> None:

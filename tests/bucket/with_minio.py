@@ -24,7 +24,7 @@ MISSING = """MinIO's server is not on the PATH. conda-forge has it:
     make minio MINIO=./minio/bin/minio
 """
 TESTS = (
-    "tests/groups/test_contract.py", "tests/bucket/test_store.py", "tests/bucket/test_bucket.py",
+    "tests/groups/test_contract.py", "tests/base/test_store.py", "tests/bucket/test_group.py",
     "-m", "not exhaustive",
     "-k", "(test_contract.py and bucket and not elastic) or minio or over_s3",
 )  # fmt: skip

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.exchange.test_traffic import asks, really_said
 from tests.hub.hub_cases import Worker, core
-from tests.simulate.test_simulate_sizes import asks, really_said
 from thinwire import kernels
 from thinwire.base.flat import Spans
 from thinwire.base.link import Link

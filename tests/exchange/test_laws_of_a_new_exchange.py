@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.exchange.test_traffic import asks, really_said, shape
 from tests.runtime.runtime_cases import Run, same_bits
-from tests.simulate.test_simulate_sizes import asks, really_said, shape
 from thinwire.exchange.traffic import Sizes, TrafficContext
 
 PAGE = Path(__file__).parents[2] / "docs" / "architecture.md"

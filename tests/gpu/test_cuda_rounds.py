@@ -1,6 +1,6 @@
 """Rounds on a CUDA device: the bits of the host, and nothing leaves it but what is said.
 
-The kernels themselves are tried on the device by `tests/kernels/test_kernels_gpu.py`.
+The kernels themselves are tried on the device by `tests/kernels/gpu/test_gpu.py`.
 """
 
 from __future__ import annotations

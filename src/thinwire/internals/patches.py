@@ -1,6 +1,6 @@
 """The list of all that thinwire changes in other libraries, beside their public hooks.
 
-`tests/house/test_house_patches.py` searches the source for patches that are missing here, and
+`tests/house/test_patches.py` searches the source for patches that are missing here, and
 compares the list with docs/patches.md.
 """
 
