@@ -8,7 +8,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu dist lint warm table clean
 
 demo: .venv/demo ## a plain DDP script, under DDP and under `thinwire run`: accuracy and bytes
-	@$(BIN)/python -m thinwire_cli.demo.script examples/ddp.py
+	@$(BIN)/python -m thinwire_cli.demos.demo.script examples/ddp.py
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger
 	$(BIN)/thinwire demo-hub

@@ -34,7 +34,7 @@ from thinwire.hub.settings import HubSettings
 from thinwire.hub.state import first_state
 from thinwire.wire.body import pack
 from thinwire.wire.frame import Address, Kind, seal
-from thinwire_cli.train.mnist import load_mnist
+from thinwire_cli.research.train.mnist import load_mnist
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "recipes" / "gpt"))
 N, H, SEEDS = 8, 8, 3

@@ -17,7 +17,8 @@ from thinwire.base.flat import Spans
 from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Compressor, Identity
 from thinwire.errors import NonFiniteError
-from thinwire.exchange import DPSGD, Exchange, Gossip, RoundContext
+from thinwire.exchange import Exchange, Gossip, RoundContext
+from thinwire.research import DPSGD
 from thinwire.topology import Hypercube, RingGraph, Star, Topology
 from thinwire.transport.base import CommOp, CommResult
 from thinwire.transport.network import Network

@@ -11,7 +11,7 @@ from typing import Any
 
 import stored_tables
 
-from thinwire_cli.bench.kernels import measure
+from thinwire_cli.dev.bench.kernels import measure
 
 SEED, REPEATS = 0, 7
 

@@ -14,7 +14,7 @@ from zipfile import ZipFile
 
 USES = {
     "": "import thinwire.names, thinwire.kernels.cpu, thinwire_cli.doctor",
-    "demo": "import sklearn.datasets, matplotlib.pyplot, thinwire_cli.demo.train",
+    "demo": "import sklearn.datasets, matplotlib.pyplot, thinwire_cli.demos.demo.train",
     "elastic": "import thinwire.elastic, torchft.manager, torchft.coordination",
     "export": "import safetensors.torch",
     "gpu": "import thinwire.kernels.gpu",

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from thinwire_cli.train.mnist import FILES
+from thinwire_cli.research.train.mnist import FILES
 
 
 def idx(array: Tensor) -> bytes:

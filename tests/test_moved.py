@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import subprocess
 import sys
 from importlib import import_module
@@ -11,7 +12,7 @@ import pytest
 
 import thinwire as tw
 from tests.house.house_source import SRC
-from thinwire.moved import MOVED, PRIVATE, today
+from thinwire.moved import BASELINES, MOVED, MOVED_COMMANDS, PRIVATE, today
 
 STUBS = SRC / "thinwire-stubs"
 TAUGHT = {
@@ -43,6 +44,35 @@ def test_a_private_module_of_a_release_can_be_imported() -> None:
     for old, new in PRIVATE.items():
         with pytest.warns(DeprecationWarning, match="is now"):
             assert import_module(f"thinwire.{old}") is import_module(f"thinwire.{new}")
+
+
+@pytest.mark.parametrize("package", ["thinwire.cli", "thinwire_cli"])
+def test_a_moved_command_can_be_imported(package: str) -> None:
+    inside = {"chaos.scenario": "dev.chaos.scenario", "demo.script": "demos.demo.script"}
+    for old, new in (MOVED_COMMANDS | inside).items():
+        if old.startswith("hub."):
+            pytest.importorskip("grpc")
+        assert import_module(f"{package}.{old}") is import_module(f"thinwire_cli.{new}")
+
+
+@pytest.mark.slow
+def test_a_moved_program_runs_under_its_old_name() -> None:
+    command = [sys.executable, "-m", "thinwire_cli.demo.script", "--help"]
+    assert "usage:" in subprocess.check_output(command, text=True)
+
+
+def test_a_baseline_is_found_in_its_old_module() -> None:
+    assert all(getattr(tw.exchange, name) is getattr(tw, name) for name in BASELINES)
+    assert not hasattr(tw.exchange, "Chocolate")
+    old = pickle.dumps(tw.Choco(), 0).replace(b"research.gossip", b"exchange.gossip")
+    assert b"thinwire.exchange.gossip" in old
+    assert pickle.loads(old) == tw.Choco()
+
+
+@pytest.mark.slow
+def test_a_stored_baseline_opens_in_a_program_that_has_not_imported_it() -> None:
+    program = "from thinwire.base.value import Value; print(Value.from_json({'Marsit': {'K': 3}}))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "Marsit(K=3)\n"
 
 
 def test_there_is_no_stub_without_an_old_module_and_no_old_name_hides_a_new_one() -> None:

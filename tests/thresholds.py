@@ -42,7 +42,7 @@ WIRE = {
 }
 """How frames travel."""
 PIECES = {
-    "thinwire.exchange.marsit.PIECE": 100,
+    "thinwire.research.marsit.PIECE": 100,
     "thinwire.exchange.sharded.LEAST_PIECE": 100,
 }
 """What a frame covers; these change results, and so does `Ring(pipeline=)`."""

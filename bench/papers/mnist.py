@@ -17,7 +17,7 @@ sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "scoreboard"
 import stored
 from papers_page import NAME
 
-from thinwire_cli.train.mnist import Setting, load_mnist, train
+from thinwire_cli.research.train.mnist import Setting, load_mnist, train
 
 SCHEMES = {
     "SGD": {"preset": "vanilla", "H": 1},

@@ -53,7 +53,7 @@ import thinwire as tw
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on, read_runs
 from thinwire_cli.output import Board, RunProgress, board, write_atomically
-from thinwire_cli.train.mnist import LINK, D, Digits, Progress, Setting, load_mnist, train
+from thinwire_cli.research.train.mnist import LINK, D, Digits, Progress, Setting, load_mnist, train
 
 TASK = "MNIST, softmax regression"
 Runs = dict[str, tuple[str, Setting]]

@@ -34,7 +34,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "elastic.rounds": ("elastic.attempts",),
     "encryption": ("base.encryption",),
     "exchange.agree": ("exchange.consensus",),
-    "exchange.edge_gossip": ("exchange.gossip",),
+    "exchange.edge_gossip": ("research.gossip",),
     "exchange.listed": ("exchange.partial_gather",),
     "exchange.shares": ("exchange.bound",),
     "files": ("base.files",),
@@ -70,26 +70,59 @@ MOVED: dict[str, tuple[str, ...]] = {
     "worker": ("replica.worker",),
 }
 """Modules of 0.1.0 that have another name today; several where one was split."""
-PRIVATE: dict[str, str] = {}
+PRIVATE: dict[str, str] = {
+    "exchange.marsit": "research.marsit",
+}
 """Private modules of later releases, and the one that does most of their work today. They can still
 be imported, but have no stubs, and the names inside them may have changed."""
-COMMANDS = "thinwire.cli"
-"""The package that is `thinwire_cli` today, with all its modules."""
-MOVED_COMMANDS = {"thinwire.cli.report_figures": "thinwire_cli.report.figures"}
+COMMANDS = ("thinwire.cli", "thinwire_cli")
+"""The package of the commands: its name in 0.1.0, and today."""
+MOVED_COMMANDS = {
+    "bench": "dev.bench",
+    "chaos": "dev.chaos",
+    "demo": "demos.demo",
+    "gpu": "dev.gpu",
+    "hub.demo": "demos.hub",
+    "hub.processes": "demos.hub.processes",
+    "report_figures": "report.figures",
+    "simulate": "research.simulate",
+    "topology": "research.topology",
+    "train": "research.train",
+}
+"""Modules and folders that have moved inside the package of the commands."""
+BASELINES = ("Choco", "DPSGD", "DeepSqueeze", "EdgeGossip", "Marsit")
+"""Classes that have moved from `thinwire.exchange` to `thinwire.research`."""
+
+
+def moved_baseline(module: str, name: str) -> object:
+    """Returns a baseline's class to a program or a pickle that looks for it in its old module."""
+    if name not in BASELINES:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return getattr(import_module("thinwire.research"), name)
 
 
 def today(name: str) -> tuple[str, ...]:
-    """Returns the modules that hold the names of one that has moved; none if it has not.
+    """Returns today's names of a module: several if it was split, none if it has not moved.
 
     Example:
         >>> today("thinwire.cli.train.mnist"), today("thinwire.keys"), today("thinwire.errors")
-        (('thinwire_cli.train.mnist',), ('thinwire.base.rng',), ())
+        (('thinwire_cli.research.train.mnist',), ('thinwire.base.rng',), ())
     """
-    if name == COMMANDS or name.startswith(f"{COMMANDS}."):
-        return (MOVED_COMMANDS.get(name, name.replace(COMMANDS, "thinwire_cli", 1)),)
+    if f"{name}.".startswith(tuple(f"{package}." for package in COMMANDS)):
+        now = _command_today(name)
+        return () if now == name else (now,)
     package, _, module = name.partition(".")
     homes = (PRIVATE[module],) if module in PRIVATE else MOVED.get(module, ())
     return tuple(f"thinwire.{now}" for now in homes if package == "thinwire")
+
+
+def _command_today(name: str) -> str:
+    """Returns today's name of a module of the commands."""
+    name = "thinwire_cli" + name.removeprefix("thinwire.cli").removeprefix("thinwire_cli")
+    for old, new in MOVED_COMMANDS.items():
+        if f"{name}.".startswith(f"thinwire_cli.{old}."):
+            return name.replace(f".{old}", f".{new}", 1)
+    return name
 
 
 class MovedModules:

@@ -33,15 +33,11 @@ from thinwire.errors import (
     TransportError,
 )
 from thinwire.exchange import (
-    DPSGD,
     AllReduce,
     Asynchronous,
     Auto,
     ByWeight,
-    Choco,
-    DeepSqueeze,
     DropAbove,
-    EdgeGossip,
     Exact,
     Exchange,
     Feedback,
@@ -50,7 +46,6 @@ from thinwire.exchange import (
     Gossip,
     Hub,
     LiveCount,
-    Marsit,
     NoFeedback,
     PerWorker,
     Ring,
@@ -85,6 +80,7 @@ from thinwire.presets import (
     vanilla,
 )
 from thinwire.replica.membership import Seat
+from thinwire.research import DPSGD, Choco, DeepSqueeze, EdgeGossip, Marsit
 from thinwire.runs import RunLog, TensorBoard, WeightsAndBiases
 from thinwire.runs.measure import Measured, consensus_distance
 from thinwire.simulate import LockStep

@@ -24,24 +24,21 @@ from thinwire.compress import (
 )
 from thinwire.errors import ConfigError
 from thinwire.exchange import (
-    DPSGD,
     AllReduce,
     Asynchronous,
     Auto,
-    Choco,
-    DeepSqueeze,
     Exchange,
     Feedback,
     Gather,
     Gossip,
-    Marsit,
     NoFeedback,
     Ring,
     Server,
 )
-from thinwire.exchange.gossip import Trigger
 from thinwire.exchange.ring import Form
 from thinwire.outer import Adopt, Average, Evened, Isotropic, Nesterov, Outer
+from thinwire.research import DPSGD, Choco, DeepSqueeze, Marsit
+from thinwire.research.gossip import Trigger
 from thinwire.topology import RingGraph, Topology
 
 

@@ -1,8 +1,9 @@
-"""The command line: run, demo, train, report, simulate, plan, hub, ... No algorithm lives here.
+"""The `thinwire` command. This file registers all subcommands; no algorithm lives here.
 
-Each program has a file, or a folder whose `__init__.py` holds its command: a function of that name,
-which imports what is heavy inside itself, so that help answers at once. To add one: write the file,
-and register it below. The commands and their options are public; the Python names here are private.
+The product's commands are in this folder. The others are in `demos/`, `dev/` and `research/`.
+A command is a function in a file of its name, or in the `__init__.py` of such a folder. It imports
+torch only when it is called, so that `--help` answers at once. To add one, write the file and
+register it below. Commands and their options are public; the Python names are private.
 """
 
 from __future__ import annotations
@@ -18,11 +19,14 @@ import typer
 from thinwire.base.text import one_line
 from thinwire.errors import ThinwireError
 from thinwire.version import __version__
-from thinwire_cli import bench, chaos, demo, doctor, hub, plan, report, simulate, topology, train
+from thinwire_cli import doctor, hub, plan, report
 from thinwire_cli.bucket import bucket_status
+from thinwire_cli.demos import demo
+from thinwire_cli.demos.hub import demo_hub
+from thinwire_cli.dev import bench, chaos
 from thinwire_cli.export import export
-from thinwire_cli.hub.demo import demo_hub
 from thinwire_cli.key import key
+from thinwire_cli.research import simulate, topology, train
 from thinwire_cli.run import PARSING, run
 from thinwire_cli.signals import Interrupted, interruptible
 
@@ -78,21 +82,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with interruptible():
             sys.exit(command.main(args, prog_name="thinwire", standalone_mode=False))
     except Interrupted as stop:
-        _last_words("; ".join(stop.notes))
+        _print_error("; ".join(stop.notes))
         # With torch loaded, Python's last garbage collections would take most of a second.
         atexit.register(gc.freeze)
         sys.exit(stop.code)
     except ThinwireError as error:
-        _last_words(str(error))
+        _print_error(str(error))
     except Exception as error:
         # A wrong argument: the class is click's own, or typer's copy of it, by typer's version.
         if not hasattr(error, "format_message"):
             raise
-        _last_words(_advice(error, error.format_message()))
+        _print_error(_usage_error(error, error.format_message()))
     sys.exit(FAILED)
 
 
-def _advice(error: Exception, message: str) -> str:
+def _usage_error(error: Exception, message: str) -> str:
     context = getattr(error, "ctx", None)
     path = "thinwire" if context is None else context.command_path
     errors = getattr(error.__cause__, "errors", None)  # A number out of range, as typer reports it.
@@ -105,5 +109,5 @@ def _advice(error: Exception, message: str) -> str:
     return f"{message.rstrip('.')}; see `{path} --help`"
 
 
-def _last_words(text: str) -> None:
+def _print_error(text: str) -> None:
     print("thinwire:", one_line(" ".join(text.split())), file=sys.stderr)

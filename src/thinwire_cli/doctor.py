@@ -156,8 +156,8 @@ def _show_lines_of_job(found: dict[str, Any]) -> None:
 
 
 def examine_gpu(file: Path) -> int:
-    """Tries all that only a GPU can tell; returns 1 where something fails, and else 0."""
-    from thinwire_cli import gpu
+    """Runs the checks that need a GPU. Returns the exit code: 1 if any fails, else 0."""
+    from thinwire_cli.dev import gpu
 
     if cuda() is None:
         echo("this machine has no CUDA device that torch can use, so there is nothing to test")

@@ -19,6 +19,7 @@ ROOMS = (
     ("compress",),
     ("wire",),
     ("exchange",),
+    ("research",),
     ("algorithm",),
     ("replica",),
     ("runtime",),

@@ -62,10 +62,23 @@ def test_no_core_module_imports_a_program_of_the_command_line() -> None:
     core = [path for path in files() if room_of(module_of(path)) != "cli"]
     guilty = {module_of(path) for path in core for m in own_imports(path) if room_of(m) == "cli"}
     assert guilty == set()
-    assert room_of(existing("cli.demo.train.Digits")) == "cli"
-    assert "cli.demo.train" in own_imports(SRC / "thinwire_cli" / "hub" / "demo.py"), (
-        "in functions, too"
-    )
+    assert room_of(existing("cli.demos.demo.train.Digits")) == "cli"
+    hub_demo = SRC / "thinwire_cli" / "demos" / "hub" / "__init__.py"
+    assert "cli.demos.demo.train" in own_imports(hub_demo), "in functions, too"
+
+
+def test_the_product_imports_no_demo_and_nothing_for_developers_or_research() -> None:
+    def apart(module: str) -> bool:
+        return f"{module}.".startswith(("cli.demos.", "cli.dev.", "cli.research.", "research."))
+
+    product = [path for path in files() if not apart(module_of(path))]
+    found = {(module_of(path), m) for path in product for m in own_imports(path) if apart(m)}
+    # The table of commands and that of public names list everything.
+    assert {pair for pair in found if pair[0] not in ("cli", "names")} == {
+        ("cli.doctor", "cli.dev.gpu"),  # only with --gpu
+        ("presets", "research"),  # the presets of the papers are public in this module
+        ("presets", "research.gossip"),
+    }
 
 
 def made_twice(source: str) -> list[str]:

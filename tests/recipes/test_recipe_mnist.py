@@ -16,7 +16,7 @@ import thinwire as tw
 from tests.mnist_files import write_digits
 from tests.recipes.programs import program
 from thinwire.runs import read_runs
-from thinwire_cli.train.mnist import Setting
+from thinwire_cli.research.train.mnist import Setting
 
 mnist_run = program("mnist")
 SEEDS = range(2)

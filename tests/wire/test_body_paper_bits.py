@@ -10,7 +10,7 @@ import torch
 from thinwire import Identity, Key, Sign, TopK
 from thinwire.base.flat import Spans
 from thinwire.wire.body import pack
-from thinwire_cli.bench.kernels import resnet50
+from thinwire_cli.dev.bench.kernels import resnet50
 
 TOPK = TopK(k=1000)
 SPANS = Spans(*zip(*resnet50(), strict=True))

@@ -1,1 +1,1 @@
-from thinwire.exchange.gossip import *
+from thinwire.research.gossip import *

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import MISSING, dataclass, fields
+from importlib import import_module
 from inspect import Signature, signature
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -68,6 +69,9 @@ class Value:
                 f"{brief(data)} is not a setting; a setting is written like {{'TopK': {{'k': 40}}}}"
             )
         (name,) = data
+        if name not in Value._classes:
+            # A class registers when it is imported, and the core does not import the baselines.
+            import_module("thinwire.research")
         if name not in Value._classes:
             known = ", ".join(sorted(Value._classes))
             raise ConfigError(f"no setting is called {brief(name)}; there are: {known}")

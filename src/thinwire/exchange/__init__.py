@@ -1,5 +1,8 @@
 """Exchanges: what each worker sends in a round, and to which others. They share `base.py`."""
 
+from functools import partial
+from typing import TYPE_CHECKING
+
 from thinwire.exchange.allreduce import AllReduce
 from thinwire.exchange.asynchronous import Asynchronous
 from thinwire.exchange.auto import Auto
@@ -7,7 +10,7 @@ from thinwire.exchange.base import Exchange, ExchangeState, Feedback, NoFeedback
 from thinwire.exchange.bound import DropAbove
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.gather import Gather
-from thinwire.exchange.gossip import DPSGD, Choco, DeepSqueeze, EdgeGossip, Gossip
+from thinwire.exchange.gossip import Gossip
 from thinwire.exchange.hub import (
     ByWeight,
     Exact,
@@ -18,21 +21,17 @@ from thinwire.exchange.hub import (
     Staleness,
     Stream,
 )
-from thinwire.exchange.marsit import Marsit
 from thinwire.exchange.ring import Ring
 from thinwire.exchange.server import Server
 from thinwire.exchange.sharded import Sharded
+from thinwire.moved import moved_baseline
 
 __all__ = [
-    "DPSGD",
     "AllReduce",
     "Asynchronous",
     "Auto",
     "ByWeight",
-    "Choco",
-    "DeepSqueeze",
     "DropAbove",
-    "EdgeGossip",
     "Exact",
     "Exchange",
     "ExchangeState",
@@ -42,7 +41,6 @@ __all__ = [
     "Gossip",
     "Hub",
     "LiveCount",
-    "Marsit",
     "NoFeedback",
     "PerWorker",
     "Ring",
@@ -53,3 +51,6 @@ __all__ = [
     "Staleness",
     "Stream",
 ]
+
+if not TYPE_CHECKING:  # With this function, type checkers would accept any name.
+    __getattr__ = partial(moved_baseline, __name__)

@@ -94,6 +94,10 @@ class Exchange(Value, ABC):
         first, slash, _ = name.partition("/")
         return cls.state_fields.get(first + slash, StateField())
 
+    def _is_dense(self, round: int) -> bool:
+        """Returns whether that round sends the exact mean, in place of the usual frames."""
+        return False
+
     @abstractmethod
     def init(self, ctx: RoundContext) -> ExchangeState:
         """Returns the state before the first round."""

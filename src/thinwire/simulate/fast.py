@@ -19,7 +19,7 @@ import numpy.typing as npt
 from thinwire.base.link import MESSAGE, PACKET, SEGMENT, Link
 from thinwire.base.schedules import HSchedule
 from thinwire.compress import Compressor
-from thinwire.exchange import Exchange, Marsit
+from thinwire.exchange import Exchange
 from thinwire.exchange.neighbours import OverGraph, Stepping
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext
 from thinwire.kernels.cpu.support import kernel
@@ -69,7 +69,7 @@ def run_compiled(
     operators = [sizes.compressor, getattr(exchange, "downlink", None)]
     thinning = [C for C in operators if isinstance(C, Compressor) and C.thins]
     names = [
-        (repeats(exchange, N, round), *(C.in_round(round) for C in thinning))
+        (_frames_key(exchange, N, round), *(C.in_round(round) for C in thinning))
         for round in range(rounds)
     ]
     firsts = {name: round for round, name in reversed(list(enumerate(names)))}
@@ -142,10 +142,10 @@ class Script:
     sums: Ints
 
 
-def repeats(exchange: Exchange, N: int, round: int) -> Hashable:
+def _frames_key(exchange: Exchange, N: int, round: int) -> Hashable:
     """Returns a key for the frames of a round; rounds with equal keys send the same."""
-    if isinstance(exchange, Marsit):
-        return round % exchange.K == 0
+    if exchange._is_dense(round):
+        return "dense"
     measures = isinstance(exchange, Stepping) and exchange.gamma is None and round == 0
     if isinstance(exchange, OverGraph) and not exchange.topology.fixed:
         period = exchange.topology.period(N)

@@ -1,4 +1,4 @@
-"""For research. Graphs for gossip: which workers are neighbours, and with what weights."""
+"""Graphs for gossip: which workers are neighbours, and with what weights."""
 
 from thinwire.topology.base import Row, Topology
 from thinwire.topology.changing import OnePeerExponential, RandomMatching

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from thinwire import ConfigError
 from thinwire.base.value import Value
 from thinwire.topology import TOPOLOGIES, Complete, OnePeerExponential, RandomMatching, RingGraph
-from thinwire_cli.topology import adjacency, named, topology
+from thinwire_cli.research.topology import adjacency, named, topology
 
 app = typer.Typer()
 app.command()(topology)

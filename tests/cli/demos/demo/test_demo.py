@@ -12,8 +12,8 @@ from tests.cli.forked_commands import thinwire
 from tests.cli.launcher_jobs import alive
 from thinwire.base.busiest import format_times
 from thinwire.base.link import Link
-from thinwire_cli.demo import STYLES, sentence, table
-from thinwire_cli.demo.train import LEARNING_RATES, METHODS, save_digits
+from thinwire_cli.demos.demo import STYLES, sentence, table
+from thinwire_cli.demos.demo.train import LEARNING_RATES, METHODS, save_digits
 
 PNG = b"\x89PNG\r\n\x1a\n"
 D = 38_410

@@ -14,7 +14,7 @@ import pytest
 from tests import forked
 from tests.cli.launcher_jobs import alive
 from thinwire.errors import ThinwireError
-from thinwire_cli.demo import script
+from thinwire_cli.demos.demo import script
 
 ROOT = Path(__file__).parents[4]
 

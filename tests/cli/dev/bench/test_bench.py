@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from thinwire_cli import main
-from thinwire_cli.bench.kernels import choose_bytes, level_bytes
+from thinwire_cli.dev.bench.kernels import choose_bytes, level_bytes
 
 FIELDS = {
     "op",

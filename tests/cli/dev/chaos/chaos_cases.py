@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from tests import forked
-from thinwire_cli.chaos import CONSERVED, problem
-from thinwire_cli.chaos.scenario import Event, Scenario
+from thinwire_cli.dev.chaos import CONSERVED, problem
+from thinwire_cli.dev.chaos.scenario import Event, Scenario
 from thinwire_cli.launcher import environment
 
 _NUMBERS = itertools.count()
@@ -23,7 +23,7 @@ _NUMBERS = itertools.count()
 def player() -> Iterator[Any]:
     """Yields a function that plays a scenario and returns its result."""
     process = subprocess.Popen(
-        [forked.python(), "-m", "thinwire_cli.chaos.play"],
+        [forked.python(), "-m", "thinwire_cli.dev.chaos.play"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
         env={**environment(), "RUST_LOG": "off"},
     )  # fmt: skip

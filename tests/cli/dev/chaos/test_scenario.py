@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from thinwire.errors import PeerLost
-from thinwire_cli.chaos.scenario import (
+from thinwire_cli.dev.chaos.scenario import (
     FORMS,
     HARM,
     KINDS,
@@ -19,7 +19,7 @@ from thinwire_cli.chaos.scenario import (
     Scenario,
     draw_scenario,
 )
-from thinwire_cli.chaos.worker import FULL, Faults
+from thinwire_cli.dev.chaos.worker import FULL, Faults
 
 MANY = [draw_scenario(seed, number) for seed in range(4) for number in range(100)]
 

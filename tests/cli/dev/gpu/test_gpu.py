@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 import torch
 
-from thinwire_cli import gpu, main
-from thinwire_cli.gpu import PARTS, Part, parts, speed
+from thinwire_cli import main
+from thinwire_cli.dev import gpu
+from thinwire_cli.dev.gpu import PARTS, Part, parts, speed
 
 pytest.importorskip("triton", minversion="3.6")
 SMALL = {"device": "cpu", "small": True}

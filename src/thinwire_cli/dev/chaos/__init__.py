@@ -1,4 +1,4 @@
-"""For developers. `thinwire chaos` injects faults into training runs, and checks their results."""
+"""`thinwire chaos` injects faults into training runs, and checks their results."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ import typer
 from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.runs import RunLog
-from thinwire_cli.chaos.hosts import check_allowed
-from thinwire_cli.chaos.scenario import KINDS, Scenario, draw_scenario
+from thinwire_cli.dev.chaos.hosts import check_allowed
+from thinwire_cli.dev.chaos.scenario import KINDS, Scenario, draw_scenario
 from thinwire_cli.launcher import Launcher, environment
 from thinwire_cli.output import Bars, bars, document, echo, logged, write_json
 
@@ -148,7 +148,7 @@ def _note(result: dict[str, Any]) -> str:
 def _player() -> Iterator[subprocess.Popen[str]]:
     launcher, env = Launcher(), {**environment(), "RUST_LOG": "off"}
     try:
-        program = ["-m", "thinwire_cli.chaos.play"]
+        program = ["-m", "thinwire_cli.dev.chaos.play"]
         yield launcher.spawn(program, stdout=subprocess.PIPE, env=env, text=True)
     finally:
         launcher.close(GRACE)

@@ -27,15 +27,11 @@ from thinwire.compress import QSGD, Compressor, Identity, Sign, TopK, TwoLevel
 from thinwire.compress.base import Quantizer
 from thinwire.errors import ConfigError
 from thinwire.exchange import (
-    DPSGD,
     Asynchronous,
-    Choco,
-    DeepSqueeze,
     Exchange,
     Feedback,
     Gather,
     Gossip,
-    Marsit,
     NoFeedback,
     Ring,
     Server,
@@ -43,9 +39,10 @@ from thinwire.exchange import (
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Evened, Nesterov, Outer
 from thinwire.replica.membership import Seat
+from thinwire.research import DPSGD, Choco, DeepSqueeze, Marsit
 from thinwire.runs.measure import consensus_distance
 from thinwire.simulate import LockStep
-from thinwire_cli.train.snapshots import LockstepSnapshots, RecentErrors, Run, SameSettings
+from thinwire_cli.research.train.snapshots import LockstepSnapshots, RecentErrors, Run, SameSettings
 
 FILES = {
     "train_images": "train-images-idx3-ubyte",

@@ -81,7 +81,7 @@ def demo(
         _check_installed("matplotlib")
     check_writable(json)
     check_picture(picture)
-    from thinwire_cli.demo.train import chosen
+    from thinwire_cli.demos.demo.train import chosen
 
     presets = preset or []
     chosen(presets)
@@ -129,7 +129,7 @@ def compare(
         echo("starting the workers; the first time this compiles kernels, for a minute or two")
         data = str(Path(folder) / "digits.npz")
         args = {"data": data, "seed": seed, "epochs": epochs, "presets": presets, "link": link}
-        with LocalGroup(N, "thinwire_cli.demo.train:work", args, PATIENCE) as ranks:
+        with LocalGroup(N, "thinwire_cli.demos.demo.train:work", args, PATIENCE) as ranks:
             run.write("gang", pids=ranks.pids)
             for message in ranks.messages():
                 run.write(**message)

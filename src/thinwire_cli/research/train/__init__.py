@@ -1,4 +1,4 @@
-"""For research. `thinwire train` repeats the convex experiment of the Qsparse-local-SGD paper."""
+"""`thinwire train` repeats the convex experiment of the Qsparse-local-SGD paper."""
 
 from __future__ import annotations
 
@@ -85,8 +85,8 @@ def train_mnist(
     from thinwire.runs.measure import Measured
     from thinwire.transport.groups import init_process_group
     from thinwire_cli.output import bars, document, echo, logged, size, write_json
-    from thinwire_cli.train import mnist as program
-    from thinwire_cli.train.mnist import D, Setting, load_mnist, usual_H
+    from thinwire_cli.research.train import mnist as program
+    from thinwire_cli.research.train.mnist import D, Setting, load_mnist, usual_H
 
     check_writable(json)
     distributed = "TORCHELASTIC_RUN_ID" in os.environ and "RANK" in os.environ

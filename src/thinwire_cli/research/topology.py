@@ -1,4 +1,4 @@
-"""For research. `thinwire topology` shows a graph's bytes a round, and how fast workers agree."""
+"""`thinwire topology` shows a graph's bytes a round, and how fast workers agree."""
 
 from __future__ import annotations
 

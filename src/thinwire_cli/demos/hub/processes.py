@@ -27,7 +27,7 @@ from thinwire.errors import ThinwireError
 from thinwire.hub.join import join, transport_of
 from thinwire.hub.server import HubServer, Limits
 from thinwire.hub.settings import HubSettings
-from thinwire_cli.demo.train import Digits, network
+from thinwire_cli.demos.demo.train import Digits, network
 from thinwire_cli.hub import configure_logging
 from thinwire_cli.launcher import Launcher, Process, send_signal, wait_for
 from thinwire_cli.signals import signals_deferred

@@ -101,7 +101,9 @@ def _run(title: str, arguments: Sequence[str]) -> str:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser("python -m thinwire_cli.demo.script", description=__doc__)
+    parser = argparse.ArgumentParser(
+        "python -m thinwire_cli.demos.demo.script", description=__doc__
+    )
     parser.add_argument("script", help="the file examples/ddp.py; its own arguments may follow")
     given, its_own = parser.parse_known_args()
     sys.exit(run_program("demo", lambda: compare([given.script, *its_own])))

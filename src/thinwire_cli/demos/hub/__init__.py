@@ -17,7 +17,7 @@ from thinwire_cli.output import Bars, bars, document, echo, logged, size, write_
 
 if TYPE_CHECKING:
     from thinwire.hub.settings import HubSettings
-    from thinwire_cli.hub.processes import LocalHub
+    from thinwire_cli.demos.hub.processes import LocalHub
 
 
 PAUSES = (0.0, 0.004, 0.016)
@@ -69,8 +69,8 @@ def play(updates: int, seed: int, run: RunLog, drawn: Bars) -> dict[str, Any]:
         run: logs what happens.
         drawn: shows it.
     """
-    from thinwire_cli.demo.train import save_digits
-    from thinwire_cli.hub.processes import HubJob, LocalHub, WorkerJob
+    from thinwire_cli.demos.demo.train import save_digits
+    from thinwire_cli.demos.hub.processes import HubJob, LocalHub, WorkerJob
 
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="thinwire-demo-hub-") as folder:
@@ -160,7 +160,7 @@ def final_model(state: Path) -> Any:
 
 def accuracy_of(model: Any, data: str, seed: int) -> float:
     """Returns the share of the test digits that a model gets right."""
-    from thinwire_cli.demo.train import Digits, accuracy, network
+    from thinwire_cli.demos.demo.train import Digits, accuracy, network
 
     return accuracy(network(seed), model, Digits(data, 0, 1, seed).test)
 

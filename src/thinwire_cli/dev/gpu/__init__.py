@@ -1,4 +1,4 @@
-"""For developers. `thinwire doctor --gpu` tests kernels and rounds on a GPU, and reports.
+"""`thinwire doctor --gpu` tests kernels and rounds on a GPU, and reports.
 
 Each part runs in processes of its own. If one fails, hangs or loses the device, only that part
 ends, and the others continue. `make gpu` also runs whole training scripts: see `tests/cuda`.
@@ -29,7 +29,7 @@ class Part:
     """One part of the tests.
 
     Args:
-        name: the name of its function in `thinwire_cli.gpu.parts`, or in a file of its own.
+        name: the name of its function in `thinwire_cli.dev.gpu.parts`, or in a file of its own.
         title: its title in the table.
         limit: seconds after which it is ended.
         N: the number of its processes.
@@ -44,7 +44,7 @@ class Part:
     def target(self) -> str:
         """The function that its processes run."""
         file = "speed" if self.name == "speed" else "parts"
-        return f"thinwire_cli.gpu.{file}:{self.name}"
+        return f"thinwire_cli.dev.gpu.{file}:{self.name}"
 
 
 PARTS = (

@@ -25,7 +25,7 @@ from thinwire.compress import QSGD, TopK
 from thinwire.kernels import Kernels
 from thinwire.kernels.selfcheck import KEY
 from thinwire.wire.body import pack
-from thinwire_cli.gpu.parts import RESNET50, Args, Emit, on
+from thinwire_cli.dev.gpu.parts import RESNET50, Args, Emit, on
 
 GPT2 = 124_439_808
 WHOLE = TopK(density=0.01, scope="global") >> QSGD(bits=4, scope="tensor")

@@ -1,4 +1,4 @@
-"""For developers. `thinwire bench` measures the speed of the kernels on this machine."""
+"""`thinwire bench` measures the speed of the kernels on this machine."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def bench_kernels(
     if wrong:
         raise ConfigError(f"no size {wrong[0]!r}; choose from {', '.join(SIZES)}")
     counts = _threads(threads)
-    from thinwire_cli.bench.kernels import measure
+    from thinwire_cli.dev.bench.kernels import measure
 
     results: list[dict[str, Any]] = []
     with bars() as drawn:

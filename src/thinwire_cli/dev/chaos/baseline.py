@@ -24,18 +24,19 @@ from thinwire.algorithm.ledger import Ledger, fold
 from thinwire.algorithm.one_round import RoundState
 from thinwire.compress import QSGD, Compressor, Sign, TopK
 from thinwire.elastic.history import History, TermId
-from thinwire.exchange import Choco, Exchange, Feedback, Gossip, Ring, Server
+from thinwire.exchange import Exchange, Feedback, Gossip, Ring, Server
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Average
 from thinwire.presets import Preset, isoloco
 from thinwire.replica.membership import Seat
+from thinwire.research import Choco
 from thinwire.runtime.evened import take_lead
 from thinwire.runtime.round import Round
 from thinwire.simulate import LockStep
 from thinwire.topology import RingGraph
 from thinwire.transport.network import Network
-from thinwire_cli.chaos.scenario import ROUNDS, N, Scenario
-from thinwire_cli.demo.train import CLASSES, PIXELS, Digits, accuracy
+from thinwire_cli.demos.demo.train import CLASSES, PIXELS, Digits, accuracy
+from thinwire_cli.dev.chaos.scenario import ROUNDS, N, Scenario
 
 H = 4
 HIDDEN = 32

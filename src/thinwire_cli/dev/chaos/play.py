@@ -29,9 +29,10 @@ from thinwire.errors import ThinwireError
 from thinwire.kernels import cpu
 from thinwire.snapshots.content import LAST_ROUND, head_of
 from thinwire.snapshots.folder import File, folder_of
-from thinwire_cli.chaos.baseline import baseline, baseline_accuracies, method, outcome, replayed
-from thinwire_cli.chaos.hosts import Hosts
-from thinwire_cli.chaos.scenario import (
+from thinwire_cli.demos.demo.train import Digits, save_digits
+from thinwire_cli.dev.chaos.baseline import baseline, baseline_accuracies, method, outcome, replayed
+from thinwire_cli.dev.chaos.hosts import Hosts
+from thinwire_cli.dev.chaos.scenario import (
     DEADLINE,
     KINDS,
     LINK,
@@ -41,8 +42,7 @@ from thinwire_cli.chaos.scenario import (
     Scenario,
     draw_scenario,
 )
-from thinwire_cli.chaos.worker import STOPPED, Job, run_worker
-from thinwire_cli.demo.train import Digits, save_digits
+from thinwire_cli.dev.chaos.worker import STOPPED, Job, run_worker
 from thinwire_cli.launcher import Launcher, end_with_parent
 
 TICK = 0.01

@@ -1,4 +1,4 @@
-"""For research. Marsit is a one-bit ring: a rank forwards the bit that it received, or its own."""
+"""Marsit is a one-bit ring: a rank forwards the bit that it received, or its own."""
 
 from __future__ import annotations
 
@@ -56,6 +56,9 @@ class Marsit(Exchange):
     def __post_init__(self) -> None:
         whole(self, "K", self.K, 1, 1 << 30)
 
+    def _is_dense(self, round: int) -> bool:
+        return round % self.K == 0
+
     def check(self, compressor: Compressor, spans: Spans) -> None:
         if compressor != Sign():
             raise ConfigError(
@@ -71,7 +74,7 @@ class Marsit(Exchange):
         return {"residual": ctx.zeros()}
 
     def traffic(self, at: TrafficContext) -> Traffic:
-        if at.round % self.K == 0:
+        if self._is_dense(at.round):
             dense = replace(at, sizes=Sizes(Identity(), at.sizes.model))
             yield from two_phase_traffic(dense, Ring().pipeline)
             return
@@ -82,7 +85,7 @@ class Marsit(Exchange):
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
         u = delta[:] + state["residual"]
-        if ctx.turn % self.K == 0:
+        if self._is_dense(ctx.turn):
             exact = Ring("two-phase", NoFeedback())
             dense = replace(ctx, compressor=Identity())
             direction, _ = yield from exact.round(anchor, u, {}, dense)

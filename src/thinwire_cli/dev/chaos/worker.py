@@ -34,9 +34,9 @@ from thinwire.transport import CommCoroutine, DistributedTransport
 from thinwire.transport.base import CommStep, Transport
 from thinwire.transport.run import Observer
 from thinwire.wire.frame import HEADER, Kind, length
-from thinwire_cli.chaos.baseline import H, backward, network, optimizer_of
-from thinwire_cli.chaos.scenario import DEADLINE, LINK, ROUNDS, Event, N, Scenario
-from thinwire_cli.demo.train import Digits
+from thinwire_cli.demos.demo.train import Digits
+from thinwire_cli.dev.chaos.baseline import H, backward, network, optimizer_of
+from thinwire_cli.dev.chaos.scenario import DEADLINE, LINK, ROUNDS, Event, N, Scenario
 
 LASTS = 4
 """Rounds for which a slow link stays slow."""
@@ -248,7 +248,7 @@ class RecordedQuorum(Quorum):
     tries: tuple[tuple[int, TermId, dict[str, Tensor]], ...] = ()
 
     def note(self, what: str, *facts: Any) -> None:
-        """Notes what `thinwire_cli.chaos.baseline` needs to repeat this run's absences."""
+        """Notes what `thinwire_cli.dev.chaos.baseline` needs to repeat this run's absences."""
         with self.notes.open("a") as file:
             file.write(json.dumps([what, *facts]) + "\n")
 

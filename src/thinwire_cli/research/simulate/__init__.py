@@ -1,4 +1,4 @@
-"""For research. `thinwire simulate` runs a method on many simulated machines, in virtual time."""
+"""`thinwire simulate` runs a method on many simulated machines, in virtual time."""
 
 from __future__ import annotations
 
@@ -326,7 +326,7 @@ def chosen(
 
     from thinwire.exchange import Gather, Server, Sharded
     from thinwire.presets import PRESETS
-    from thinwire_cli.topology import named
+    from thinwire_cli.research.topology import named
 
     if name not in PRESETS:
         raise ConfigError(f"no preset {name!r}; choose from {', '.join(PRESETS)}")
@@ -455,7 +455,7 @@ def _training(
     method: Preset, what: Method, N: int, line: Link, rounds: int, compute: Compute, drawn: Bars,
     timeline: Timeline | None, learning: dict[str, Any], run: RunLog,
 ) -> tuple[Outcome, dict[str, Any]]:  # fmt: skip
-    from thinwire_cli.simulate.task import Clouds, train
+    from thinwire_cli.research.simulate.task import Clouds, train
 
     def on_round(number: int, t: float, accuracy: float) -> None:
         drawn.advance("rounds", f"{accuracy:.1%} at {units.format_seconds(t)}")

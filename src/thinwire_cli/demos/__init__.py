@@ -1,0 +1,1 @@
+"""The demos: `thinwire demo`, `make demo` and `thinwire demo-hub`."""

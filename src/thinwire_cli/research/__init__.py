@@ -1,0 +1,1 @@
+"""Commands for research, which compare methods: `simulate`, `topology` and `train`."""
