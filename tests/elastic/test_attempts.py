@@ -72,6 +72,7 @@ def test_no_fault_at_any_yield_of_three_does_harm(what: str) -> None:
 COMPARED = replace(SETTINGS["gather"], watch=tw.Watch(compare=1))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_no_fault_where_replicas_are_compared_does_harm() -> None:
     assert run_all(COMPARED, 2) > survives("gather", 2)
@@ -90,7 +91,7 @@ def test_replicas_that_part_between_two_quorums_are_found_and_named() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("N", [1, 2])
 @pytest.mark.parametrize("name", [name for name in SETTINGS if name != "gather"])  # as above
-@pytest.mark.in_ci("*-1")
+@pytest.mark.in_ci("ring-1", "sharded-1", "server-1", "gather, no feedback-1")
 def test_no_fault_at_any_yield_of_any_exchange_of_two_does_harm(name: str, N: int) -> None:
     survives(name, N)
 

@@ -305,6 +305,7 @@ def test_no_contraction_with_feedback_is_refused_with_the_choices() -> None:
     tw.Ring().check(C, Spans.of(1000))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_one_bit_with_feedback_finds_the_minimum_that_one_bit_without_misses() -> None:
     # f_i(x) = |x - b_i|^2 / 2 with very different b_i; the minimum is mean b.

@@ -64,6 +64,7 @@ def drawn_means(form: str, C: Compressor, N: int = 3) -> tuple[Tensor, Tensor]:
 RESCALED = [C for C in UNBIASED if isinstance(C, RandK)]
 
 
+@pytest.mark.in_ci("ring-*", "two-phase-Ternary*", "gather-Ternary*")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "C"),
@@ -167,6 +168,7 @@ def test_eight_bits_leave_less_than_two_hundredths(form: str, C: Compressor, mos
         assert end.sent / (2 * (N - 1) / N * d) == pytest.approx(1.0, abs=0.01)
 
 
+@pytest.mark.in_ci("2", "8")
 @pytest.mark.slow
 @pytest.mark.parametrize("N", [2, 4, 8, 16])
 def test_two_phase_is_never_less_exact_than_the_ring_at_equal_bytes(N: int) -> None:

@@ -33,6 +33,7 @@ def test_ranks_that_divide_a_round_resume_to_the_bits_of_a_simulation(tmp_path, 
     assert same
 
 
+@pytest.mark.in_ci("0-*-process group", "2-*-bucket")
 @pytest.mark.parametrize("way", ["process group", "bucket"])
 @pytest.mark.parametrize(("late", "copied", "held"), [(0, 0.2, 13), (2, 0.2, 13.5)])
 def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, way, late, copied, held):
@@ -93,6 +94,7 @@ def sharded(folder, shards: int, job: str = "trains", **given):
         return run.values(Job("tests.groups.shard_jobs", job), **given)[0]
 
 
+@pytest.mark.in_ci("False-2")
 @pytest.mark.slow
 @pytest.mark.parametrize(("joins", "late"), [(False, 2), (True, 0)])
 def test_shards_are_evened_out_as_whole_matrices(tmp_path, joins, late) -> None:
@@ -131,6 +133,7 @@ def test_first_weights_go_machine_by_machine_unless_a_rank_names_none() -> None:
     assert _judge_start(infos)["chain"] == [3, 0, 1, 2]
 
 
+@pytest.mark.in_ci("2-True-1", "0-False-2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("late", "sends", "passes"),

@@ -38,6 +38,9 @@ def check_other_data(one: dict[str, Any], other: dict[str, Any]) -> None:
     assert not {*map(frozenset, one["rows"][:8])} & {*map(frozenset, other["rows"][:8])}
 
 
+@pytest.mark.in_ci(
+    "process group-*", "machines-*", "elastic-Trainer", "bucket-Accelerate", "hub-Lightning"
+)
 @each_trainer
 @cell("Trainer, Lightning, Accelerate: one model, from different batches")
 def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
@@ -83,6 +86,9 @@ def test_data_that_is_not_shuffled_differs_too(way, data, trainer, tmp_path) -> 
         check_other_data(*run.values(trains, trainer=trainer, data=data, steps=8))
 
 
+@pytest.mark.in_ci(
+    "process group-*", "machines-*", "elastic-Lightning", "bucket-Trainer", "hub-Accelerate"
+)
 @each_trainer
 @cell("their checkpoints hold the agreed model; stop and resume")
 def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path) -> None:

@@ -42,6 +42,7 @@ def test_each_kind_of_optimizer_ends_near_its_loss_under_ddp(run) -> None:
     assert "data differs" not in run.logs[0]
 
 
+@pytest.mark.in_ci("process group-2")
 @pytest.mark.parametrize(("way", "late"), [("process group", 0), (variant(2), 2)])
 def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> None:
     first, second = run.values(jobs.by_class, late=late)

@@ -30,7 +30,8 @@ def test_workers_with_other_room_agree_and_resume_to_the_last_bit(tmp_path) -> N
         assert chosen(elsewhere) == [CARD, HOST]
 
 
-@pytest.mark.parametrize("late", [2, pytest.param(0, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive  # CI has this under --join: joined_machines_choose_each_for_itself.
+@pytest.mark.parametrize("late", [2, 0])
 def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
     given = {"free": [99, 0.5, 99, 99], "late": late}
     with run_of(variant(2), tmp_path) as run:
@@ -38,6 +39,7 @@ def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
     assert chosen(found) == [HOST, CARD] * 2
 
 
+@pytest.mark.in_ci("elastic", "hub")
 @pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])
 def test_a_full_card_trains_beside_an_empty_one(tmp_path, way) -> None:
     with run_of(way, tmp_path, model=jobs.net()) as run:
@@ -96,7 +98,7 @@ METHODS = {name: preset() | {"H": 2} for name, preset in tw.PRESETS.items()} | {
 
 @pytest.mark.parametrize(
     "names",
-    [("late", "topk_sgd", "by tensor"), pytest.param(METHODS, marks=pytest.mark.exhaustive)],
+    [("late",), pytest.param(METHODS, marks=pytest.mark.exhaustive)],
 )
 def test_a_method_keeps_to_its_plan_and_ends_as_if_it_had_begun_on_the_card(tmp_path, names):
     methods = {name: METHODS[name] for name in names}

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.network
 ways = pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 
 
-@pytest.mark.in_ci("process group0", "elastic", "bucket")
+@pytest.mark.in_ci("process group0")
 @ways
 def test_late_rounds_end_at_the_optimum_as_in_a_simulation(way, tmp_path) -> None:
     method = {**tw.isoloco(8), "late": 8}
@@ -28,6 +28,7 @@ def test_late_rounds_end_at_the_optimum_as_in_a_simulation(way, tmp_path) -> Non
         assert first["saved"] == values(simulated.models[0].state_dict().values())
 
 
+@pytest.mark.in_ci("process group0", "bucket")
 @ways
 def test_all_workers_fall_back_in_one_round(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

@@ -294,6 +294,7 @@ def packed_by_hand(codes: list[int], width: int) -> list[int]:
     return out
 
 
+@pytest.mark.in_ci("reference-*", "cpu-*", "gpu-2", "gpu-13")
 @pytest.mark.slow
 @pytest.mark.parametrize("width", range(1, 17))
 def test_pack_lays_out_planes_of_blocks(table: Kernels, width: int) -> None:

@@ -100,7 +100,7 @@ QUICK = ("topk_qsgd_gather", "sign_server", "thinning", "downlink")
 
 
 @pytest.mark.quick("thinning")
-@pytest.mark.in_ci("topk_qsgd_gather", "sign_server", "downlink")
+@pytest.mark.in_ci("downlink")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -184,7 +184,7 @@ def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", tw.PRESETS)
-@pytest.mark.in_ci("qsparse_*", "qprsgd_ring", "diloco")
+@pytest.mark.in_ci("qsparse_async", "qprsgd_ring")
 def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
     settings = tw.PRESETS[name]()
     settings["H"] = 1
@@ -258,7 +258,7 @@ DEFAULT = tw.qsparse_local_sgd()
 RAGGED = ((20, 15), (0,), (7,), (190,))
 
 
-@pytest.mark.in_ci("2-*", "5-1")
+@pytest.mark.in_ci("2-1", "5-1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("N", "round"),
@@ -307,6 +307,7 @@ LIMITS = {
 """The first three are bytes a parameter. Codes of all entries take 0.25, and a mask 0.125."""
 
 
+@pytest.mark.in_ci("2")
 @pytest.mark.slow
 @pytest.mark.parametrize("N", [2, pytest.param(5, marks=pytest.mark.slow)])
 def test_the_default_stays_on_the_device_and_only_what_is_sent_crosses(N: int) -> None:
@@ -331,6 +332,7 @@ def test_a_device_names_the_tensor_that_is_not_finite_in_a_later_slice(N: int, b
     assert not group.workers[1].residual.near.any()
 
 
+@pytest.mark.in_ci("torch.bfloat16")
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(

@@ -172,6 +172,7 @@ def test_decoding_agrees_for_any_scales_a_frame_may_hold(gpu: Kernels) -> None:
     agree(gpu.decode(there(packed), *coded), reference.decode(packed, *coded))
 
 
+@pytest.mark.in_ci("1", "2", "3", "8", "13", "16")
 @pytest.mark.slow
 @pytest.mark.parametrize("width", range(1, 17))
 def test_packing_agrees(width: int, gpu: Kernels) -> None:
@@ -273,6 +274,9 @@ SECTIONS = {
 }
 
 
+@pytest.mark.in_ci(
+    "several codes", "bitmaps", "positions *", "gaps over chunks", "no group", "one large gap"
+)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=[pytest.mark.slow] if n == "pieces" else []) for n in SECTIONS]
@@ -453,6 +457,9 @@ def kept_alike(gpu: Kernels, v: torch.Tensor, starts: torch.Tensor, counts: torc
     agree(mine[:k], defined[:k])
 
 
+@pytest.mark.in_ci(
+    "normal-5", "all_equal-5", "opposite_huge-2", "subnormal-1", "negative_zero-2", "all_zero-*"
+)
 @pytest.mark.slow
 @fewer_cases
 def test_masks_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
@@ -505,6 +512,7 @@ def test_entries_are_added_alike(name: str, n: int, first: int, gpu: Kernels) ->
         agree(mine, defined)
 
 
+@pytest.mark.in_ci("None-*", "*-normal-1-7", "*-wide-*")
 @pytest.mark.slow
 @update_cases
 @pytest.mark.parametrize("sent", [0, 1, 2, None])

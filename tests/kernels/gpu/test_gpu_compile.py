@@ -67,7 +67,7 @@ def test_kernels_compile_to_instructions_that_round_as_the_definition_does() -> 
 
 
 @pytest.mark.parametrize("target", ["70", "80", "100", "120", "gfx942", "gfx1100"])
-@pytest.mark.in_ci("gfx942")
+@pytest.mark.exhaustive
 def test_each_kernel_compiles_for_other_cards(target: str) -> None:
     assert len(compiled_for(target)) >= 30
 

@@ -63,6 +63,7 @@ def test_a_run_goes_on_from_the_trainers_checkpoint_in_the_same_bits(whole, tmp_
     assert torch.equal(again[1]["model"], ranks[1]["model"])
 
 
+@pytest.mark.exhaustive
 def test_the_example_runs(tmp_path) -> None:
     told = example(tmp_path, "huggingface_trainer.py")
     assert "'rounds': 15" in told

@@ -35,6 +35,7 @@ def test_only_updates_cross_and_a_run_goes_on_in_the_same_bits(tmp_path) -> None
     assert again[1]["losses"] == ranks[1]["losses"][4:]
 
 
+@pytest.mark.exhaustive
 def test_the_example_learns(tmp_path) -> None:
     said = example(tmp_path, "lightning_trainer.py", ranks=2)
     assert float(said.split("accuracy ")[1].split()[0]) > 0.9
