@@ -130,7 +130,7 @@ def doctor(
 
 
 def examine_lines(number: int, size: int, address: str, port: int, json: Path | None) -> int:
-    """Tests the lines between machines without torchrun; returns 1 where one fails, and else 0.
+    """Tests the lines between machines without torchrun; returns 1 if one fails, else 0.
 
     Args:
         number: of this machine.
@@ -207,7 +207,7 @@ def _all_compiled(kernels: dict[str, Any]) -> bool:
 
 
 def self_test(kernels: str) -> dict[str, Any]:
-    """Returns how two processes fared that trained together over loopback.
+    """Trains with two processes over loopback, and returns the result.
 
     Args:
         kernels: the table to use, of `thinwire.kernels.NAMES`.
@@ -259,7 +259,7 @@ def cuda() -> str | None:
 
 
 def cuda_failure() -> str | None:
-    """Returns what fails of the kernels on the first CUDA device, or None."""
+    """Returns the error of the kernels' self-check on the first CUDA device, or None."""
     import torch
 
     from thinwire.kernels import selfcheck

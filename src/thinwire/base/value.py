@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class _SignatureOfInit:
-    """What `help` and editors show of a setting: its fields, and not what `__new__` takes."""
+    """Makes `help` and editors show a setting's fields in place of the arguments of `__new__`."""
 
     def __get__(self, value: Value | None, kind: type[Value]) -> Signature:
         own = signature(kind.__init__)

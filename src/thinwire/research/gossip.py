@@ -240,7 +240,7 @@ class Choco(Stepping):
 
 
 @dataclass(frozen=True, eq=False)
-class Met:
+class EdgeRound:
     """The result of one round with all neighbours.
 
     Args:
@@ -323,13 +323,13 @@ class EdgeGossip(Stepping):
         gamma = step.get("gamma", host.float_(0.0))
         return delta - gamma * met.pull, {**state, **met.replicas, **step}
 
-    def _meet(self, x: Tensor, state: ExchangeState, ctx: RoundContext) -> CommCoroutine[Met]:
+    def _meet(self, x: Tensor, state: ExchangeState, ctx: RoundContext) -> CommCoroutine[EdgeRound]:
         C, max_bytes = ctx.compressor, max_message_bytes(ctx)
         row = self.topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
         others = [j for j in row if j != ctx.rank]
         senders = leftwards(others, ctx.rank, ctx.N)
         recvs = tuple(Recv(j, max_bytes) for j in senders)
-        met = Met(torch.zeros_like(x), {}, (x[:0], x[:0]))
+        met = EdgeRound(torch.zeros_like(x), {}, (x[:0], x[:0]))
         broken = kernels.active(ctx.device).first_nonfinite(x, ctx.spans.starts)
         if broken >= 0:
             error = NonFiniteError([(ctx.rank, tensor_name(ctx, broken))], ctx.round)

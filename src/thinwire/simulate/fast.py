@@ -143,7 +143,7 @@ class Script:
 
 
 def _frames_key(exchange: Exchange, N: int, round: int) -> Hashable:
-    """Returns a key for the frames of a round; rounds with equal keys send the same."""
+    """Returns a key for the frames of a round; rounds with equal keys have the same traffic."""
     if exchange._is_dense(round):
         return "dense"
     measures = isinstance(exchange, Stepping) and exchange.gamma is None and round == 0
@@ -163,7 +163,7 @@ def script_of(
     shards: int = 1,
     far: bool = False,
 ) -> Script | None:
-    """Returns what all N workers send in that round; None if a frame is received after the round.
+    """Returns all workers' traffic in that round; None if a frame is received after the round.
 
     Args:
         exchange: the workers'.

@@ -84,7 +84,7 @@ def named(name: str, weights: str | None) -> Topology:
 
 
 def record(graph: Topology, N: int, params: int, bits: float) -> dict[str, Any]:
-    """Returns the plain facts of a topology of N workers."""
+    """Returns the figures of a topology of N workers as plain data."""
     degree, rounds = graph.degree(N), graph.rounds_to_halve(N)
     return {
         "topology": graph.to_json(),
@@ -132,7 +132,7 @@ def show(graph: Topology, results: list[dict[str, Any]], seed: int) -> None:
 
 
 def rounds_of(graph: Topology, N: int, most: int) -> range:
-    """Returns the rounds that are worth drawing: a period, or the first few where drawn."""
+    """Returns the rounds to draw: one period, or the first few of a random graph."""
     return range(min(graph.period(N) or 4, most))
 
 

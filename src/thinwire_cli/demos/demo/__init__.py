@@ -151,7 +151,7 @@ def compare(
 
 
 def summary(messages: list[Message]) -> dict[str, Any]:
-    """Returns one method's result from what all its workers reported after every epoch.
+    """Returns one method's result from its workers' reports of each epoch.
 
     Args:
         messages: "epoch" messages of all ranks, in any order between ranks.
@@ -222,7 +222,7 @@ takes as long as a ring over these links, after the backward pass."""
 
 
 def show(results: list[Result]) -> None:
-    """Prints the table, its caption and the sentence."""
+    """Prints the table, its caption and a one-sentence summary."""
     console = Console(highlight=False)
     console.print(table(results))
     link = results[0]["link"]

@@ -58,7 +58,7 @@ def compare(script: Sequence[str]) -> None:
 
 
 def summary(plain: str, prefixed: str, command: str) -> str:
-    """Returns the comparison, given what the two runs have printed and the second one's command."""
+    """Returns the comparison, given the output of both runs and the second one's command."""
     in_venv = Path(sys.prefix).resolve() == Path(".venv").resolve()
     return SUMMARY.format(
         accuracies=[_last(r"test accuracy (\S+%)", text, "accuracy") for text in (plain, prefixed)],
@@ -76,7 +76,7 @@ def _last(pattern: str, printed: str, what: str) -> str:
 
 
 def _run(title: str, arguments: Sequence[str]) -> str:
-    """Runs Python, shows what it prints as it comes, and returns that."""
+    """Runs Python, shows its output line by line, and returns that output."""
     print(title, flush=True)
     # torchrun's usual port may belong to a real run on this machine.
     with socket.create_server(("127.0.0.1", 0)) as free:

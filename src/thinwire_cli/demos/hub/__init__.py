@@ -91,22 +91,24 @@ def play(updates: int, seed: int, run: RunLog, drawn: Bars) -> dict[str, Any]:
             drawn.finish("starting", f"a hub on {local.address}")
             for name in names:
                 local.start_worker(name)
-            _reach(local, updates // 4, names, drawn, "three workers")
+            _wait_for_updates(local, updates // 4, names, drawn, "three workers")
             local.kill_worker(names[1])
             run.write("killed", who=names[1])
             others = [names[0], names[2]]
-            _reach(local, updates // 2, others, drawn, f"{names[1]} was killed; two workers train")
+            _wait_for_updates(
+                local, updates // 2, others, drawn, f"{names[1]} was killed; two workers train"
+            )
             local.start_worker(names[1])
             run.write("returned", who=names[1])
             note = f"{names[1]} is back; three workers train"
-            _reach(local, updates * 3 // 4, names, drawn, note)
+            _wait_for_updates(local, updates * 3 // 4, names, drawn, note)
             before = _status(local)
             local.kill_hub()
             run.write("killed", who="hub")
             local.start_hub()
             run.write("returned", who="hub")
             note = "the hub was killed and is back; three workers train"
-            _reach(local, updates, names, drawn, note)
+            _wait_for_updates(local, updates, names, drawn, note)
             local.stop_workers()
             local.settled()
             after = _status(local)
@@ -159,7 +161,7 @@ def final_model(state: Path) -> Any:
 
 
 def accuracy_of(model: Any, data: str, seed: int) -> float:
-    """Returns the share of the test digits that a model gets right."""
+    """Returns a model's accuracy on the test digits, from 0 to 1."""
     from thinwire_cli.demos.demo.train import Digits, accuracy, network
 
     return accuracy(network(seed), model, Digits(data, 0, 1, seed).test)
@@ -175,7 +177,7 @@ def check_installed() -> None:
 
 
 def show(result: dict[str, Any]) -> None:
-    """Prints what came of it."""
+    """Prints the demo's result."""
     ratio = result["dense_bytes"] / result["bytes_up"]
     typer.echo(
         f"accuracy {result['accuracy']:.1%} on {result['test_images']} test digits after "
@@ -195,8 +197,10 @@ def show(result: dict[str, Any]) -> None:
         raise ThinwireError("an update was lost or applied twice; please report this")
 
 
-def _reach(local: LocalHub, applied: int, names: list[str], drawn: Bars, note: str) -> None:
-    """Waits until the hub has applied so many updates, and a new one of each of these workers."""
+def _wait_for_updates(
+    local: LocalHub, applied: int, names: list[str], drawn: Bars, note: str
+) -> None:
+    """Waits until the hub has applied that many updates, and a new one from each given worker."""
     drawn.add(note, 0)
     known = 0
     while known < applied:

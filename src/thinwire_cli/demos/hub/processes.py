@@ -134,7 +134,7 @@ def train_worker(job: WorkerJob, pipe: Connection) -> None:
 
 
 def save_checkpoint(state: dict[str, Any], file: str) -> None:
-    """Writes a checkpoint whole or not at all."""
+    """Writes a checkpoint atomically."""
     torch.save(state, f"{file}.part")
     os.replace(f"{file}.part", file)
 
@@ -147,14 +147,14 @@ class Ledger:
     acknowledged: dict[str, set[int]]
 
     def counts(self) -> tuple[int, int]:
-        """Returns how many were sent and how many acknowledged."""
+        """Returns the numbers of updates sent and acknowledged."""
         return (
             sum(len(numbers) for numbers in self.sent.values()),
             sum(len(numbers) for numbers in self.acknowledged.values()),
         )
 
     def record(self, name: str, what: str, sequence: int) -> None:
-        """Books a message of a worker's process."""
+        """Records a message from a worker's process."""
         if what == "sent":
             self.sent[name].add(sequence)
         elif what == "acknowledged":
@@ -281,7 +281,7 @@ class LocalHub:
                 self.ledger.record(self._pipes[pipe], what, sequence)
 
     def settled(self) -> None:
-        """Returns when all messages of ended processes are booked."""
+        """Waits until all messages of ended processes are recorded."""
         while True:
             with self._lock:
                 open_pipes = {self._pipes[pipe] for pipe in self._pipes}

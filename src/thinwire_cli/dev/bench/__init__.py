@@ -68,7 +68,7 @@ def _threads(text: str) -> list[int]:
 
 
 def show(results: list[dict[str, Any]], repeats: int, seed: int) -> None:
-    """Prints the results as a table, and what was measured on what."""
+    """Prints the results as a table, with the sizes and the machine."""
     from rich import box
     from rich.console import Console
     from rich.table import Table

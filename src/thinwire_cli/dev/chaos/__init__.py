@@ -196,7 +196,7 @@ def spread(accuracies: Sequence[float]) -> dict[str, float]:
 
 
 def within(result: Result) -> bool:
-    """Returns whether a scenario ended no further from its baseline than baselines are apart.
+    """Returns whether a scenario's distance from its baseline is within the baselines' spread.
 
     Scenario and baseline have the same seed, so the seed's luck is in both.
     """

@@ -345,7 +345,7 @@ def measure(
     anchors = [end["anchor"] for end in ended.values()]
     same = all(torch.equal(anchor, anchors[0]) for anchor in anchors)
     if run.scenario.kind == "elastic":
-        books += _books_of_the_dead(run, ended)
+        books += _killed_ledgers(run, ended)
     end_of = outcome(anchors, digits)
     # How long workers were held up to which nothing happened.
     happened = {event.who for event in run.scenario.events}
@@ -376,8 +376,8 @@ def _results(run: ScenarioRun) -> dict[int, Any]:
     }
 
 
-def _books_of_the_dead(run: ScenarioRun, ended: dict[int, Any]) -> list[dict[str, torch.Tensor]]:
-    """Returns the ledgers of workers that were killed; what they had not sent is forgotten."""
+def _killed_ledgers(run: ScenarioRun, ended: dict[int, Any]) -> list[dict[str, torch.Tensor]]:
+    """Returns the ledgers of workers that were killed; their unsent updates count as forgotten."""
     history = History.from_json(next(iter(ended.values()))["history"])
     books = []
     for rank, lives in run.lives.items():

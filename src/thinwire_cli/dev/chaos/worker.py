@@ -248,7 +248,7 @@ class RecordedQuorum(Quorum):
     tries: tuple[tuple[int, TermId, dict[str, Tensor]], ...] = ()
 
     def note(self, what: str, *facts: Any) -> None:
-        """Notes what `thinwire_cli.dev.chaos.baseline` needs to repeat this run's absences."""
+        """Records what `baseline.py` needs to replay this run's absences."""
         with self.notes.open("a") as file:
             file.write(json.dumps([what, *facts]) + "\n")
 

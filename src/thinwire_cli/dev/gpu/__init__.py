@@ -82,7 +82,7 @@ def examine(drawn: Bars, device: str = "cuda", small: bool = False) -> list[dict
 
 
 def run(part: Part, args: dict[str, Any], limit: float) -> dict[str, Any]:
-    """Runs one part and returns its rows, how long it took, and what is wrong, if anything."""
+    """Runs one part and returns its rows, its duration, and its error if it failed."""
     began, rows, fault = time.monotonic(), [], ""
     if limit <= 10:
         return _result(

@@ -243,7 +243,7 @@ def simulate(
         if rounds <= (settled := method["compressor"].changes[-1]):
             result["settled"] = {"round": settled, "frame_bytes": sizes.in_round(settled).whole}
         result["seconds_here"] = round(time.monotonic() - began, 2)
-        result["peak_memory_bytes"] = _peak()
+        result["peak_memory_bytes"] = _peak_memory()
         run.write("result", **result)
     if json is not None:
         write_json(json, document("simulate", seed, [result]))
@@ -255,7 +255,7 @@ def simulate(
 
 
 def simulable(exchange: Exchange, sizes: Sizes, N: int, each: int) -> tuple[Exchange, list[str]]:
-    """Returns the exchange, or a master if the default has too many frames; and why."""
+    """Returns the exchange to simulate, and why: a master if the default has too many frames."""
     from thinwire.exchange import Auto, Server
     from thinwire.simulate.run import Method, too_many_frames
 
@@ -268,7 +268,7 @@ def simulable(exchange: Exchange, sizes: Sizes, N: int, each: int) -> tuple[Exch
 
 
 def counted(workers: str) -> int:
-    """Returns N.
+    """Returns the number of workers.
 
     Raises:
         ConfigError: it is no number of workers that fit here.
@@ -347,7 +347,7 @@ def chosen(
 
 
 def outcome(ended: Outcome, N: int, rounds: int) -> dict[str, Any]:
-    """Returns what a run came to, as plain data."""
+    """Returns a run's result as plain data."""
     return {
         "virtual_seconds": ended.now,
         "seconds_per_round": ended.now / rounds,
@@ -361,7 +361,7 @@ def outcome(ended: Outcome, N: int, rounds: int) -> dict[str, Any]:
 
 
 def show(result: dict[str, Any], line: Link) -> None:
-    """Prints what came of it."""
+    """Prints the simulation's result."""
     what = {
         "real": "real frames",
         "exact": "frames of their exact size, no model",
@@ -414,7 +414,7 @@ def show(result: dict[str, Any], line: Link) -> None:
 
 
 def overlap_of(result: dict[str, Any]) -> str:
-    """Returns in words how late rounds were, and in how many fragments; nothing where neither."""
+    """Describes the lateness and the fragments of rounds; empty if there are neither."""
     late = f", {result['late']} steps late" if "late" in result else ""
     return late + (f", {result['fragments']} fragments" if "fragments" in result else "")
 
@@ -467,7 +467,7 @@ def _training(
     return ended, {"frames_are": "real", **learned}
 
 
-def _peak() -> int | None:
+def _peak_memory() -> int | None:
     """Returns the most bytes of memory that this process has held; None on Windows."""
     try:
         import resource

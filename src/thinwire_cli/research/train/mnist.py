@@ -340,7 +340,7 @@ class Worker:
         self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda t: a / (a + t))
 
     def parts(self, recent: RecentErrors, same: SameSettings) -> dict[str, Any]:
-        """Returns what a snapshot holds of this worker besides its model and its rounds."""
+        """Returns this worker's state for a snapshot, besides its model and its rounds."""
         stats = self.optimizer.stats
         return {
             "setting": same, "recent": recent, "stats": stats,
