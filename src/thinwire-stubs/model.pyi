@@ -1,3 +1,3 @@
 from thinwire.replica.buffers import *
-from thinwire.replica.changes import *
 from thinwire.replica.parameters import *
+from thinwire.replica.writes.changes import *

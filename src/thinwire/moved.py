@@ -49,7 +49,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "lightning.strategy": ("trainers.lightning.strategy",),
     "link": ("base.link",),
     "membership": ("replica.membership", "replica.connect"),
-    "model": ("replica.parameters", "replica.changes", "replica.buffers"),
+    "model": ("replica.parameters", "replica.writes.changes", "replica.buffers"),
     "nonfinite": ("algorithm.nonfinite",),
     "own_state": ("trainers.rank_state", "trainers.accelerate", "trainers.per_rank"),
     "piecewise": ("base.piecewise",),
@@ -72,6 +72,11 @@ MOVED: dict[str, tuple[str, ...]] = {
 """Modules of 0.1.0 that have another name today; several where one was split."""
 PRIVATE: dict[str, str] = {
     "exchange.marsit": "research.marsit",
+    "replica.changes": "replica.writes.changes",
+    "replica.edits": "replica.writes.edits",
+    "replica.frozen": "replica.writes.frozen",
+    "replica.room": "replica.devices",
+    "runtime.agreed_writes": "replica.writes.since_step",
 }
 """Private modules of later releases, and the one that does most of their work today. They can still
 be imported, but have no stubs, and the names inside them may have changed."""

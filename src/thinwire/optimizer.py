@@ -1,7 +1,8 @@
 """LocalSGD: a `torch.optim.Optimizer` whose every H-th step also runs a round.
 
 It has an inner optimizer, which takes the local steps and owns param groups and state; a `Worker`,
-which keeps what rounds need; and a `RoundRunner`, which runs them.
+which keeps what rounds need; and a `RoundRunner`, which runs them. A `StateSaver` and a
+`RunResumer` save and load all three.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ from thinwire.runtime.agreed_model import AgreedModel
 from thinwire.runtime.group import Group
 from thinwire.runtime.handshake import join
 from thinwire.runtime.modes import Modes
+from thinwire.runtime.resumer import RunResumer
 from thinwire.runtime.runner import RoundRunner
+from thinwire.runtime.saver import StateSaver
 from thinwire.runtime.state_dict import marked
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import WorkCoroutine, inline
@@ -89,24 +92,6 @@ def _noting_names(init: F) -> F:
         init(self, *args, **kwargs)
 
     return cast(F, call)
-
-
-class _Shown(Generic[T]):
-    """An attribute of the worker or of its runner, which can be read and set on the optimizer."""
-
-    def __init__(self, owner: str) -> None:
-        self._owner = owner
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, optimizer: LocalSGD | None, owner: type) -> T:
-        return cast(
-            T, self if optimizer is None else getattr(getattr(optimizer, self._owner), self._name)
-        )
-
-    def __set__(self, optimizer: LocalSGD, value: T) -> None:
-        setattr(getattr(optimizer, self._owner), self._name, value)
 
 
 class _Setting(Generic[T]):
@@ -222,8 +207,6 @@ class LocalSGD(torch.optim.Optimizer):
     clear_residual_at_drop = _Setting["float | None"]()
     watch = _Setting[Watch]()
     ledger = _Setting["Ledger | None"]()
-    stats = _Shown[Stats]("worker")
-    on_round = _Shown["Callable[[RoundReport], None] | None"]("runner")
 
     # So GradScaler always calls step() and passes on whether it found an infinity. Otherwise it
     # would skip the call on one rank alone, and the ranks' rounds would no longer match.
@@ -284,13 +267,15 @@ class LocalSGD(torch.optim.Optimizer):
         if self._names_machines:
             _name_machines(self.worker.members)
         self.runner = RoundRunner(self.worker, joined, on_round)
+        self.saver = StateSaver(self.runner)
+        self.resumer = RunResumer(self.runner, self.saver)
         self.traffic = ProgramTraffic(self.worker, joined.global_ranks)
         self._modes = Modes(optimizer, self.worker)
         self._agreed = AgreedModel(self.runner, model_or_params, self._modes)
         if self._warns_of_scores:
             self._agreed.watch_scores()
         self._show_inner()
-        self.runner.resume_from_mark(self._to_lose_less)
+        self.resumer.resume_from_mark(self._to_lose_less)
         for call in ON_ROUNDS:
             call(self)
 
@@ -321,6 +306,24 @@ class LocalSGD(torch.optim.Optimizer):
         self._frozen_groups = True
 
     @property
+    def stats(self) -> Stats:
+        """This rank's counts of bytes and rounds so far."""
+        return self.worker.stats
+
+    @stats.setter
+    def stats(self, stats: Stats) -> None:
+        self.worker.count_in(stats)
+
+    @property
+    def on_round(self) -> Callable[[RoundReport], None] | None:
+        """The function that is called with a `RoundReport` after each round, if there is one."""
+        return self.runner.on_round
+
+    @on_round.setter
+    def on_round(self, on_round: Callable[[RoundReport], None] | None) -> None:
+        self.runner.report_to(on_round)
+
+    @property
     def round(self) -> int:
         """Rounds whose result is in the model."""
         return self.runner.applied
@@ -343,20 +346,20 @@ class LocalSGD(torch.optim.Optimizer):
         the worker's own vector, `worker.anchor`.
         """
         with self.worker.lock:  # A late round may be overwriting it.
-            return self.worker.copy_on_card(self.worker.anchor)
+            return self.worker.placement.copy_on_card(self.worker.anchor)
 
     @property
     def agreed(self) -> Tensor:
         """A copy of this rank's part of the agreed model: a master's own, else the anchor."""
         with self.worker.lock:
-            return self.worker.copy_on_card(self.worker.agreed)
+            return self.worker.placement.copy_on_card(self.worker.agreed)
 
     @property
     def residual(self) -> Tensor | None:
         """A copy of what this worker has not sent yet, (d,) float32; None without feedback."""
         with self.worker.lock:
             held = self.worker.state.exchange_state.get("residual")
-            return None if held is None else self.worker.copy_on_card(held).float()
+            return None if held is None else self.worker.placement.copy_on_card(held).float()
 
     @property
     def sources(self) -> dict[str, str]:
@@ -397,7 +400,7 @@ class LocalSGD(torch.optim.Optimizer):
         self._agreed.block.check_hidden("sync()")
         self.runner.group.before_step(self.worker)
         with self._modes.training():
-            self.runner.compare_start()
+            self.resumer.compare_start()
             self.runner.sync()
         self._ended_round()
 
@@ -450,7 +453,7 @@ class LocalSGD(torch.optim.Optimizer):
         self._agreed.block.check_hidden("finish()")
         with self._modes.training():
             written = self._agreed.loads.ends_written() or written
-            self.runner.compare_start()
+            self.resumer.compare_start()
             self.runner.finish(written)
         self._ended_round()
 
@@ -470,7 +473,7 @@ class LocalSGD(torch.optim.Optimizer):
         counters, and what this rank's model has learned since the last round. Save the model's own
         `state_dict` beside it, as always. A plain optimizer can load it, too.
         """
-        state = marked(self.runner.state_dict(), self.runner.begun, self.runner.local)
+        state = marked(self.saver.state_dict(), self.runner.begun, self.runner.local)
         return {**state, **self._agreed.loads.learned()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -483,7 +486,7 @@ class LocalSGD(torch.optim.Optimizer):
         Raises:
             ConfigError: it was saved under other settings or for other tensors; nothing is changed.
         """
-        if (loaded := self.runner.load_state_dict(state_dict)) is not None:
+        if (loaded := self.resumer.load_state_dict(state_dict)) is not None:
             self._agreed.restore(state_dict, own=loaded.kind == "own")
 
     def books(self) -> dict[str, Tensor]:
@@ -540,7 +543,7 @@ class LocalSGD(torch.optim.Optimizer):
 
     def steps_beside(self, closure: Closure | None = None) -> WorkCoroutine[Any]:
         """Like `steps`, for callers that can run a round beside local steps."""
-        self.runner.notice_changes()
+        self.runner.notice_changes(self.resumer.compare_start)
         self._agreed.step_begins()
         loss = self._local_step(closure)
         yield from self.runner.steps_beside(self.runner.count_local_step())
@@ -562,8 +565,8 @@ class LocalSGD(torch.optim.Optimizer):
     def _begin_step(self, call: str) -> None:
         self._agreed.block.check_hidden(call)
         self.runner.group.before_step(self.worker)
-        self.runner.notice_changes()
-        self.runner.compare_start()
+        self.runner.notice_changes(self.resumer.compare_start)
+        self.resumer.compare_start()
         self._agreed.step_begins()
 
     def _local_step(self, closure: Closure | None) -> Any:
@@ -575,7 +578,10 @@ class LocalSGD(torch.optim.Optimizer):
 
     def _after_inner_step(self) -> None:
         self.traffic.after_step()
-        self.worker.inner_stepped(self.runner.applied)
+        worker, round = self.worker, self.runner.applied
+        worker.inner_watch.step_ended(
+            worker.named, round, worker.members, worker.settings, worker.corrects_drift
+        )
         if self.traffic.heavy:
             # Ranks that average their gradients have identical updates from different batches.
             self.runner.group.skip_first_checksum()
@@ -587,7 +593,7 @@ class LocalSGD(torch.optim.Optimizer):
         if fused:
             vars(self.inner).update(grad_scale=scale, found_inf=found)
         elif found is not None and bool(found):
-            self.worker.room.step_is_skipped()
+            self.worker.placement.budget.step_is_skipped()
             return None
         else:
             unscale(self.inner, scale)
@@ -607,8 +613,8 @@ class LocalSGD(torch.optim.Optimizer):
         self.state = self.inner.state
 
 
-PLUMBING = {"steps", "steps_beside", "join", "settings", "delta"}
-"""Kept for `LockStep` and programs of older versions, and left out of tab completion."""
+PLUMBING = {"steps", "steps_beside", "join", "settings", "delta", "saver", "resumer"}
+"""For thinwire's own code and programs of older versions; left out of tab completion."""
 
 
 def _name_machines(members: Membership) -> None:
@@ -656,7 +662,7 @@ def _is_zero(grad: Tensor) -> bool:
 def _adopt_anew(shown: ref[LocalSGD], _inner: torch.optim.Optimizer) -> None:
     if (optimizer := shown()) is not None:
         optimizer._adopt_inner()
-        optimizer.runner.resume_from_mark(optimizer._to_lose_less)
+        optimizer.resumer.resume_from_mark(optimizer._to_lose_less)
         optimizer._agreed.loads.inner_loaded(optimizer.inner)
 
 

@@ -254,7 +254,7 @@ def test_a_late_result_outlives_the_next_round_that_overwrites_the_anchor(monkey
             for p in (p for model in own.models for p in model.parameters()):
                 p.grad = torch.randn(p.shape, generator=draws)
             own.cluster.step()
-        assert len(own.workers[0].runner._on_way) > 1
+        assert len(own.workers[0].runner.on_way) > 1
         return own.held()
 
     mine = trained()

@@ -20,7 +20,7 @@ from tests.groups import join_jobs
 from tests.groups.ways import Me
 from thinwire.base import host, piecewise
 from thinwire.machines.script import script
-from thinwire.replica import room
+from thinwire.replica import devices
 from thinwire.replica.drift import ASKS, Known
 from thinwire.replica.worker import Worker
 from thinwire.runtime import placement
@@ -71,7 +71,7 @@ class Script:
         return {
             "end": self.end(),
             "chosen": f"{worker.anchor.device.type} {dtype}"
-            + " waits" * (not worker.room.overlaps),
+            + " waits" * (not worker.placement.budget.overlaps),
             "races": self.fake.Far.card.races,
         }
 
@@ -87,7 +87,7 @@ def card_with(free: float) -> Iterator[Any]:
     with (
         patch.object(dist, "broadcast", lambda t, *a, **k: broadcast(fake.near(t), *a, **k)),
         patch.object(dist, "get_backend_config", lambda group: "cuda:nccl"),
-        patch.object(room, "_OF_PROCESS", WeakSet()),
+        patch.object(devices, "_OF_PROCESS", WeakSet()),
         patch.object(host, "streams", lambda: fake.Impostor),  # For the thread of late rounds.
         fake.as_large_models(),
         fake.impostor(interpreted=False),

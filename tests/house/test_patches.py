@@ -18,7 +18,7 @@ NO_PATCHES = {
     "base.host:made_of", "base.text:", "elastic.meet:forget_frames", "hub.endpoint:_of_plain",
     "hub.endpoint:_of_tls", "internals.numba:rebuilt", "internals.torch:forget_workers",
     "internals.torch:new_gloo_options", "kernels.conventions:_once", "kernels.meanwhile:_forked",
-    "optimizer:__set__", "replica.miniature:miniature", "snapshots.loader:__init__",
+    "replica.miniature:miniature", "snapshots.loader:__init__",
     "topology.changing:matching", "trainers.patch:replaced", "transport.process_group:_all_reduce",
     "port.store:_connected", "replica.whole:__init__",
 }  # fmt: skip

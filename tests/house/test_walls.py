@@ -95,15 +95,68 @@ def test_a_module_makes_each_name_once(path: Path) -> None:
     assert made_twice(path.read_text(encoding="utf-8")) == []
 
 
-def test_only_a_worker_changes_its_own_attributes() -> None:
-    def assigned(path: Path) -> list[str]:
-        nodes = (n for n in ast.walk(tree_of(path)) if isinstance(n, ast.Attribute))
-        return [dotted_name(n) for n in nodes if isinstance(n.ctx, ast.Store)]
+OWNERS = {"Worker": "replica.worker", "Round": "runtime.round", "RoundRunner": "runtime.runner"}
+"""The classes whose attributes no other module assigns, and their modules."""
+USUAL_NAMES = {"Worker": {"worker", "speaker"}, "Round": {"round"}, "RoundRunner": {"runner"}}
 
+
+def last_name(node: ast.AST) -> str:
+    """`runner` of `self._known()._runner`; "" of anything but a name or an attribute."""
+    return str(getattr(node, "attr", getattr(node, "id", ""))).lstrip("_")
+
+
+def assigned_on(owner: str, tree: ast.AST) -> list[str]:
+    """The attributes that a module sets on instances of a class, as far as names show them."""
+    names, nodes = set(USUAL_NAMES[owner]), list(ast.walk(tree))
+    for node in nodes:
+        if isinstance(node, ast.arg) and node.annotation:
+            if owner in ast.unparse(node.annotation).split(" | "):
+                names.add(node.arg)
+        elif isinstance(node, ast.Assign):
+            made = dotted_name(getattr(node.value, "func", node)).split(".")[0] == owner
+            if made or last_name(node.value) in USUAL_NAMES[owner] - {"round"}:
+                names.update(map(last_name, node.targets))
+    found = [
+        (node.value, node)
+        for node in nodes
+        if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load)
+    ] + [
+        (node.args[0], node)
+        for node in nodes
+        if isinstance(node, ast.Call) and dotted_name(node.func) == "setattr"
+    ]
+    return [ast.unparse(node) for held, node in found if last_name(held) in names - {""}]
+
+
+@pytest.mark.parametrize("owner", OWNERS)
+def test_no_other_module_assigns_an_attribute_of(owner: str) -> None:
     core = [path for path in files() if room_of(module_of(path)) != "cli"]
-    names = [name for path in core for name in assigned(path)]
-    assert "self.worker" in names
-    assert [name for name in names if name.split(".")[-2:-1] in (["worker"], ["_worker"])] == []
+    found = {module_of(path): assigned_on(owner, tree_of(path)) for path in core}
+    del found[OWNERS[owner]]
+    assert {module: names for module, names in found.items() if names} == {}
+
+
+@pytest.mark.parametrize(
+    ("owner", "source"),
+    [
+        ("Worker", "self._worker.ahead = True"),
+        ("Worker", "own = optimizer.worker\nown.lr *= 2"),
+        ("Round", "a, round.report = b"),
+        ("Round", "def f(late: Round | None):\n    late.left -= 1"),
+        ("Round", "empty = Round.of(worker)\nempty.note = None"),
+        ("RoundRunner", "self._known().runner.local = 0"),
+        ("RoundRunner", "setattr(runner, name, value)"),
+    ],
+)
+def test_an_assigned_attribute_is_seen(owner: str, source: str) -> None:
+    assert len(assigned_on(owner, ast.parse(source))) == 1
+    assert assigned_on(owner, ast.parse("self.round = round\nrunner.on_wait.append(f)")) == []
+
+
+def test_the_questions_about_writes_have_one_entry() -> None:
+    outside = [path for path in files() if not module_of(path).startswith("replica.writes")]
+    imported = {module for path in outside for module in own_imports(path)}
+    assert {m for m in imported if m.startswith("replica.writes")} == {"replica.writes"}
 
 
 def test_a_name_made_twice_is_seen() -> None:

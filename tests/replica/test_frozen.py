@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.replica.frozen import FrozenWatch, is_quantized, quantized_sums
+from thinwire.replica.writes.frozen import FrozenWatch, is_quantized, quantized_sums
 from thinwire.runtime.consistency import compare_replicas
 
 
@@ -119,7 +119,7 @@ def test_a_cast_and_a_layer_that_begins_to_train_are_no_writes() -> None:
 
 def test_a_module_beside_the_model_can_be_watched() -> None:
     pair, reference = Pair(), nn.Linear(3, 3)
-    pair.workers[0].worker.frozen_watch.add("reference", reference)
+    pair.workers[0].worker.writes.frozen.add("reference", reference)
     pair.steps(1)
     reference.weight.data += 1
     with pytest.raises(tw.ConfigError, match=r"'reference.weight'"):

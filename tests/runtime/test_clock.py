@@ -15,7 +15,6 @@ import torch
 import thinwire as tw
 from tests import forked
 from thinwire.algorithm.ledger import conservation_error
-from thinwire.runtime.clock import RoundClock
 from thinwire.transport.work import inline
 
 D, ROUNDS = 40, 4
@@ -38,7 +37,7 @@ class Worker:
         self.parts = [torch.nn.Parameter(torch.ones(D // 2)) for _ in range(2)]
         inner = torch.optim.SGD(self.parts, lr=0.1, momentum=0.5)
         self.optimizer = tw.LocalSGD(self.parts, inner, group=tw.Seat(rank, N), **method)
-        self.optimizer.runner.clock = RoundClock(lambda: self.now)
+        self.optimizer.runner.use_clock(lambda: self.now)
         self.draws = torch.Generator().manual_seed(rank)
 
     def local_step(self) -> Generator[Any, Any, None]:

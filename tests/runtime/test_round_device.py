@@ -147,7 +147,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every other worker finds that its device's kernels do not work."""
     homes = itertools.cycle([CUDA, host.CPU])
     monkeypatch.setattr(
-        "thinwire.replica.worker.usable", lambda at: next(homes) if at == CUDA else at
+        "thinwire.replica.devices.usable", lambda at: next(homes) if at == CUDA else at
     )
 
 

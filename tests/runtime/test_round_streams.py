@@ -46,7 +46,7 @@ def test_auto_overlaps_only_if_the_card_has_room(peak, blocks, monkeypatch, capl
     worker = tw.LocalSGD(model, inner, group=tw.Seat(0, 2), **tw.isoloco()).worker
     worker.follow(Stages())
     monkeypatch.setattr(type(worker.members), "is_simulated", False)
-    monkeypatch.setattr(worker, "device", CUDA)
+    monkeypatch.setattr(worker.placement, "device", CUDA)
     monkeypatch.setattr(Far, "peak", peak)
     pacer = Pacer(worker)
     with with_streams() as card, caplog.at_level(logging.INFO, "thinwire"):

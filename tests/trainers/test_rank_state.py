@@ -76,7 +76,7 @@ def test_a_checkpoint_of_other_ranks_keeps_its_round(tmp_path: Path, caplog) -> 
     torch.save(state, file)
     again = attached()
     assert resume_rounds(again, str(tmp_path / "thinwire-0.pt"), [str(file)])
-    again.runner.compare_start()
+    again.resumer.compare_start()
     assert again.round == 1
     assert "What all ranks had not sent yet is lost" in caplog.text
 

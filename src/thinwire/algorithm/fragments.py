@@ -184,14 +184,14 @@ def fragments_of(spans: Spans, sizes: Sequence[int], F: int) -> tuple[Fragment, 
     )
 
 
-def joined(
+def concatenated(
     fragments: Sequence[Fragment],
     first: Callable[[Fragment], Mapping[str, Tensor]],
     dtypes: Mapping[str, torch.dtype],
 ) -> dict[str, Tensor]:
     """Returns the fragments' first states as one, made one fragment at a time.
 
-    Vectors over the parameters are joined; other values are kept for each fragment.
+    Vectors over the parameters are concatenated; other values are kept for each fragment.
 
     Args:
         fragments: all of a model.

@@ -112,7 +112,8 @@ class Bucket(ListedRounds):
         """Runs a worker's round, and notes whether the store was away meanwhile."""
         outages = self._driver.outages
         yield from super().rounds(round)
-        round.disturbed |= self._driver.outages > outages
+        if self._driver.outages > outages:
+            round.mark_disturbed()
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""

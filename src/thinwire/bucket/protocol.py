@@ -223,8 +223,8 @@ class ListedRounds(Group):
         self._terms = replace(self._terms, run=run)
         if self.notes is not None:
             self.notes.news = news
-        if round is not None:
-            round.disturbed = disturbed
+        if round is not None and disturbed:
+            round.mark_disturbed()
         return cast(R, result)
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
@@ -310,8 +310,9 @@ class ListedRounds(Group):
                 self.notes.news = {**self.notes.news, "ended": True}
                 self._site.give_up_round()
                 return
-        if before and (last := self._lists.last):
-            round.disturbed = last.ranks != before.ranks or worker.round > began + 1
+        last = self._lists.last
+        if before and last and (last.ranks != before.ranks or worker.round > began + 1):
+            round.mark_disturbed()
         self._note_company(worker.round - 1)
         self._steps_began = yield Pause(0)
 

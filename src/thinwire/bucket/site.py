@@ -35,13 +35,13 @@ from thinwire.exchange import Gather, RoundContext
 from thinwire.exchange.consensus import DIGEST, Info
 from thinwire.exchange.partial_gather import GatherListed, over_a_bucket
 from thinwire.outer import Adopt
-from thinwire.replica.frozen import is_quantized
-from thinwire.replica.membership import Place
+from thinwire.replica.membership import RankInGroup
 from thinwire.replica.parameters import tensors_of
 from thinwire.replica.site import all_in_site, is_sharded, local
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.whole import Parts
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import is_quantized
 from thinwire.runtime.catch_up import ReceivedState, StateTransfer, catch_up
 from thinwire.runtime.handshake import handshake, join_site
 from thinwire.runtime.round import PendingRound, Round
@@ -210,7 +210,7 @@ class WholeWorker:
             exchange = GatherListed(
                 agreed.feedback, agreed.bound, self._N, posts, lambda: attempt.weights, self
             )
-            place = Place(rank, 1, run)
+            place = RankInGroup(rank, 1, run)
             attempt.coroutine = round.attempt(place, exchange, self._confirmed, replays=not posts)
             self._run(attempt.resume(None))
             return self._run(self._joined(attempt)) if posts else b""
@@ -324,7 +324,7 @@ class WholeWorker:
             self._drop_attempt()
             round.restore(lambda: worker.state, worker.shared.common)
             self._run(round.broadcast_in_site())
-            round.report = RoundReport(round.number, 0, 0, 0, 0, False)
+            round.set_report(RoundReport(round.number, 0, 0, 0, 0, False))
 
     # The whole model.
 

@@ -28,7 +28,7 @@ from thinwire.replica.parameters import Part, tensors_of
 from thinwire.replica.site import Site, is_sharded, local
 from thinwire.replica.summary import sampled
 from thinwire.runtime.consistency import checksum_of
-from thinwire.runtime.runner import COMPARISON
+from thinwire.runtime.resumer import COMPARISON
 from thinwire.runtime.state_dict import ORIGIN, marked
 from thinwire.trainers.attach import PluggedIn
 from thinwire.trainers.evaluation import Evaluation
@@ -85,7 +85,7 @@ class Rounds(PluggedIn):
             evaluation.add(self, part.wrapped)
             self.skips, self._joined = Skips(self.worker.named[0][1]), 0
             self._hooks.append(self.skips)
-        unmarked = self.runner.loaded is None and self.worker.members.fixed and saved is None
+        unmarked = self.resumer.loaded is None and self.worker.members.fixed and saved is None
         # A wrapper may have made state of its own in this very step.
         of_this_step = 1 if wrappers_around(optimizer) else 0
         loaded = optimizer not in _FOLLOWED and steps_taken(optimizer) > of_this_step
@@ -179,13 +179,13 @@ class Rounds(PluggedIn):
             self.continue_from_other_weights()
         else:
             # A write through `.data` leaves no sign. On a device each look is a wait, so there the
-            # next round finds it; see replica/edits.py.
+            # next round finds it; see replica/writes/.
             self._looks_at_step = self.worker.named[0][1].device.type == "cpu"
 
     def join_round(self, round: int) -> bool:
         """Takes part in a round that others wait for; returns False if it has begun that one."""
         worker = self.worker
-        if round == COMPARISON and self.runner.must_compare:
+        if round == COMPARISON and self.resumer.must_compare:
             # This rank has skipped the first step after a start or a resume.
             self._evaluation.put_back()
             with self._amid_the_script():
@@ -260,7 +260,7 @@ class Rounds(PluggedIn):
         They would else count as what this rank has learned, and be compressed.
         """
         worker = self.worker
-        shared = worker.members.fixed and worker.settings.in_step and self.runner.loaded is None
+        shared = worker.members.fixed and worker.settings.in_step and self.resumer.loaded is None
         # One rank must not drop what its site applies together. The next round takes the write.
         shared = shared and not self.runner.applies_in_site
         if shared and self._agreed.model.trains_on_from_others():
@@ -272,7 +272,7 @@ class Rounds(PluggedIn):
         self._agreed.reads.state_is_read()
         with self._without_inner():
             own = {
-                **self.runner.state_dict(copies=False),
+                **self.saver.state_dict(copies=False),
                 **self._agreed.loads.learned(copies=False),
             }
         own = {name: value for name, value in own.items() if name not in OF_INNER}
@@ -307,7 +307,7 @@ class Rounds(PluggedIn):
         If it does not fit, the optimizer's own part stays, and the log says why.
         """
         # What was posted before may name a round that is now to come again.
-        self.runner.on_wait(FIRST_STEP)
+        self.runner.announce_wait(FIRST_STEP)
         state = {name: value for name, value in saved.items() if name not in (MODEL, SHARD)}
         try:
             state["anchor"] = self._anchor_of(saved)
@@ -317,11 +317,11 @@ class Rounds(PluggedIn):
             state |= marked(plain, state.get("round", 0), state.get("local", 0))
             with self._without_inner():
                 self.load_state_dict(state)
-            if saved.get("outer") and getattr(self.runner.loaded, "kind", "") == "inner":
-                self.runner.explain_loss(OUTER_IN_PARTS, saved.get(ORIGIN, ""))
+            if saved.get("outer") and getattr(self.resumer.loaded, "kind", "") == "inner":
+                self.resumer.explain_loss(OUTER_IN_PARTS, saved.get(ORIGIN, ""))
         except ConfigError as error:
             why = f"The rest of the checkpoint was not used: {error}"
-            self.runner.explain_loss(why, saved.get(ORIGIN, ""))
+            self.resumer.explain_loss(why, saved.get(ORIGIN, ""))
 
     def _anchor_of(self, saved: dict[str, Any]) -> Tensor:
         """Returns a saved state's anchor.

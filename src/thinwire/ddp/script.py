@@ -376,7 +376,7 @@ class Script:
         if in_step is not None:
             rounds.runner.on_begin.append(in_step.round_begins)
             if rounds.worker.site.rank == 0:
-                rounds.runner.on_wait = functools.partial(in_step.post, number)
+                rounds.runner.on_wait.append(functools.partial(in_step.post, number))
             rounds.keep_site_in_step(in_step, f"{own[0].name}/{number}")
         rounds.compare_with([hook for each in own for hook in each.hooks])
         for each in own:

@@ -61,7 +61,7 @@ class SiteSteps:
         self._meetings, self._passes_a_step, self._asks = 0, 1, True
         self._asked: list[int] = []
         skips.passes = 1  # It is made in the first step, after that step's backward pass.
-        runner.on_meeting = self._meets
+        runner.on_meeting.append(self._meets)
         self._post()
 
     def _meets(self) -> None:

@@ -57,13 +57,13 @@ from thinwire.elastic.meet import (
 from thinwire.errors import ConfigError, DivergedError, FrameError, TransportError
 from thinwire.exchange import AllReduce, Server
 from thinwire.exchange.consensus import mismatch
-from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup, find_site
-from thinwire.replica.membership import Membership, Place
+from thinwire.replica.membership import Membership, RankInGroup
 from thinwire.replica.parameters import Given, check_finite
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import all_in_site, first_error
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Change
 from thinwire.runtime.catch_up import ReceivedState, StateTransfer, booked, catch_up, resumed
 from thinwire.runtime.consistency import compare_at_times, compare_copies
 from thinwire.runtime.finish import take_written
@@ -459,7 +459,7 @@ class Elastic(Group):
     ) -> ElasticCoroutine[bool]:
         """Gives the workers that end with loaded weights their mean; returns whether this does."""
         if rank in ending:
-            place = Place(ending.index(rank), len(ending), self._generation[1])
+            place = RankInGroup(ending.index(rank), len(ending), self._generation[1])
             yield from on_subgroup(take_written(worker, True, place), ending)
         return rank in ending
 
@@ -500,7 +500,7 @@ class Elastic(Group):
 
     def _try(self, round: Round, members: tuple[int, ...], rank: int) -> ElasticCoroutine[None]:
         worker = round.worker
-        place = Place(members.index(rank), len(members), self._generation[1])
+        place = RankInGroup(members.index(rank), len(members), self._generation[1])
         names = tuple(self._names[r] for r in members)
         share = place.N / self.N if self.mean == "configured" else 1.0
         if (notes := worker.notes_for(place.N)) != self._notes and worker.members.is_first:
@@ -546,7 +546,7 @@ def receive_state(like: StateTransfer, run: int, giver: int) -> CommCoroutine[Re
     return like.unseal(frame, run, giver)
 
 
-def _all_done(round: int, place: Place, first: int | None) -> CommCoroutine[dict[int, bytes]]:
+def _all_done(round: int, place: RankInGroup, first: int | None) -> CommCoroutine[dict[int, bytes]]:
     """Waits until every worker of an attempt has confirmed that it has the result.
 
     Args:

@@ -26,9 +26,7 @@ from thinwire.exchange.hub import HUB, check_weight
 from thinwire.hub import needs_grpc
 from thinwire.hub.settings import Description, HubSettings
 from thinwire.outer import Adopt, Average, Evened
-from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup, ranks_within
-from thinwire.replica.frozen import quantized_sums
 from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import (
     Given,
@@ -42,6 +40,7 @@ from thinwire.replica.parameters import (
 from thinwire.replica.settings import Settings
 from thinwire.replica.statistics import Layout, Statistics, layers_of, layout_of, statistics_in
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Change, quantized_sums
 from thinwire.runtime.catch_up import resumed
 from thinwire.runtime.group import Group, Options, listed
 from thinwire.runtime.round import PendingRound, Round

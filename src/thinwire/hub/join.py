@@ -101,7 +101,7 @@ def join(
             load_inner(joined.inner, resume["inner"])
         else:
             group.check_saved_by(resume)
-            joined.runner.load_state_dict(resume)
+            joined.resumer.load_state_dict(resume)
     except Exception:
         joined.leave()  # It would count as live until its timeout.
         raise

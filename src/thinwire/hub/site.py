@@ -23,7 +23,6 @@ from thinwire.base import flat
 from thinwire.errors import ConfigError
 from thinwire.exchange import Hub, NoFeedback
 from thinwire.hub.settings import HubSettings
-from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given, named_parameters
@@ -32,6 +31,7 @@ from thinwire.replica.site import all_in_site
 from thinwire.replica.statistics import layers_of, layout_of, statistics_in
 from thinwire.replica.whole import Parts, whole_parameters
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Change
 from thinwire.runtime.group import GROUP, Group, Options
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import Round
@@ -123,8 +123,8 @@ class HubSite(Group):
 
         yield from self._parts.gather(worker.params, self._whole(), worker.at_site)
         yield from worker.on_first(exchange)
-        round.report = yield from self._broadcast_model(worker, next(iter(reports), None))
-        round.report = replace(round.report, round=round.number, local_steps=round.local_steps)
+        report = yield from self._broadcast_model(worker, next(iter(reports), None))
+        round.set_report(replace(report, round=round.number, local_steps=round.local_steps))
 
     def waited_for(self, worker: Worker) -> str:
         return "the hub"

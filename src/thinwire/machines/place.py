@@ -16,8 +16,8 @@ from thinwire.bucket.layout import inside_place
 from thinwire.bucket.notes import Notes
 from thinwire.errors import ConfigError
 from thinwire.machines.phases import Phase
-from thinwire.replica.changes import Change
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Change
 from thinwire.runtime.round import Round
 
 AT_START = 600.0

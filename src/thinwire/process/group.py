@@ -17,7 +17,6 @@ from thinwire.errors import ALL, ConfigError, TransportError
 from thinwire.exchange import AllReduce
 from thinwire.exchange.consensus import digests
 from thinwire.internals.torch import default_store
-from thinwire.replica.changes import Change
 from thinwire.replica.connect import (
     Ranks,
     SiteGroup,
@@ -34,6 +33,7 @@ from thinwire.replica.settings import Settings
 from thinwire.replica.shared_link import add_up
 from thinwire.replica.site import Site
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Change
 from thinwire.runtime.consistency import compare_at_times, compare_copies
 from thinwire.runtime.finish import take_written
 from thinwire.runtime.group import Group, warn_of_twins
@@ -141,7 +141,7 @@ class ProcessGroup(Group):
             with self.watchdog.over(round.number):
                 report = yield from round.attempt()
             took = self.watchdog.past[-1]
-            round.report = replace(report, took=took, waited=took)
+            round.set_report(replace(report, took=took, waited=took))
             if keys and members.is_first:
                 _compare_first(keys)
         yield from compare_at_times(worker)

@@ -16,16 +16,21 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host, piecewise
+from thinwire.base.log import LOG
+from thinwire.errors import ConfigError
+from thinwire.outer import Evened
+from thinwire.replica.devices import GpuBudget
 from thinwire.replica.held import Pairs, are_weights, held_by, like, params_of
+from thinwire.replica.membership import Membership
 from thinwire.replica.probe import Behaviour, kinds_of, names_in, probe
-from thinwire.replica.room import Room
+from thinwire.replica.settings import Settings
 from thinwire.replica.site import Named, local
 from thinwire.replica.writes import spread
 
 WATCHED, IN_A_ROW = 10, 3
-"""The first so many rounds are watched, and a run stops if steps undo so many in a row."""
+"""The first `WATCHED` rounds are watched. A run stops if steps undo `IN_A_ROW` of them in a row."""
 _SIMULATED: WeakKeyDictionary[type, dict[str, Behaviour]] = WeakKeyDictionary()
-"""The workers of a simulation share one probe, by the optimizer's class and settings."""
+"""The workers of a simulation reuse one probe, by the optimizer's class and settings."""
 
 
 class InnerWatch:
@@ -38,10 +43,10 @@ class InnerWatch:
         simulated: whether its worker is one of many in this process.
 
     Attributes:
-        wrappers: by their identity, the program's objects that step it, and may keep weights, too.
-        decayed: by the identity of each parameter, the share of it that weight decay has taken
-            since its last round.
-        room: tells whether that copy fits on the card.
+        wrappers: the program's objects that step the optimizer and may keep weights, by their id.
+        decayed: maps `id(parameter)` to the fraction of it that weight decay has removed since its
+            last round.
+        budget: tells whether that copy fits on the card.
     """
 
     def __init__(self, inner: torch.optim.Optimizer, simulated: bool) -> None:
@@ -49,10 +54,10 @@ class InnerWatch:
         self.wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self.decayed: dict[int, float] = {}
         self._moves: dict[str, bool | None] = {}
-        self._keeps_none_at, self._moving = -1, False
+        self._keeps_none_at, self._moving, self._has_warned = -1, False, False
         self._probed = 0, Behaviour()
         self._undoing: Undoing | None = None
-        self.room = Room()
+        self.budget = GpuBudget()
 
     @property
     def behaviour(self) -> Behaviour:
@@ -105,13 +110,13 @@ class InnerWatch:
         if (size := self._size()) == self._keeps_none_at:
             return []
         held = held_by(self._inner, list(self.wrappers.values()))
-        for place, pairs in held.items():
-            if self._moves.get(place) is None:
-                seen = self.behaviour.moves.get(place)
-                self._moves[place] = are_weights(pairs) if seen is None else seen
-        if all(self._moves[place] is False for place in held):
+        for key, pairs in held.items():
+            if self._moves.get(key) is None:
+                seen = self.behaviour.moves.get(key)
+                self._moves[key] = are_weights(pairs) if seen is None else seen
+        if all(self._moves[key] is False for key in held):
             self._keeps_none_at = size
-        return [pair for place, pairs in held.items() if self._moves[place] for pair in pairs]
+        return [pair for key, pairs in held.items() if self._moves[key] for pair in pairs]
 
     def _size(self) -> int:
         """Returns a number that grows when the optimizer or a wrapper makes more state."""
@@ -130,7 +135,7 @@ class InnerWatch:
             return
         moved = {id(p) for _, p in named} if (kept := self.kept()) else ()
         kept = [(p, held) for p, held in kept if id(p) in moved]
-        there = None if self.room.holds([p for p, _ in kept]) else host.CPU
+        there = None if self.budget.fits([p for p, _ in kept]) else host.CPU
         before = {id(p): local(p).detach().to(there or held.device, copy=True) for p, held in kept}
         self._moving = True
         try:
@@ -140,14 +145,64 @@ class InnerWatch:
             for p, held in kept:
                 _carry(like(p, held), local(p), before[id(p)])
 
-    # Whether its steps undo rounds all the same.
+    # Checks that its steps do not undo the rounds.
 
     def step_begins(self, named: Named) -> None:
         """Notes the weights before a local step."""
         if self._undoing is not None:
             self._undoing.step_begins(named)
 
-    def has_undone(self, named: Named, round: int) -> bool:
+    def step_ended(
+        self, named: Named, round: int, members: Membership, settings: Settings, corrected: bool
+    ) -> None:
+        """Counts a local step's weight decay, and checks that the optimizer works with rounds.
+
+        Args:
+            named: the tensors that the rounds move.
+            round: the number of rounds whose result is in the model.
+            members: the worker's group.
+            settings: the worker's settings.
+            corrected: whether the worker corrects its gradients for drift.
+
+        Raises:
+            ConfigError: the optimizer's steps undo the rounds.
+        """
+        if not members.has_peers:
+            return
+        if evens := isinstance(settings.outer, Evened):
+            self.count_decay()
+        if members.is_first and not self._has_warned:
+            self._has_warned = True
+            self._warn_of_behaviour(evens, corrected)
+        if self._has_undone(named, round):
+            raise ConfigError(
+                f"rank {members.together.rank}, round {round}: the step of "
+                f"{type(self._inner).__name__} undoes each round, so "
+                "every worker trains alone. It keeps weights of its own in a form that thinwire "
+                "cannot move. Turn its master weights off, or keep them in its `state`, as "
+                "floating-point tensors of the parameters' shapes"
+            )
+
+    def _warn_of_behaviour(self, evens: bool, corrected: bool) -> None:
+        seen, name = self.behaviour, type(self._inner).__name__
+        if seen.undoes:
+            LOG.warning(
+                "the steps of %s pull the model back to where it was, so they may undo a part "
+                "of each round. If the loss stays behind DDP's, use another optimizer", name,
+            )  # fmt: skip
+        elif seen.doubt and evens:
+            LOG.warning(
+                "%s gets the plain mean, since %s: no update is evened out or lengthened, and "
+                "the loss may fall more slowly than with DDP", name, seen.doubt,
+            )  # fmt: skip
+        if seen.persists and evens and not corrected:
+            LOG.warning(
+                "the steps of %s stay long once a worker has learned its data, so shuffle the "
+                "data across workers. Only a process group without a bound corrects for "
+                "workers that have other classes", name,
+            )  # fmt: skip
+
+    def _has_undone(self, named: Named, round: int) -> bool:
         """Returns, right after a local step, whether the steps keep undoing the rounds."""
         if self._undoing is None:
             # An optimizer may keep more for a model in half precision than its miniature does.

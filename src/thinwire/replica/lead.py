@@ -74,7 +74,7 @@ class Lead:
         """Frees the other ranks' residuals for the local steps, which do not read them."""
         self._wholes, self.released = {}, True
 
-    def share_in_site(
+    def gather_in_site(
         self, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None], at: Address
     ) -> CommCoroutine[None]:
         """Puts together the residuals of this site's ranks, whose copies must stay equal."""

@@ -1,4 +1,4 @@
-"""This worker's place in its group, and the ranks that share its replica.
+"""This worker's rank in its group, and the ranks that hold its replica with it.
 
 group:  the workers that run rounds together, over the slow network
 site:   the ranks that hold one replica together, over a fast one; see site.py
@@ -23,7 +23,7 @@ ON_SEAT = "a worker on a Seat is stepped by its LockStep, not by itself"
 
 @dataclass(frozen=True)
 class Seat:
-    """A place in a group of one process: rank and N, with no wire; `LockStep` runs them all.
+    """A rank in a group that lives in one process, with no wire; `LockStep` runs all ranks.
 
     Args:
         rank: this worker.
@@ -38,8 +38,8 @@ class Seat:
     shards: int = 1
 
 
-class Place(NamedTuple):
-    """A worker's place among those that run one round, or exchange one set of messages.
+class RankInGroup(NamedTuple):
+    """A worker's rank among the workers of one round, or of one set of messages.
 
     Args:
         rank: its number among them.
@@ -54,7 +54,7 @@ class Place(NamedTuple):
 
 @dataclass(eq=False)
 class Membership:
-    """This worker's place in a run, and the transports over which it reaches the other ranks.
+    """This worker's rank in a run, and the transports over which it reaches the other ranks.
 
     If this rank cannot take part, the others must still learn why, or they would wait for it. So
     such an error is kept as `problem`, and raised on all ranks when they compare their settings.
@@ -63,7 +63,7 @@ class Membership:
         transport: carries this worker's messages; None if a `LockStep` does so.
         rank: this worker's number, as its `state_dict` and its RNG know it.
         N: the number of workers that goes with `rank`. Where each round has other workers, the
-            two are 0 and 1, and the round gets a `Place` of its own.
+            two are 0 and 1, and the round gets a `RankInGroup` of its own.
         size: the most workers that the group can have; 0 if there is no limit.
         fixed: whether all workers take part in every round, and make every call together.
         catches_up: whether a round may be repeated, or end with the state of a worker that is
@@ -74,7 +74,7 @@ class Membership:
         site_run: the same for the ranks of this site.
         problem: why this rank cannot take part.
         machines: the number of each worker's machine, by its rank; () if the group does not know.
-            Workers with one number share a link. For a site it is the machine of this rank's
+            Workers with one number use the same link. For a site it is the machine of this rank's
             counterpart there.
     """
 
@@ -92,19 +92,27 @@ class Membership:
     machines: tuple[int, ...] = ()
 
     @property
-    def place(self) -> Place:
-        """This worker's place in a round, unless the group gives the round another one."""
-        return Place(self.rank, self.N, self.run)
+    def place(self) -> RankInGroup:
+        """This worker's rank in a round, unless the group gives the round another one."""
+        return RankInGroup(self.rank, self.N, self.run)
 
     @property
-    def together(self) -> Place:
-        """Its place among the workers that it can ask between rounds; if none, it is 0 of 1."""
-        return self.place if self.fixed else Place(0, 1, self.run)
+    def together(self) -> RankInGroup:
+        """Its rank among the workers that it can ask between rounds; 0 of 1 if there are none."""
+        return self.place if self.fixed else RankInGroup(0, 1, self.run)
 
     @property
     def has_peers(self) -> bool:
         """Whether the group has other workers, now or at another time."""
         return self.size != 1
+
+    @property
+    def resumes_together(self) -> bool:
+        """Whether all workers stop and resume together, each from its checkpoint.
+
+        Otherwise the run continues without this worker, and it resumes from its group's model.
+        """
+        return self.fixed
 
     @contextmanager
     def keeping_problem(self) -> Iterator[None]:

@@ -27,7 +27,7 @@ from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
 BITS = host.ints([1 << n for n in range(8)]).to(torch.uint8)
 
 
-def share_changes(
+def broadcast_changes(
     site: Site, copies: Sequence[tuple[Tensor, Tensor]], rows: Sequence[Tensor], at: Address
 ) -> CommCoroutine[list[Callable[[], None]]]:
     """Writes this rank's new rows into its copies; returns functions that write the others'.

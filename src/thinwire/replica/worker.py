@@ -1,4 +1,4 @@
-"""What one worker keeps between rounds: settings, its place, its model, and their state."""
+"""`Worker`: one worker's state between rounds, and the model that this state belongs to."""
 
 from __future__ import annotations
 
@@ -11,32 +11,34 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from thinwire import kernels
-from thinwire.algorithm.fragments import Fragment, check_length, fragments_of, joined, whole_model
+from thinwire.algorithm.fragments import (
+    Fragment,
+    check_length,
+    concatenated,
+    fragments_of,
+    whole_model,
+)
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
-from thinwire.base.flat import ALL, Spans, unwrapped_name
-from thinwire.base.log import LOG, warn
+from thinwire.base.flat import ALL, Spans
+from thinwire.base.log import LOG
 from thinwire.base.rng import Key
 from thinwire.base.schedules import Stages
 from thinwire.base.streams import StreamLock
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import ExchangeState, RoundContext
-from thinwire.kernels.selfcheck import usable
 from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
-from thinwire.replica.changes import Change, TrackedModel, carried
 from thinwire.replica.copies import AgreedCopies
+from thinwire.replica.devices import GpuBudget, StatePlacement
 from thinwire.replica.drift import Drift
 from thinwire.replica.earlier import as_stored
-from thinwire.replica.edits import Edits
-from thinwire.replica.frozen import FrozenWatch, quantized_sums
 from thinwire.replica.inner import InnerWatch
 from thinwire.replica.lead import Lead
-from thinwire.replica.membership import Membership, Place
+from thinwire.replica.membership import Membership, RankInGroup
 from thinwire.replica.monitor import Monitor
 from thinwire.replica.parameters import (
     Given,
@@ -49,64 +51,63 @@ from thinwire.replica.parameters import (
     named_parameters,
     summed,
 )
-from thinwire.replica.room import Room
 from thinwire.replica.settings import OWNER, Settings, Source
 from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Named, Site, fail_together, local, real_shape
 from thinwire.replica.statistics import shared_buffers
 from thinwire.replica.summary import Summary, announce
 from thinwire.replica.unsent import Unsent
+from thinwire.replica.writes import Change, TrackedModel, WriteWatch, carried, quantized_sums
 from thinwire.transport import CommCoroutine, DistributedTransport
 from thinwire.wire.frame import CALLED, Address
 
 R = TypeVar("R")
-NO_SURE_STEP = ". To write right after a round, give a number for H, such as `thinwire run --H 8`"
 
 
 class Worker:
-    """One worker, as it is between two rounds. A round reads it, and changes it at its end.
+    """Keeps one worker's state between two rounds, and keeps it consistent with the model.
 
-    Only its own methods change it.
+    A round reads the state, and replaces it at its end. Only the worker's methods assign its
+    attributes. Other jobs have their own objects: `placement`, `writes` and `inner_watch`.
 
     Args:
         given: the model or its parameters.
         inner: the optimizer that takes the local steps.
         settings: how its rounds work.
-        members: its place among the others.
+        members: its rank in the group, and its transports.
 
     Raises:
         ConfigError: the settings are wrong, or do not fit the model.
 
     Attributes:
+        placement: knows which device holds `state`, and how much GPU memory is free.
+        writes: checks what the program writes into the model.
+        inner_watch: checks the inner optimizer, and moves the weights that it keeps.
         tracked: the tensors that the rounds move.
-        shared: the buffers that all workers share.
+        shared: the buffers that are equal on all workers.
         copies: the agreed values of tensors that other ranks of its site hold, too.
-        lead: which tensors are ahead of the anchor by a share of the residual.
-        inner_watch: knows what the inner optimizer does, and which weights it keeps.
-        edits: what the program writes into the model between steps.
-        drift: corrects its gradients if its data is unlike the others'.
+        lead: which tensors are ahead of the anchor by a fraction of the residual.
+        drift: corrects its gradients if its data is unlike the other workers' data.
         monitor: follows how the anchor moves.
-        spans: how this worker's part of those tensors is laid out.
-        whole_spans: the same of the whole tensors, and `convolutions` the numbers of kernels.
+        spans: the layout of this rank's part of the tracked tensors.
+        whole_spans: the layout of the whole tensors.
+        convolutions: the indices of the tensors that are convolution kernels.
         parts: the fragments of the model that take turns; one if each round moves all of it.
-        state: the anchor, and what exchange and outer step keep.
-        room: the memory that the script leaves free; see runtime/placement.py.
-        device: where `state` is, and `card` where it is if there is room.
-        is_narrowed: whether the residual is in bfloat16 for lack of room.
-        ahead: whether the model holds local steps that no round has sent, or a late one will bring.
+        state: the anchor, and the state of the exchange and of the outer step.
+        ahead: whether the model holds local steps that are not in the anchor yet.
         change: what the program has changed in the model since the last round.
         lr: the learning rate when the last round began.
-        refused: rounds that have failed one after another because of a NaN or an infinity.
-        present: the number of workers in the last round; before the first, the most there can be.
-        has_former_method: whether it has taken the defaults of a stored run; see `resume_as`.
+        refused: the number of rounds in a row that have failed because of a NaN or an infinity.
+        present: the number of workers in the last round; before the first, the group's limit.
+        has_former_method: whether it uses the defaults of a stored run; see `resume_as`.
         stats: bytes so far, by kind of frame.
-        agreed_settings, tensors: as plain data, what all ranks must share.
+        unsent: counts the local steps that no round has sent, for a warning at the end.
+        agreed_settings, tensors: what must be equal on all ranks, as plain data.
         frozen: the tensors that no round moves, and `sums` their checksums.
         quantized: the checksums of quantized weights, which are not among `frozen`.
-        frozen_watch: finds writes to `frozen`.
         reads_own: whether `state_dict` of the model returns this worker's own tensors.
         summary: logs the end of the run, on the first rank.
-        lock: held while a round overwrites `state`, so that another thread can copy a whole one.
+        lock: held while a round overwrites `state`, so that no other thread copies half of it.
     """
 
     def __init__(
@@ -119,14 +120,14 @@ class Worker:
         self.change: Change | None = None
         self.ahead, self.refused, self.reads_own = False, 0, False
         self.state = RoundState(host.empty(0), {}, {}, 0)
-        self._named_frozen, self._widest, self.has_former_method = False, 4, False
+        self._widest, self.has_former_method = 4, False
         self._sparse: dict[int, int] = {}
-        self.inner_watch, self.edits = InnerWatch(inner, members.is_simulated), Edits()
-        self._named_inner = self._named_edit = False
+        self.inner_watch = InnerWatch(inner, members.is_simulated)
+        self.writes = WriteWatch(given, inner)
         self.start(members)
 
     def start(self, members: Membership) -> None:
-        """Checks settings and model, and starts at round 0 from its parameters, in that place."""
+        """Checks settings and model, and starts at round 0 in this group, from the parameters."""
         given, settings, site = self.given, self.settings, members.site
         self.members, self.present = members, members.size
         of_kind(OWNER, "optimizer", self.inner, torch.optim.Optimizer)
@@ -136,52 +137,29 @@ class Worker:
         named, buffers = named_parameters(given), named_buffers(given, settings.buffers)
         check_same(named, self.inner, isinstance(given, Part))
         check_finite(named)
-        # A worker that joins a run later has buffers that have seen other data.
         alone = members.fixed and not members.has_peers
+        # A worker that enters a run later has buffers that have seen other data.
         self.frozen: Named = [] if alone else named_frozen(given, buffers=members.fixed)
         self.sums, self.quantized = summed(self.frozen), {} if alone else quantized_sums(given)
-        self.frozen_watch = FrozenWatch(self.frozen, self.inner)
         self.tensors = described(named, "parameter", site) + described(buffers, "buffer", site)
         self.agreed_settings = settings.to_json(members.N, site.size)
         if isinstance(settings.compressor, ByTensor):
             settings.compressor.check([name for name, _ in named])
         self.tracked = TrackedModel(given, self.inner, site)
-        self.lead, self.monitor, self.drift = Lead(site), Monitor(), Drift((), site)
-        self.room = Room(() if members.is_simulated else [local(p) for _, p in named])
-        self.drift.move(on_host=self.room.is_open)
-        self.inner_watch.room, self.is_narrowed = self.room, False
+        self.writes.start(members, self.tracked, self.frozen)
+        budget = GpuBudget(() if members.is_simulated else [local(p) for _, p in named])
+        self.inner_watch.budget = budget
+        self.lead, self.monitor = Lead(site), Monitor()
+        self.drift = Drift((), site, on_host=budget.is_measuring)
         self.lay_out(self.tracked.named)
-        on_device = settings.exchange.on_device and settings.outer_on == "model"
-        # If the device cannot run its kernels, this shows now and not in the first round.
-        self.card = usable(flat.common_device(self.params) if on_device else host.CPU)
-        kernels.active(self.card)
-        self.device = host.CPU if self.room.is_open and settings.is_open("outer_on") else self.card
+        self.placement = StatePlacement(self.params, settings, budget)
         if isinstance(members.transport, DistributedTransport):
-            members.transport.work_on(self.card)
+            members.transport.work_on(self.placement.card)
         self.shared = shared_buffers(given, buffers, site, settings, self.device)
         self.copies = AgreedCopies(site, self.device)
         self.copies.keep(self.moved)
         self.lr = self.learning_rate()
         self.restart(flat.read(self.params, device=self.device))
-
-    def move(self, device: torch.device, narrow: bool) -> None:
-        """Moves all that rounds keep to a device; `narrow` cuts the residual to bfloat16."""
-        with self.lock:
-            self.device, self.is_narrowed = device, narrow
-            self.state = self._narrowed(self.state).to(device)
-            if self.change is not None:
-                self.change = replace(self.change, start=self.change.start.to(device))
-            for each in (self.shared, self.copies, self.lead):
-                each.move(device)
-
-    def copy_on_card(self, vector: Tensor) -> Tensor:
-        """Returns a copy for the program, on a device that does not depend on the free memory."""
-        return vector.clone() if vector.device == self.card else vector.to(self.card)
-
-    def _narrowed(self, state: RoundState) -> RoundState:
-        if not self.is_narrowed or "residual" not in (held := state.exchange_state):
-            return state
-        return replace(state, exchange_state={**held, "residual": held["residual"].bfloat16()})
 
     def configure(self, source: Source, **changed: Any) -> None:
         """Changes settings during a run, as `source` has decided.
@@ -195,14 +173,14 @@ class Worker:
         self.settings = settings
 
     def follow(self, stages: Stages) -> None:
-        """Takes this schedule for `H="auto"`."""
+        """Uses this schedule for `H="auto"` from now on."""
         self.settings = replace(self.settings, H=stages)
-        # Where workers come and go, no schedule repeats a run.
+        # The summary offers the schedule for repeating the run, which needs a fixed group.
         if self.summary is not None and self.members.fixed:
             self.summary.stages = stages
 
     def resume_as(self, saved: Mapping[str, Any]) -> bool:
-        """Takes the earlier defaults of a stored run, given as JSON; returns whether it has any."""
+        """Adopts the earlier defaults in a stored run's settings; returns whether there are any."""
         settings = as_stored(self.settings, saved)
         if settings is self.settings:
             return False
@@ -217,7 +195,7 @@ class Worker:
         return True
 
     def take_settings(self, settings: Settings) -> None:
-        """Replaces the settings that all ranks share by others that keep the same state."""
+        """Replaces the agreed settings. The new ones must fit the present `state`."""
         self.settings, self.has_former_method = settings, False
         self.agreed_settings = settings.to_json(self.members.N, self.site.size)
         self.lay_out(self.named)
@@ -227,14 +205,14 @@ class Worker:
         self.present = n
 
     def announce(self, workers: str) -> None:
-        """Logs what these workers, such as "4 workers", will send; and at the end what they did."""
+        """Logs what the run will send, and at its end what it sent; `workers` is as "4 workers"."""
         self.summary = announce(self, workers)
 
     def count_in(self, stats: Stats) -> None:
         """Counts bytes and rounds in these counters from now on."""
         self.stats = stats
 
-    # Its place among the others.
+    # Its group and its site.
 
     @property
     def site(self) -> Site:
@@ -243,7 +221,7 @@ class Worker:
 
     @property
     def place(self) -> tuple[int, int]:
-        """This worker's rank and N among the workers that make every call together."""
+        """(rank, N) among the workers that make every call together; (0, 1) if they come and go."""
         return self.members.together[:2]
 
     @property
@@ -255,6 +233,11 @@ class Worker:
     def has_others(self) -> bool:
         """Whether this worker trains one model with others."""
         return self.members.has_peers or self.site.size > 1
+
+    @property
+    def is_synchronous(self) -> bool:
+        """Whether all workers take part in every round, and end it with the same model."""
+        return self.members.fixed and self.settings.in_step
 
     @property
     def notes(self) -> list[str]:
@@ -299,12 +282,12 @@ class Worker:
 
     @property
     def params(self) -> list[Tensor]:
-        """This rank's parts of those tensors, in the model's own memory."""
+        """This rank's parts of the `named` tensors, in the model's own memory."""
         return self.site.pieces(self.named)
 
     @property
     def moved(self) -> list[Tensor]:
-        """The tensors of which each rank of this site exchanges a part: parameters, and buffers."""
+        """The parameters and buffers that rounds exchange; each rank of a site sends a part."""
         buffers = self.shared.whole if self.settings.shares_all_buffers else ()
         return [*(p for _, p in self.named), *buffers]
 
@@ -339,11 +322,11 @@ class Worker:
     def note_change(self, change: Change) -> None:
         """Keeps a change by the program, which the next round reports to the other workers."""
         self.change = change
-        self.frozen_watch.note_trained()
+        self.writes.frozen.note_trained()
         self._keep_start(change)
 
     def _keep_start(self, change: Change) -> None:
-        """Keeps the tensors as the program has loaded them, and those that begin to train."""
+        """Records loaded tensors, and tensors that begin to train, in the agreed `copies`."""
         stay = () if change.loaded and not self.ahead else {id(p) for _, p in self.named}
         self.copies.keep([p for _, p in change.named if id(p) not in stay])
 
@@ -355,13 +338,13 @@ class Worker:
         self.lead.leave_out([p for _, p in self.named])
 
     def forget_change(self) -> None:
-        """Lets what the program has written count as learned by local steps."""
+        """Treats what the program has written as part of the local update."""
         self.change = None
 
     def take_change(self, change: Change) -> None:
         """Makes the rounds continue with the tensors that the program trains now."""
-        state = self._narrowed(carried(self.state, self.named, change))
-        self.frozen_watch.note_trained()
+        state = self.placement.narrowed(carried(self.state, self.named, change))
+        self.writes.frozen.note_trained()
         if change is not self.change:
             self._keep_start(change)
         self.lead.leave_out([p for _, p in change.left(self.named)])
@@ -374,45 +357,8 @@ class Worker:
             # It compares the model with its start, which may have held other tensors.
             self.summary.forget_start()
 
-    def check_frozen(self, agreed: bool = False) -> None:
-        """Raises a ConfigError if the program has given this worker frozen weights of its own.
-
-        Args:
-            agreed: whether the model has held the agreed weights since the last call. What a
-                program computes from them is equal on all workers.
-        """
-        if not self.frozen_watch or self.settings.watch.frozen == "ignore" or self._named_frozen:
-            return
-        fixed_H = NO_SURE_STEP if self.settings.stages else ""
-        if agreed and self.members.fixed:
-            self.frozen_watch.accept()
-        elif (name := self.frozen_watch.written()) is None:
-            return
-        elif self.settings.watch.frozen == "warn":
-            self._named_frozen = True
-            if self.members.is_first:
-                warn(
-                    f"the frozen tensor {unwrapped_name(name)!r} is written to while the model "
-                    "holds local steps, as a teacher that follows the student is. So each rank "
-                    f"has its own, and a saved model has that of the rank that saves it{fixed_H}"
-                )
-        else:
-            why = (
-                "while the model held local steps of this worker, so it now differs between "
-                "workers. Merge or copy weights right after a round, after optimizer.sync(), or "
-                "inside `with optimizer.agreed_model():`"
-                if self.members.fixed
-                else "and workers that are away or come later cannot follow. Merge weights before "
-                "LocalSGD is made, in a new run"
-            )
-            raise ConfigError(
-                f"rank {self.place[0]}, round {self.round}: the frozen tensor {name!r} was written "
-                f"to {why}. If each worker may have its own, give watch=tw.Watch(frozen='ignore')"
-                f"{fixed_H}"
-            )
-
     def start_again(self) -> None:
-        """Starts at round 0 from what the model holds now, its frozen tensors and buffers, too."""
+        """Starts at round 0 from the model's present parameters, frozen tensors and buffers."""
         self.sums = summed(self.frozen)
         self.shared.begin()
         self.restart(flat.read(self.params, out=self.state.anchor))
@@ -432,8 +378,10 @@ class Worker:
         if not self.settings.state_in_parts:
             return RoundState(anchor, exchange.init(ctx), outer.init(anchor), 0)
         dtypes = {"residual": getattr(torch, self.settings.residual)}
-        held = joined(self.parts, lambda p: exchange.init(replace(ctx, spans=p.spans)), dtypes)
-        outer_state = joined(self.parts, lambda p: outer.init(anchor[p.entries]), {})
+        held = concatenated(
+            self.parts, lambda p: exchange.init(replace(ctx, spans=p.spans)), dtypes
+        )
+        outer_state = concatenated(self.parts, lambda p: outer.init(anchor[p.entries]), {})
         return RoundState(anchor, held, outer_state, 0)
 
     def write(self, anchor: Tensor) -> None:
@@ -441,14 +389,14 @@ class Worker:
         flat.write(anchor, self.params)
         self.lead.shares.clear()
         self.tracked.written()
-        self.edits.ignores_next = True
+        self.writes.edits.ignores_next = True
 
     def moving(self, named: Named | None = None) -> AbstractContextManager[None]:
         """Returns a context in which rounds write to these parameters, by default to all.
 
         The weights that the inner optimizer keeps move with them.
         """
-        self.edits.ignores_next = True
+        self.writes.edits.ignores_next = True
         return self.inner_watch.moving(self.named if named is None else named)
 
     def write_anchor(self) -> None:
@@ -464,8 +412,8 @@ class Worker:
             self.copies.keep(self.moved)
             self.tracked.written()
 
-    def share_agreed(self) -> CommCoroutine[None]:
-        """Puts `copies` together from the anchors of this site's ranks; leaves the model alone."""
+    def gather_agreed_in_site(self) -> CommCoroutine[None]:
+        """All-gathers the anchors of this site's ranks into `copies`; leaves the model alone."""
         pairs = zip(self.named, flat.pieces(self.agreed, self.params), strict=True)
         tensors, wholes = [], []
         for (_, p), rows in pairs:
@@ -475,11 +423,11 @@ class Worker:
                 wholes.append(whole)
         yield from self.site.broadcast_in_site(tensors, self.at_site, wholes)
 
-    def share_residual(self, tensors: slice = ALL) -> CommCoroutine[None]:
-        """Gives each rank of this site the residual that it needs for its `lead`."""
+    def gather_residual_in_site(self, tensors: slice = ALL) -> CommCoroutine[None]:
+        """All-gathers the residuals of this site's ranks; each needs all rows for its `lead`."""
         if self.site.size > 1 and isinstance(self.settings.outer, Evened):
             moved = [p for _, p in self.named[tensors]]
-            yield from self.lead.share_in_site(moved, self.residuals()[tensors], self.at_site)
+            yield from self.lead.gather_in_site(moved, self.residuals()[tensors], self.at_site)
 
     def residuals(self) -> Sequence[Tensor | None]:
         """Returns views of the residual in the shapes of `params`; None for each without one."""
@@ -503,7 +451,7 @@ class Worker:
         return max((float(lr) for lr in rates if lr is not None), default=0.0)
 
     def dense_bytes(self) -> tuple[int, int]:
-        """Returns the bytes of this rank's part of the model, and of a gradient, as DDP sends."""
+        """Returns the bytes of this rank's part of the model, and of its gradient under DDP."""
         for _, p in self.named:
             if p.grad is not None and p.grad.is_sparse:
                 self._sparse[id(p)] = flat.sparse_bytes(p.grad) // self.site.size
@@ -529,50 +477,13 @@ class Worker:
         """Makes `state_dict` of the model return what the model holds, since no round follows."""
         self.reads_own = True
 
-    # What the inner optimizer and the program do to it.
-
-    def inner_stepped(self, round: int) -> None:
-        """Follows a step of the inner optimizer; the model holds so many rounds.
-
-        Raises:
-            ConfigError: its steps undo the rounds.
-        """
-        if not self.members.has_peers:
-            return
-        watch, name = self.inner_watch, type(self.inner).__name__
-        if evens := isinstance(self.settings.outer, Evened):
-            watch.count_decay()
-        if self.members.is_first and not self._named_inner:
-            self._named_inner, seen = True, watch.behaviour
-            if seen.undoes:
-                LOG.warning(
-                    "the steps of %s pull the model back to where it was, so they may undo a part "
-                    "of each round. If the loss stays behind DDP's, use another optimizer", name,
-                )  # fmt: skip
-            elif seen.doubt and evens:
-                LOG.warning(
-                    "%s gets the plain mean, since %s: no update is evened out or lengthened, and "
-                    "the loss may fall more slowly than with DDP", name, seen.doubt,
-                )  # fmt: skip
-            if seen.persists and evens and not self.corrects_drift:
-                LOG.warning(
-                    "the steps of %s stay long once a worker has learned its data, so shuffle the "
-                    "data across workers. Only a process group without a bound corrects for "
-                    "workers that have other classes", name,
-                )  # fmt: skip
-        if watch.has_undone(self.named, round):
-            raise ConfigError(
-                f"rank {self.place[0]}, round {round}: the step of {name} undoes each round, so "
-                "every worker trains alone. It keeps weights of its own in a form that thinwire "
-                "cannot move. Turn its master weights off, or keep them in its `state`, as "
-                "floating-point tensors of the parameters' shapes"
-            )
+    # The correction of its gradients.
 
     @property
     def corrects_drift(self) -> bool:
         """Whether the workers compare their gradients, and correct them if they differ."""
-        settings, members = self.settings, self.members
-        together = members.fixed and members.has_peers and settings.in_step
+        settings = self.settings
+        together = self.is_synchronous and self.members.has_peers
         # A bound promises that no worker moves the others further than its update does.
         bounded = getattr(settings.exchange, "bound", None) is not None
         evens = isinstance(settings.outer, Evened)
@@ -593,39 +504,17 @@ class Worker:
 
         return corrected
 
-    @property
-    def follows_edits(self) -> bool:
-        """Whether its rounds tell the program's writes from what it has learned."""
-        evens = isinstance(self.settings.outer, Evened)
-        return self.members.has_peers and (evens or isinstance(self.given, Part))
-
-    @property
-    def agrees_on_edits(self) -> bool:
-        """Whether all workers can take a write into the agreed model together."""
-        return self.members.fixed and self.settings.in_step and self.settings.ledger is None
-
-    def name_edits(self) -> None:
-        """Logs once that the program writes to the model in every round."""
-        if self.members.is_first and not self._named_edit:
-            self._named_edit = True
-            names = [unwrapped_name(n) for n, p in self.named if id(p) in self.edits.last]
-            LOG.info(
-                "the program writes to %r%s between steps. Such updates are sent as they are, and "
-                "H='auto' overlaps no rounds", names[0],
-                f" and {len(names) - 1} more tensors" * (len(names) > 1),
-            )  # fmt: skip
-
     # The state of its rounds.
 
     def stepped(self) -> None:
         """Notes a local step, which no round has sent yet."""
         self.ahead = True
-        self.room.step_ends()
+        self.placement.budget.step_ends()
         if self.members.is_first and self.members.has_peers:
             self.unsent.stepped()
 
     def all_sent(self) -> None:
-        """Notes that the model holds no local steps any more that a round would have to send."""
+        """Notes that no local steps are left for a round to send."""
         self.ahead = False
         self.lead.shares.clear()
         self.inner_watch.decayed.clear()
@@ -643,13 +532,27 @@ class Worker:
             lr: the learning rate when the last round began; None keeps it.
             ahead: whether the model holds local steps; None keeps that.
         """
-        self.state = self._narrowed(state)
+        self.state = self.placement.narrowed(state)
         self.lr = self.lr if lr is None else lr
         self.ahead = self.ahead if ahead is None else ahead
 
+    def move(self, device: torch.device, narrow: bool) -> None:
+        """Moves the state of its rounds to a device; `narrow` casts the residual to bfloat16."""
+        with self.lock:
+            self.state = self.placement.move(self.state, device, narrow)
+            if self.change is not None:
+                self.change = replace(self.change, start=self.change.start.to(device))
+            for each in (self.shared, self.copies, self.lead):
+                each.move(device)
+
+    @property
+    def device(self) -> torch.device:
+        """The device that holds `state`."""
+        return self.placement.device
+
     @property
     def round(self) -> int:
-        """Rounds done."""
+        """The number of finished rounds."""
         return self.state.round
 
     @property
@@ -690,17 +593,17 @@ class Worker:
         return Key(self.settings.seed, round, rank, shard=self.site.rank)
 
     def ctx(
-        self, part: Fragment | None = None, called: bool = False, place: Place | None = None
+        self, part: Fragment | None = None, called: bool = False, place: RankInGroup | None = None
     ) -> RoundContext:
         """Returns the context of the next round.
 
         Args:
             part: the fragment that it moves; None for the whole model.
             called: whether `sync()` started it, and not the H-th local step.
-            place: this worker's place in it; None for its usual one.
+            place: this worker's rank in that round; None for its usual one.
         """
         settings, (rank, N, run) = self.settings, place or self.members.place
-        if called and settings.in_step and self.members.fixed:
+        if called and self.is_synchronous:
             # If another rank reaches this round by its H-th step, this mark shows it, and the error
             # can say so.
             run ^= CALLED
@@ -729,10 +632,10 @@ class Worker:
         self.all_sent()
 
     def fast_forward(self, round: int, exchange_state: ExchangeState) -> None:
-        """Jumps to a round, with these values in place of the exchange's first ones.
+        """Jumps to a round, and overwrites these entries of the exchange's state.
 
         Args:
-            round: the current round, for a worker that joins late or again.
+            round: the current round, for a worker that enters the run late or again.
             exchange_state: values by name, as the exchange keeps them for each fragment.
         """
         for part in self.parts:

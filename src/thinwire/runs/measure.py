@@ -81,7 +81,7 @@ class Measured:
         optimizer.on_round = self._after
         optimizer.stats.witness = self._saw
         if norms:
-            optimizer.runner.before_round = self._before
+            optimizer.runner.on_begin.append(self._before)
 
     def _before(self) -> None:
         self._delta = norm(self._optimizer.worker.learned())

@@ -11,8 +11,7 @@ from torch import Tensor
 
 from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
-from thinwire.replica.writes import Samples
-from thinwire.runtime.agreed_writes import SinceStep
+from thinwire.replica.writes import Samples, SinceStep
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.runtime.modes import Modes
 from thinwire.runtime.runner import RoundRunner
@@ -65,7 +64,7 @@ class Block:
         """
         worker = self._worker
         if self.depth == 0:
-            worker.check_frozen(agreed=not worker.ahead)
+            worker.writes.check_frozen(worker.settings, worker.round, agreed=not worker.ahead)
             self._show(mean, self._programs_own() if as_saved else set())
         self.depth += 1
         try:
@@ -75,7 +74,7 @@ class Block:
             if self.depth == 0:
                 self._hide(unseen=as_saved)
                 if worker.members.fixed:
-                    worker.check_frozen(agreed=True)
+                    worker.writes.check_frozen(worker.settings, worker.round, agreed=True)
 
     def check_hidden(self, call: str) -> None:
         """Raises a ConfigError if training is about to continue inside `agreed_model()`."""
@@ -92,7 +91,8 @@ class Block:
         if not (worker.ahead or apart) or all(id(p) in kept for _, p in worker.named):
             return
         agreed = runner.run_coroutine(agreed_by_all(worker)) if apart else worker.agreed
-        fits = worker.settings.outer_on != "cpu" and worker.room.holds(self._model.tensors())
+        budget = worker.placement.budget
+        fits = worker.settings.outer_on != "cpu" and budget.fits(self._model.tensors())
         there = None if fits else host.CPU
         own = [t.detach().to(there or t.device, copy=True) for t in self._model.tensors()]
         changed = self._model.program_wrote

@@ -21,9 +21,9 @@ from thinwire.internals.torch import (
     own_parameters,
 )
 from thinwire.replica.site import Named, local
+from thinwire.replica.writes import SinceStep
 from thinwire.runtime.agreed_block import Block
 from thinwire.runtime.agreed_reads import Reads
-from thinwire.runtime.agreed_writes import SinceStep
 from thinwire.runtime.resume import MARK
 from thinwire.runtime.runner import RoundRunner
 
@@ -74,7 +74,7 @@ class Loads:
             copies: False returns the model's own tensors, which its next step overwrites.
         """
         worker = self._worker
-        if not worker.members.fixed:
+        if not worker.members.resumes_together:
             # Workers that do not wait for this one will have continued by the time it returns.
             return {}
         if not worker.has_others and not worker.ahead:
@@ -91,7 +91,7 @@ class Loads:
         }
         names = {"buffer_names": [name for name, _ in self._own_buffers()]}
         kept = (
-            worker.room.copier(parts, vars(worker.state), worker.inner.state)
+            worker.placement.budget.copier(parts, vars(worker.state), worker.inner.state)
             if copies
             else Tensor.detach
         )
@@ -132,7 +132,7 @@ class Loads:
         self._put_back([tensor for tensor, _ in pairs])
         if learned["parameters"]:
             # The model is as the last step left it, so what comes next is the program's write.
-            worker.edits.ignores_next = False
+            worker.writes.edits.ignores_next = False
 
     def ends_written(self) -> bool:
         """Returns whether training ends with weights that the program has put into the model.
@@ -141,7 +141,8 @@ class Loads:
         then, for training to continue. They are taken out again: the checkpoint's model is agreed.
         """
         worker, own = self._worker, self._own
-        if own is None or not own.went_back or not worker.members.fixed or self._model.written():
+        together = worker.members.resumes_together
+        if own is None or not own.went_back or not together or self._model.written():
             return self._model.program_wrote
         if not worker.settings.in_step:
             return self._model.program_wrote
@@ -169,7 +170,7 @@ class Loads:
             self._own = None if self._own_is_lost else Own(went_back=True)
         if self._own is not None and self._own.inner is None:
             moved = {*self._model.layout, *map(id, self._worker.shared.whole)}
-            kept = self._worker.room.copier(self._worker.named)
+            kept = self._worker.placement.budget.copier(self._worker.named)
             for p in (*own_parameters(module).values(), *own_buffers(module).values()):
                 if p is not None and id(p) in moved and id(p) not in self._own.held:
                     self._own.held[id(p)] = kept(local(p).detach())
@@ -183,7 +184,7 @@ class Loads:
         if self._own is None or (self._own.inner is None and self._block.aside is not None):
             return
         buffers = [b for b in own_buffers(module).values() if b is not None]
-        if self._own.inner is not None and not self._worker.members.fixed:
+        if self._own.inner is not None and not self._worker.members.resumes_together:
             self._put_back_agreed([*own, *buffers])
         elif self._own.inner is not None and self._worker.site.size > 1:
             self._keep_other_rows([*own, *buffers])
@@ -191,7 +192,7 @@ class Loads:
             return
         # Gossip workers share no model, so a checkpoint for all ranks does not hold theirs.
         resumed = self._own.inner is not None
-        shared = not resumed or (self._worker.settings.in_step and self._worker.members.fixed)
+        shared = not resumed or self._worker.is_synchronous
         if shared and not self._are_agreed(own if resumed else [*own, *buffers]):
             # These are other weights, which the program wants to continue from.
             self._own.went_back = False

@@ -17,7 +17,7 @@ exported without another round. The model of a worker among others is in one of 
 written inside stays. "Written" holds for each tensor by itself. In "swapped" and "resumed", loading
 the agreed model brings the own steps back. These three end with the next step or round.
 
-    agreed_writes.py  finds what the program has written
+    replica/writes/   finds what the program has written
     agreed_block.py   shows the agreed model in the parameters
     agreed_reads.py   answers state_dict()
     agreed_copies.py  keeps the copies that it has returned up to date
@@ -41,10 +41,10 @@ from thinwire.internals.torch import (
     own_parameters,
 )
 from thinwire.replica.parameters import Given, unwrapped_module
+from thinwire.replica.writes import SinceStep
 from thinwire.runtime.agreed_block import Block
 from thinwire.runtime.agreed_loads import LEARNED, Loads
 from thinwire.runtime.agreed_reads import Reads
-from thinwire.runtime.agreed_writes import SinceStep
 from thinwire.runtime.modes import Modes
 from thinwire.runtime.runner import RoundRunner
 from thinwire.runtime.state_hooks import AfterLoadHook, BeforeLoadHook, StateHook
@@ -144,7 +144,7 @@ class AgreedModel:
     def step_begins(self) -> None:
         """Notes that a local step begins with the weights that the model holds now."""
         if self._hooked or not self._worker.members.is_simulated:
-            self._worker.edits.add(*self.model.writes.step_begins(self._worker.named))
+            self._worker.writes.edits.add(*self.model.writes.step_begins(self._worker.named))
         self._worker.inner_watch.step_begins(self._worker.named)
 
     def stepped(self) -> None:

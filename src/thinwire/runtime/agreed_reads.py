@@ -12,9 +12,9 @@ from thinwire.internals.torch import (
     version_of,
 )
 from thinwire.replica.site import held_as, is_sharded, local
+from thinwire.replica.writes import SinceStep
 from thinwire.runtime.agreed_block import Block
 from thinwire.runtime.agreed_copies import Copy, fall_behind, holder_of
-from thinwire.runtime.agreed_writes import SinceStep
 from thinwire.runtime.runner import RoundRunner
 
 OWN_SAVED = (

@@ -180,7 +180,7 @@ def _keep_local_steps(worker: Worker, round: Round, residual: Tensor | None) -> 
     if residual is not None:
         feedback = getattr(settings.exchange, "feedback", Feedback())
         feedback.unsent(learned, {"residual": residual}).keep_unsent()
-    round.local_steps = 0
+    round.forget_local_steps()
 
 
 def resumed(worker: Worker, saved: RoundState, sent_since: bool, name: str) -> RoundState:

@@ -31,11 +31,11 @@ from thinwire.exchange.consensus import (
 )
 from thinwire.internals import warn_once
 from thinwire.kernels.selfcheck import usable
-from thinwire.replica.changes import Change, compare_changes
-from thinwire.replica.membership import Place
+from thinwire.replica.membership import RankInGroup
 from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, all_in_site, fail_together
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Change, compare_changes
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import WATCH_PART, Address
 
@@ -53,7 +53,7 @@ def decide_together(
     judge: Callable[[list[Info]], Info],
     when: int,
     long: bool = False,
-    place: Place | None = None,
+    place: RankInGroup | None = None,
 ) -> CommCoroutine[Info]:
     """Sends `own` to rank 0, which judges all ranks' infos, and returns the verdict on every rank.
 
@@ -84,7 +84,7 @@ def _listed(infos: list[Info]) -> Info:
     return {"all": infos}
 
 
-def mean_of(worker: Worker, own: Tensor, place: Place | None = None) -> CommCoroutine[Tensor]:
+def mean_of(worker: Worker, own: Tensor, place: RankInGroup | None = None) -> CommCoroutine[Tensor]:
     """Overwrites `own`, (d,) float32, with the exact mean over all workers; all ranks run it."""
     return (yield from worker.fail_together(average(own, worker.ctx(place=place))))
 
@@ -102,14 +102,14 @@ def agreed_by_all(worker: Worker) -> CommCoroutine[Tensor]:
 # Whether replicas are equal.
 
 
-def compare_at_times(worker: Worker, place: Place | None = None) -> CommCoroutine[None]:
+def compare_at_times(worker: Worker, place: RankInGroup | None = None) -> CommCoroutine[None]:
     """Compares the replicas after every so many rounds, as `Watch` is set."""
     every = worker.settings.watch.compare
     if every and worker.round and worker.round % every == 0:
         yield from compare_replicas(worker, place)
 
 
-def compare_replicas(worker: Worker, place: Place | None = None) -> CommCoroutine[None]:
+def compare_replicas(worker: Worker, place: RankInGroup | None = None) -> CommCoroutine[None]:
     """Raises a DivergedError if replicas that must be equal are not."""
     place = place or worker.members.together
     if place.N < 2 or worker.settings.exchange.sync_mode != "synchronous":
@@ -119,8 +119,8 @@ def compare_replicas(worker: Worker, place: Place | None = None) -> CommCoroutin
     if shared and worker.settings.shares_all_buffers:
         # Once local steps are done, each rank's own buffers differ, as they should.
         held["shared buffers"] = (shared.agreed if worker.ahead else shared.read(), shared.spans)
-    if worker.frozen_watch and worker.settings.watch.frozen == "raise":
-        samples = [(n, t.view(torch.uint8)) for n, t in worker.frozen_watch.samples().items()]
+    if worker.writes.frozen and worker.settings.watch.frozen == "raise":
+        samples = [(n, t.view(torch.uint8)) for n, t in worker.writes.frozen.samples().items()]
         if samples:
             held["frozen weights"] = torch.cat([t for _, t in samples]), Spans.of_tensors(samples)
     yield from worker.fail_together(compare(held, worker.ctx(place=place)))
@@ -229,7 +229,7 @@ def follow_changes(
     # A write is no move of the anchor that the brake should follow.
     worker.monitor.lay_out(worker.spans)
     if verdict.get("differ"):
-        worker.edits.alike = bool(exact)
+        worker.writes.edits.alike = bool(exact)
         if worker.members.is_first and not (exact or change.unseen):
             warn_once(
                 "the ranks have put different weights into the model, and train on with them. They "

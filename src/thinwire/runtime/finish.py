@@ -12,7 +12,7 @@ from thinwire.base import flat, piecewise
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.chain import adopt_all, broadcast
 from thinwire.exchange.consensus import Info, strict
-from thinwire.replica.membership import Place
+from thinwire.replica.membership import RankInGroup
 from thinwire.replica.site import is_sharded, local
 from thinwire.replica.statistics import statistics_in
 from thinwire.replica.worker import Worker
@@ -22,7 +22,7 @@ from thinwire.transport.base import at_site
 from thinwire.wire.frame import BUFFER_PART
 
 
-def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[bool]:
+def take_written(worker: Worker, written: bool, place: RankInGroup) -> CommCoroutine[bool]:
     """Gives all ranks the weights that programs put into the model; returns whether any did.
 
     Args:
@@ -69,7 +69,7 @@ def take_written(worker: Worker, written: bool, place: Place) -> CommCoroutine[b
     return True
 
 
-def _check_finite(worker: Worker, sent: bool, place: Place) -> CommCoroutine[None]:
+def _check_finite(worker: Worker, sent: bool, place: RankInGroup) -> CommCoroutine[None]:
     """Raises a NonFiniteError on all ranks if parameters that are to be `sent` are not finite."""
     named = zip(worker.spans.names, worker.params, strict=True) if sent else ()
     broken = next((name[:500] for name, p in named if not piecewise.is_finite(p)), None)

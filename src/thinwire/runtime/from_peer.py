@@ -142,7 +142,7 @@ def _take(worker: Worker, state: State, load: Callable[[State], object]) -> None
     load(state)
     for name in own.keys() & theirs.keys():
         own[name].load_state_dict({**own[name].state_dict(), **theirs[name]})
-    worker.frozen_watch.accept()
+    worker.writes.frozen.accept()
     for p in params:
         # It is the gradient of the weights that were just replaced.
         p.grad = None

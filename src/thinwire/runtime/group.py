@@ -22,14 +22,13 @@ from thinwire.base import flat, piecewise
 from thinwire.base.log import show_log
 from thinwire.errors import ConfigError
 from thinwire.exchange.bound import FEWEST
-from thinwire.replica.changes import Change
 from thinwire.replica.connect import SiteGroup
 from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given, gathers_weights, tensors_of, unwrapped_module
 from thinwire.replica.settings import Settings
-from thinwire.replica.site import local
 from thinwire.replica.unsent import SaveHook
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import Change
 from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.handshake import refuse
 from thinwire.runtime.round import Round
@@ -235,8 +234,7 @@ class Group(ABC):
         """Looks whether a first update comes from data: weight decay alone is the same for all."""
         members = round.worker.members
         if not (self._sent_first or members.is_simulated or members.size < 2 or members.site.rank):
-            grads = [p.grad for _, p in round.trained if p.grad is not None]
-            round.has_gradient = not grads or any(g.is_sparse or local(g).any() for g in grads)
+            round.check_gradient()
 
     def round_is_over(self, worker: Worker) -> None:  # noqa: B027
         """Is called between two local steps, before a round is applied; on all ranks of a site."""

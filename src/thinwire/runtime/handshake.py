@@ -37,7 +37,7 @@ def join(worker: Worker) -> CommCoroutine[None]:
     yield from adopt_all(differing, members.run, *worker.place)
     if apart:
         worker.shared.begin()
-        worker.frozen_watch.accept()
+        worker.writes.frozen.accept()
     frozen = [worker.frozen[n][0] for n in apart if isinstance(worker.frozen[n][1], nn.Parameter)]
     if frozen and members.is_first:
         LOG.info(

@@ -179,7 +179,8 @@ class Pacer:
         # The median, so that an evaluation between two steps does not count.
         step, coding, waited = (max(1, int(1e6 * s)) for s in (self.step_seconds, *last[1:]))
         sizes = map(self._bytes_of, (last[0], round + 1, 1 << 30))
-        overlaps = self.overlaps and self._worker.room.overlaps and self._finds_room(round)
+        budget = self._worker.placement.budget
+        overlaps = self.overlaps and budget.overlaps and self._finds_room(round)
         flags = not overlaps, getattr(self._worker.members.transport, "far", False)
         return list(Times(step, coding, waited, -waited, *sizes, *map(int, flags)))
 

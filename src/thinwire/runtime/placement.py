@@ -24,7 +24,7 @@ from thinwire.base.units import format_size
 from thinwire.compress import ByTensor
 from thinwire.exchange import Server
 from thinwire.outer import Evened, hidden_in, is_stack
-from thinwire.replica.room import Bytes, bytes_on_cards
+from thinwire.replica.devices import Bytes, bytes_on_cards
 from thinwire.replica.site import all_in_site, local
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
@@ -48,11 +48,12 @@ PLANS = (
 """The best comes first. On the host a late round needs no more of the card than one on time."""
 
 
-def place(worker: Worker) -> CommCoroutine[None]:
+def choose_placement(worker: Worker) -> CommCoroutine[None]:
     """Chooses a plan, follows it and logs it; all ranks of a site run it, before a round."""
-    room, free, allowed = worker.room, _free(worker), _allowed(worker)
+    budget, free, allowed = worker.placement.budget, _free(worker), _allowed(worker)
     fits = [plan for plan in allowed if free.hold(needs(worker, plan))] or allowed[-1:]
-    own = {"fits": [PLANS.index(p) for p in fits], "free": free.at_peak, "steps": room.steps}
+    own = {"fits": [PLANS.index(p) for p in fits], "free": free.at_peak, "steps": budget.steps}
+    # The ranks of a site wait for each other, since they must choose alike.
     infos = yield from all_in_site(own, worker.site, worker.at_site)
     if not all(info["steps"] for info in infos):
         return  # As in a `sync()` before the first step. The next round chooses.
@@ -62,11 +63,11 @@ def place(worker: Worker) -> CommCoroutine[None]:
     drift_fits = taken + drift <= free.at_peak
     taken += drift * drift_fits
     wanted = max(needs(worker, allowed[0]))
-    room.divide(taken, max(0, free.at_peak - taken), plan.overlaps)
+    budget.reserve(taken, max(0, free.at_peak - taken), plan.overlaps)
     if plan.on_card:
         empty_cache()  # Else the state would split the free blocks that activations need again.
     with torch.inference_mode(False):  # A program may call `sync()` while it evaluates.
-        worker.move(worker.card if plan.on_card else host.CPU, plan.narrow)
+        worker.move(worker.placement.card if plan.on_card else host.CPU, plan.narrow)
         worker.drift.move(on_host=bool(drift) and not drift_fits)
     if worker.site.rank == 0 and (worker.members.speaks_for_machine or plan != allowed[0]):
         LOG.info(
@@ -112,8 +113,9 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
 
 
 def _free(worker: Worker) -> Bytes:
-    free = worker.room.free()
-    if worker.room.steps > 1 or (worker.round and not worker.room.has_skipped):
+    budget = worker.placement.budget
+    free = budget.free()
+    if budget.steps > 1 or (worker.round and not budget.has_skipped):
         return free
     # The first step makes the optimizer's state and the gradients only after its peak.
     unseen = bytes_on_cards([worker.inner.state, [p for _, p in worker.named]])
@@ -123,7 +125,7 @@ def _free(worker: Worker) -> Bytes:
 def _allowed(worker: Worker) -> list[Plan]:
     """Returns the plans that change nothing which the user has set."""
     settings, fixed = worker.settings, worker.members.fixed
-    if worker.card == host.CPU:
+    if worker.placement.card == host.CPU:
         return [PLANS[-1]]
     own = "residual" in worker.state.exchange_state
     narrows = own and settings.is_open("residual") and _works_in_place(worker)

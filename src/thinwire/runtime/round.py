@@ -5,16 +5,10 @@
     round.apply()                        adds the local steps since to the result, in the model
 
 If local steps wait for the round, it reads and writes the model itself, and copies no parameters. A
-late round reads copies, for the model changes meanwhile. When it is applied, the local steps taken
-since are added to its result, the new anchor A':
+late round works on `LateCopies`, because the model changes meanwhile. With `Evened`, a late round
+first evens out its update, since the worker continues from a fraction of it; see replica/lead.py.
 
-    p = A' + (p - p when it began)
-
-They are part of the next pseudo-gradient, so nothing is lost. With `Evened`, a late round first
-evens out its update, since the worker continues from a share of that; see replica/lead.py.
-
-The ranks of a site first `meet`. If they are alike, they divide the evening. Ranks with whole
-copies and an engine of their own also keep only their rows of a late round, and apply it together.
+The ranks of a site may first hold a `SiteMeeting`, to divide the round's work among them.
 
 A round that fails leaves the worker's state as it was. A group may attempt it more than once.
 
@@ -25,7 +19,7 @@ Differs: training continues from the new anchor plus the steps since; the paper 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -38,7 +32,7 @@ from thinwire.algorithm.ledger import Entry, recorded
 from thinwire.algorithm.nonfinite import apply_policy, reset_nonfinite_state
 from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
 from thinwire.algorithm.stats import HeldBack, RoundReport
-from thinwire.base import flat, host
+from thinwire.base import flat
 from thinwire.base.flat import ALL, Difference
 from thinwire.base.host import Bytes
 from thinwire.base.schedules import Timed
@@ -54,15 +48,15 @@ from thinwire.exchange.failure import ModelChanged
 from thinwire.internals.torch import zero_each
 from thinwire.outer import Evened
 from thinwire.replica.drift import drift_beside
-from thinwire.replica.membership import Place
-from thinwire.replica.news import share_changes
-from thinwire.replica.shared_link import added, of_machine
+from thinwire.replica.membership import RankInGroup
 from thinwire.replica.site import Named, all_in_site, is_sharded, local
 from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Stopwatch
-from thinwire.runtime.consistency import compares_copies, fingerprint, follow_changes
-from thinwire.runtime.evened import full_gains, plan_of, update_of
+from thinwire.runtime.consistency import follow_changes
+from thinwire.runtime.evened import full_gains, update_of
+from thinwire.runtime.late_copies import LateCopies
+from thinwire.runtime.site_meeting import SiteMeeting, report_of_site
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
 from thinwire.wire.frame import WATCH_PART
@@ -106,7 +100,9 @@ class PendingRound:
 
 @dataclass(eq=False)
 class Round:
-    """A round that has begun.
+    """A round that has begun: it exchanges one worker's update, and commits the result.
+
+    Only its own methods assign its fields.
 
     Args:
         worker: the worker that runs it.
@@ -115,31 +111,29 @@ class Round:
         called: whether `sync()` started it, and not the H-th local step.
         left: local steps until it is applied; above 0 only if it is late.
         lr: the learning rate when it began.
-        begun: this rank's values of each of `tensors` then; empty if local steps wait.
-        shared: (b,) float32, the shared buffers then; None if the round may read the model.
+        taken: local steps since it began.
+        late: the copies that it works on; empty if local steps wait for it.
+        work: its communication, which may run beside local steps.
 
     Attributes:
-        params: if it is late, copies of the parameters that it reads; at its end, its result.
-        whole: if it is late, the result for each of `tensors`, without the local steps since.
-        in_rows: whether `begun` and `whole` have only this rank's rows.
+        shared: (b,) float32, the shared buffers when it began; None if it may read the model.
+        meeting: how the ranks of this site divide its work.
         earlier: the late rounds that were still on their way when it began.
-        taken: local steps since it began.
         took: the time from its start to its end.
-        coding: the part of that in which it did not wait for other workers.
-        place: this worker's place in the last attempt.
-        steps: what has happened to the model, if this worker evens out its update.
-        large: identities of the tensors to which the program has made a large write.
-        edited: whether the program writes to the model in one round after another.
+        coding: the part of that time in which it did not wait for other workers.
+        place: this worker's rank in the last attempt.
+        steps: the weight decay and the writes since the last round, if the update is evened out.
+        large: the ids of the tensors to which the program has made a large write.
+        edited: whether the program has written to the model before this round and the last one.
         has_gradient: False if the last step's gradients are known to be zero.
         update: the evened update of a late round, until the round has used it.
         drift: this rank's frame for `Drift`, if it sends one.
         note: numbers that this rank sends to all others with its update; None for none.
         has_times: whether the note begins with the times of a `Pacer`.
         disturbed: whether it has waited for a worker or a store that was away. Its time then says
-            nothing about the line.
-        noted: the largest of all ranks' numbers, once the round has ended.
+            nothing about the link.
+        noted: for each number of the note, the maximum over all ranks, once the round has ended.
         report: the round's report; None if the others ran the round without this worker.
-        work: its communication, which may run beside local steps.
     """
 
     worker: Worker
@@ -148,16 +142,15 @@ class Round:
     called: bool = False
     left: int = 0
     lr: float = 0.0
-    begun: list[Tensor] = field(default_factory=list)
-    shared: Tensor | None = None
-    params: list[Tensor] = field(default_factory=list)
-    whole: list[Tensor] = field(default_factory=list)
-    in_rows: bool = False
-    earlier: list[Round] = field(default_factory=list)
     taken: int = 0
+    late: LateCopies = field(default_factory=LateCopies)
+    work: Work[RoundReport | None] = field(default_factory=lambda: Work.ended(None))
+    shared: Tensor | None = None
+    meeting: SiteMeeting = field(default_factory=SiteMeeting)
+    earlier: list[Round] = field(default_factory=list)
     took: Stopwatch = field(default_factory=Stopwatch)
     coding: Stopwatch = field(default_factory=Stopwatch)
-    place: Place | None = None
+    place: RankInGroup | None = None
     steps: LocalSteps | None = None
     large: list[int] = field(default_factory=list)
     edited: bool = False
@@ -169,25 +162,21 @@ class Round:
     disturbed: bool = False
     noted: list[int] | None = None
     report: RoundReport | None = None
-    work: Work[RoundReport | None] = field(init=False)
-    _views_anchor: bool = field(default=False, init=False)
     _exact: list[int] = field(default_factory=list, init=False)
-    _divided: bool = field(default=False, init=False)
-    _sums: Named = field(default=(), init=False)
     _restored: bool = field(default=False, init=False)
 
     @staticmethod
     def of(
         worker: Worker, number: int, local_steps: int, late: int, called: bool, meets: bool = False
     ) -> Round:
-        """Begins a round: keeps copies of what it reads, if local steps continue meanwhile.
+        """Begins a round; if local steps continue meanwhile, it copies what it reads.
 
         With `meets`, the ranks of this site `meet` first if the round is late.
         """
         round = Round(worker, number, local_steps, called, late, worker.learning_rate())
         named = worker.named[round.part.tensors]
-        written, large, round.edited = worker.edits.take(named)
-        round.large = large if worker.agrees_on_edits else []
+        written, large, round.edited = worker.writes.edits.take(named)
+        round.large = large if worker.writes.agrees_on_edits(worker.settings) else []
         if isinstance(worker.settings.outer, Evened):
             round.steps = LocalSteps(worker.inner_watch.take_decays(named), written)
         if round.part is worker.parts[-1] and worker.corrects_drift:
@@ -195,7 +184,7 @@ class Round:
         if isinstance(shared := worker.shared, Statistics):
             round.shared = shared.read()
             if worker.has_others and worker.change is None:
-                shared.look_at_others(can_average=worker.members.fixed and worker.settings.in_step)
+                shared.look_at_others(can_average=worker.is_synchronous)
         elif late:
             round.shared = shared.read()
         if late and meets:
@@ -210,45 +199,67 @@ class Round:
             ):
                 round.update = round._evened(round.part.tensors, leads=True)
             worker.tracked.written()
-        if round.in_rows:
-            round.begun = [rows.to(worker.device, copy=True) for rows in worker.params]
-            round.params = list(round.begun)
+        if round.meeting.in_rows:
+            round.late = LateCopies.of_rows(worker)
         elif late:
-            tensors = round.tensors
-            round.begun = [local(t).detach().to(worker.device, copy=True) for _, t in tensors]
-            read = zip(round.trained, round.begun, strict=False)
-            round.params = [worker.site.piece(p, own) for (_, p), own in read]
+            round.late = LateCopies.of_tensors(worker, round.tensors, round.trained)
         return round
 
     def meet(self) -> CommCoroutine[None]:
-        """Finds out whether this site's ranks can divide its work; no round may be on its way."""
-        worker, site, params = self.worker, self.worker.site, [p for _, p in self.worker.named]
+        """Holds the site's meeting, which also decides how late the round is."""
         assert self.steps is not None
-        plain = worker.change is None and not self.large
-        kept = all(getattr(worker.copies.of(p), "dtype", None) == local(p).dtype for p in params)
-        rows = kept and site.all_hold(params) and len(worker.parts) == 1 and not self.moves_buffers
-        engine = site.can_use_engine(params)
-        own = {"round": [self.left, plain, rows, engine, plan_of(worker, self.number, self.steps)]}
-        infos = yield from all_in_site(own | {"lacks": worker.lead.released}, site, worker.at_site)
-        if any(info["lacks"] for info in infos):
-            yield from worker.share_residual()
-        self._divided = plain and all(info["round"] == own["round"] for info in infos)
-        # One rank alone may have found a write, as after its own score. If the others were late
-        # and it were not, their copies would differ from then on.
-        self.left = min(info["round"][0] for info in infos)
-        self.in_rows = self._divided and self.left > 0 and rows and engine
-        if self.in_rows and compares_copies(self.number):
-            sums = ((name, int(fingerprint(local(p)), 16)) for name, p in worker.named)
-            self._sums = [(name, host.ints([each])) for name, each in sums]
+        self.left = yield from self.meeting.hold(
+            self.worker, self.number, self.steps, self.left, bool(self.large), self.moves_buffers
+        )
 
     def _evened(self, tensors: slice, leads: bool = False) -> Tensor | None:
         assert self.steps is not None
-        # Only once: not all ranks of a site need the update again in a further attempt.
-        divided, self._divided = self._divided, False
-        return update_of(self.worker, self.number, tensors, self.steps, self.begun, leads, divided)
+        ends, divided = self.late.begun, self.meeting.end_division()
+        return update_of(self.worker, self.number, tensors, self.steps, ends, leads, divided)
+
+    # What its runner and its group tell it.
+
+    def schedule(
+        self,
+        run: CommCoroutine[RoundReport | None],
+        earlier: Iterable[Round],
+        times: Sequence[int],
+        numbers: Sequence[int],
+    ) -> None:
+        """Sets its `work`, without starting it.
+
+        Args:
+            run: has the group run this round.
+            earlier: the late rounds that are still on their way.
+            times: the measurements of a `Pacer` that travel with the update.
+            numbers: further numbers that do.
+        """
+        self.work, self.earlier = Work(run), list(earlier)
+        self.note, self.has_times = [*times, *numbers] or None, bool(times)
+
+    def count_step(self) -> None:
+        """Counts a local step that was taken while the round is on its way."""
+        self.taken, self.left = self.taken + 1, self.left - 1
+
+    def check_gradient(self) -> None:
+        """Sets `has_gradient`. On a GPU this waits for the device."""
+        grads = [p.grad for _, p in self.trained if p.grad is not None]
+        self.has_gradient = not grads or any(g.is_sparse or local(g).any() for g in grads)
+
+    def mark_disturbed(self) -> None:
+        """Notes that the round has waited for a worker or a store that was away."""
+        self.disturbed = True
+
+    def forget_local_steps(self) -> None:
+        """Leaves its local steps out of its report, after they have gone into the residual."""
+        self.local_steps = 0
+
+    def set_report(self, report: RoundReport | None) -> None:
+        """Replaces the report, for a group that knows more than `attempt` does."""
+        self.report = report
 
     def own_stream(self) -> Context | None:
-        """Returns the stream for a late round; None if it has to share that of the local steps."""
+        """Returns the stream for a late round; None if it must use the local steps' stream."""
         worker, state = self.worker, self.worker.state
         # Other rounds make and free further tensors that local steps use meanwhile.
         simple = len(worker.parts) == 1 and worker.settings.ledger is None
@@ -262,7 +273,12 @@ class Round:
     @property
     def is_late(self) -> bool:
         """Whether local steps continue meanwhile."""
-        return bool(self.begun)
+        return bool(self.late.begun)
+
+    @property
+    def in_rows(self) -> bool:
+        """Whether each rank of this site has only its rows, so that all must apply it together."""
+        return self.late.in_rows
 
     @property
     def part(self) -> Fragment:
@@ -270,11 +286,11 @@ class Round:
         return self.worker.parts[self.number % len(self.worker.parts)]
 
     @property
-    def shares_buffers(self) -> bool:
+    def exchanges_buffers(self) -> bool:
         """Whether it also exchanges the model's shared buffers.
 
-        Once for all fragments is often enough. But a worker that catches up receives all that the
-        others have.
+        The last fragment's round does. If workers may catch up, every round does: a worker that
+        catches up receives all buffers.
         """
         return self.part is self.worker.parts[-1] or self.worker.members.catches_up
 
@@ -282,12 +298,14 @@ class Round:
     def statistics(self) -> Statistics | None:
         """The model's running statistics, if it has any and this round exchanges them."""
         shared = self.worker.shared
-        return shared if isinstance(shared, Statistics) and shared and self.shares_buffers else None
+        return (
+            shared if isinstance(shared, Statistics) and shared and self.exchanges_buffers else None
+        )
 
     @property
     def moves_buffers(self) -> bool:
         """Whether it treats buffers as it does parameters, as "average" and "broadcast" ask."""
-        return self.shares_buffers and self.worker.settings.shares_all_buffers
+        return self.exchanges_buffers and self.worker.settings.shares_all_buffers
 
     @property
     def tensors(self) -> Named:
@@ -298,13 +316,13 @@ class Round:
 
     @property
     def trained(self) -> Named:
-        """Those of `tensors` that are parameters."""
+        """The parameters among `tensors`."""
         named = self.worker.named
         return named if self.worker.members.catches_up else named[self.part.tensors]
 
     @property
     def replaced(self) -> slice:
-        """Those of the worker's tensors for which it has a result."""
+        """The slice of the worker's tensors for which it has a result."""
         return ALL if self._restored else self.part.tensors
 
     @property
@@ -312,8 +330,9 @@ class Round:
         """This rank's parts of the parameters that it moves, as they were when it began."""
         if not self.is_late:
             return self.worker.site.pieces(self.worker.named[self.part.tensors])
-        # If the worker may catch up, `params` holds all that it may receive.
-        return self.params[self.part.tensors] if self.worker.members.catches_up else self.params
+        # If the worker may catch up, the copies cover all fragments.
+        params = self.late.params
+        return params[self.part.tensors] if self.worker.members.catches_up else params
 
     @property
     def weight(self) -> float:
@@ -331,10 +350,10 @@ class Round:
         return replace(ctx, round=self.number, key=self.worker.key(self.number))
 
     def copies(self) -> Named:
-        """Returns its parameters of which each rank of this site holds a copy, or checksums."""
+        """Returns the parameters that must be equal on all ranks of this site, or checksums."""
         if self.in_rows:
-            return self._sums
-        now = self.begun or [local(p) for _, p in self.trained]
+            return self.meeting.checksums
+        now = self.late.begun or [local(p) for _, p in self.trained]
         pairs = zip(self.trained, now, strict=False)
         return [(name, held) for (name, p), held in pairs if not is_sharded(p)]
 
@@ -346,14 +365,14 @@ class Round:
             update = self._evened(ALL)
             if update is not None and self.update is not None:
                 update[self.part.entries] = self.update
-        params = self.params if self.is_late else worker.params
+        params = self.late.params if self.is_late else worker.params
         return Difference(worker.anchor, params, self.weight, update)
 
     # Its communication, which may run in another thread than the local steps.
 
     def attempt(
         self,
-        place: Place | None = None,
+        place: RankInGroup | None = None,
         exchange: Exchange | None = None,
         confirm: Callable[[PendingRound], CommCoroutine[PendingRound]] | None = None,
         share: float = 1.0,
@@ -362,11 +381,11 @@ class Round:
         """Exchanges updates, commits the result to the worker's state, and returns the report.
 
         Args:
-            place: this worker's place among those that take part; None for its usual one.
-            exchange: used in place of the agreed exchange.
+            place: this worker's rank among the workers that take part; None for its usual one.
+            exchange: replaces the agreed exchange.
             confirm: runs between exchange and commit, and returns what to commit. If it raises an
                 error, the worker stays as it was.
-            share: a factor on the direction that the outer step gets.
+            share: the fraction of the direction that the outer step gets.
             replays: whether it applies a round that the worker has missed. Each rank of a site
                 then gets only its own entries; `broadcast_in_site` must follow the last of many.
 
@@ -389,7 +408,7 @@ class Round:
     def _conclude(
         self, pending: PendingRound, share: float, before: tuple[int, ...], replays: bool
     ) -> CommCoroutine[RoundReport]:
-        """Commits the round, and shares its result and its report inside this site."""
+        """Commits the round, and sends its result and its report to this site's other ranks."""
         # A program that catches Ctrl-C and saves must not find half of a round applied.
         with in_place.uninterrupted(), self.worker.lock:
             report = self._commit(pending, share, before)
@@ -398,7 +417,7 @@ class Round:
         yield from self._watch(report.round)
         if pending.drifts:
             yield from self._take_drifts(pending.drifts)
-        report = yield from self.report_of_site(report)
+        report = yield from report_of_site(self.worker, report)
         if pending.noted is not None:
             site, at = self.worker.site, replace(self.worker.at_site, round=report.round)
             infos = yield from all_in_site({"noted": pending.noted}, site, at)
@@ -417,7 +436,7 @@ class Round:
             )  # fmt: skip
 
     def _watch(self, number: int) -> CommCoroutine[None]:
-        """Shows the new anchor to the brake, and logs if the run diverges."""
+        """Updates the brake with the new anchor, and logs if the run diverges."""
         worker, at = self.worker, replace(self.worker.at_site, round=number)
         settings, full = worker.settings, full_gains(worker, number)
         found = yield from worker.monitor.after_round(
@@ -438,17 +457,18 @@ class Round:
         shared = unsent = None
         statistics = self.statistics
         try:
-            shared = yield from worker.fail_together(self._share_buffers())
+            shared = yield from worker.fail_together(self._agree_on_buffers())
             pending = yield from worker.fail_together(self._exchange(began, exchange))
             if statistics is not None and pending.shared is not None:
                 shared = yield from statistics.in_site(pending.shared, worker.at_site)
             worker.count_round(refused=False)
         except ModelChanged:
-            drift, self._divided = worker.drift, False
+            drift = worker.drift
+            self.meeting.end_division()
             differ, exact = yield from follow_changes(worker, self.large, self.is_late)
             self.large, self.drift = [], self.drift if worker.drift is drift else b""
             if differ:
-                # The update is the way to other weights, and must arrive as it is.
+                # The update leads to weights that the program chose, so it is not evened out.
                 self.steps = None
             yield from worker.fail_together(self._take_mean(exact))
             return None
@@ -470,7 +490,7 @@ class Round:
         return replace(pending, shared=shared, cleared=cleared, held=held)
 
     def _take_mean(self, exact: set[int]) -> CommCoroutine[None]:
-        """Makes the workers' exact mean of these tensors their anchor, with nothing left to send.
+        """Sets the anchor of these tensors to the workers' exact mean, and clears their residual.
 
         Compressed, a large write would take dozens of rounds to arrive.
         """
@@ -494,7 +514,7 @@ class Round:
                 if (residual := residuals[t]) is not None:
                     residual.zero_()
                 if self.is_late:
-                    self.params[t] = anchors[t].clone()
+                    self.late.params[t] = anchors[t].clone()
                 else:
                     flat.write(anchors[t].view(-1), [read[t]])
         if worker.members.is_first:
@@ -587,7 +607,7 @@ class Round:
         # While local steps continue, `apply` does this once the round is applied.
         return 0 if self.is_late else reset_nonfinite_state(self.worker.inner)
 
-    def _share_buffers(self) -> CommCoroutine[Tensor]:
+    def _agree_on_buffers(self) -> CommCoroutine[Tensor]:
         """Returns the values that the ranks agree on for the buffers that it moves."""
         worker = self.worker
         if not self.moves_buffers:
@@ -609,7 +629,7 @@ class Round:
     def _commit(self, pending: PendingRound, share: float, counted: tuple[int, ...]) -> RoundReport:
         """Stores the round's result in the worker's state, and returns the round's report.
 
-        Local steps that have waited find it in the model; those that have not, after `apply`.
+        A round on time also writes it into the model. For a late round, `apply` does that.
         """
         worker, before = self.worker, self.worker.state
         self._before_overwriting()
@@ -629,7 +649,7 @@ class Round:
             self._write(after.anchor)
         else:
             self._holds_anchor()
-        if pending.shared is not None and self.shares_buffers:
+        if pending.shared is not None and self.exchanges_buffers:
             if self.is_late:
                 worker.shared.keep(pending.shared)
             else:
@@ -658,8 +678,7 @@ class Round:
         """Writes the anchor of its part into the parameters, or where a late round keeps them."""
         if self.is_late:
             moved = self.part.tensors if self.worker.members.catches_up else ALL
-            # Views: a copy is made only if another round overwrites the anchor before `apply`.
-            self.params[moved], self._views_anchor = flat.pieces(anchor, self.read), True
+            self.late.view_anchor(anchor, moved)
         else:
             flat.write(anchor, self.read)
         self._holds_anchor()
@@ -678,10 +697,8 @@ class Round:
     def _before_overwriting(self) -> None:
         """Copies the results of earlier rounds that still wait in the anchor to be applied."""
         for other in self.earlier:
-            if other._views_anchor and (other.part is self.part or self.worker.members.catches_up):
-                pairs = zip(other.whole, other.begun, strict=True)
-                other.whole = [came if came is begun else came.clone() for came, begun in pairs]
-                other.params, other._views_anchor = [], False
+            if other.part is self.part or self.worker.members.catches_up:
+                other.late.detach_from_anchor()
 
     def restore(self, read: Callable[[], RoundState], buffers: Tensor) -> None:
         """Takes the state of a worker that is ahead as this round's result.
@@ -698,79 +715,32 @@ class Round:
             return
         # Local steps continue; they are added to this state when the round is applied.
         self.worker.store(state := read())
-        self.params, self._views_anchor = flat.pieces(state.anchor, self.params), True
+        self.late.view_restored(state.anchor)
         self.worker.shared.keep(buffers)
 
     def broadcast_in_site(self) -> CommCoroutine[None]:
         """Copies the part that each rank of this site has written to the site's other ranks."""
-        site, at = self.worker.site, self.worker.at_site
-        tensors = self.tensors
+        worker, site, tensors = self.worker, self.worker.site, self.tensors
         if self.in_rows:
-            self.whole = self.params
-            writes = yield from share_changes(site, self._agreed_copies(), self.whole, at)
-            self.worker.copies.unwritten.extend(writes)
+            yield from self.late.broadcast_rows(worker)
             return
-        yield from self.worker.share_residual(self.replaced)
-        if not self.is_late:
+        yield from worker.gather_residual_in_site(self.replaced)
+        if self.is_late:
+            yield from self.late.gather_result(worker, tensors, self.moves_buffers)
             if site.size > 1:
-                yield from site.broadcast_in_site([t for _, t in tensors], at)
-                self._keep_copies([local(t) for _, t in tensors])
-                self.worker.tracked.written()
-            return
-        came = self.params
-        if self.moves_buffers:
-            came = [*came, *flat.pieces(self.worker.shared.agreed, self.worker.shared.tensors)]
-        self.whole = came
-        if site.size > 1:
-            self._views_anchor = False
-            self.whole = [torch.empty_like(own, dtype=torch.float32) for own in self.begun]
-            for (_, t), own, piece in zip(tensors, self.whole, came, strict=True):
-                site.piece(t, own).copy_(piece)
-            yield from site.broadcast_in_site([t for _, t in tensors], at, self.whole)
-            self._keep_copies(self.whole)
-
-    def _agreed_copies(self) -> list[tuple[Tensor, Tensor]]:
-        of = self.worker.copies.memory_of
-        return [(p, held) for _, p in self.trained if (held := of(p)) is not None]
+                self._keep_copies(self.late.whole)
+        elif site.size > 1:
+            yield from site.broadcast_in_site([t for _, t in tensors], worker.at_site)
+            self._keep_copies([local(t) for _, t in tensors])
+            worker.tracked.written()
 
     def _keep_copies(self, values: list[Tensor]) -> None:
-        """Keeps these values of `tensors` as agreed, but not other fragments' local steps."""
+        """Records these values of `tensors` as agreed. It skips fragments that hold local steps."""
         named = self.worker.named
         others = {id(p) for _, p in named} - {id(p) for _, p in named[self.replaced]}
         for (_, tensor), value in zip(self.tensors, values, strict=True):
             if id(tensor) not in others:
                 self.worker.copies.keep([tensor], [value])
-
-    def report_of_site(self, report: RoundReport) -> CommCoroutine[RoundReport]:
-        """Returns one report for all ranks of this site together, the same on each of them.
-
-        It also adds up the bytes of the ranks that share a link.
-
-        Cost: 2 steps of about a hundred bytes inside the site, and 2 among a machine's workers.
-        """
-        worker = self.worker
-        crossed = yield from of_machine(worker.members, worker.stats, report.round)
-        # Sent under the finished round's number, so that nobody takes it for one of the next round.
-        at = replace(worker.at_site, round=report.round)
-        own = {**report.counts(), "crossed": crossed}
-        infos = yield from all_in_site(own, worker.site, at)
-        if any(info.keys() != own.keys() for info in infos):
-            raise FrameError(f"in this site, round {report.round}: a rank's counts cannot be read")
-        worker.stats.count_link(added(infos))
-        return report.of_all(infos)
-
-    def apply_in_site(self) -> CommCoroutine[None]:
-        """Like `apply`, for a round `in_rows`; all ranks of this site run it."""
-        worker, site, at = self.worker, self.worker.site, self.worker.at_site
-        yield from worker.share_residual()
-        # Whole rows also mend a copy that a program has written to on one rank.
-        tensors, copies = zip(*self._agreed_copies(), strict=True)
-        yield from site.broadcast_in_site(tensors, at, copies)
-        worker.copies.unwritten.clear()
-        with in_place.uninterrupted(), worker.moving():
-            self.apply()
-            yield from site.broadcast_in_site(tensors, at)
-            worker.tracked.written()
 
     def apply(self) -> None:
         """Adds the local steps since it began to the round's result, in the model."""
@@ -782,18 +752,13 @@ class Round:
         mend = report is not None and (report.skipped or bool(report.dropped))
         if mend:
             reset_nonfinite_state(worker.inner)
-        # Under the lock, since a later round in the other thread may be about to overwrite `whole`.
+        # This waits for the lock: a later round in the other thread may overwrite the result.
         with in_place.uninterrupted(), worker.lock, worker.moving(self.trained):
-            for (_, p), came, begun in zip(self.tensors, self.whole, self.begun, strict=True):
-                if came is not begun:
-                    flat.carry(
-                        worker.site.piece(p) if self.in_rows else local(p), came, begun, mend
-                    )
-            self._views_anchor = False
+            self.late.add_to_model(self.tensors, worker.site, mend)
             self._written()
         # Later rounds still refer to this one, and must not keep its copies alive.
-        self.begun[:] = [copy.new_empty(0) for copy in self.begun]
-        self.params, self.whole, self.earlier = [], [], []
+        self.late.free()
+        self.earlier = []
 
 
 def _without_residual(state: RoundState) -> RoundState:

@@ -16,15 +16,14 @@ from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.consensus import without_memory
-from thinwire.replica.changes import Change
+from thinwire.replica.devices import copied
 from thinwire.replica.drift import DRIFT
 from thinwire.replica.earlier import mismatch_with_saved, newer_defaults
-from thinwire.replica.edits import EDITS
 from thinwire.replica.monitor import MONITOR
 from thinwire.replica.parameters import unwrapped
-from thinwire.replica.room import copied
 from thinwire.replica.site import is_sharded, local
 from thinwire.replica.worker import Worker
+from thinwire.replica.writes import EDITS, Change
 from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.group import GROUP, Group
 from thinwire.runtime.resume import MARK, Loaded, versions_of
@@ -64,10 +63,10 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         copies: False returns the worker's own tensors, which its next step or round overwrites.
     """
     worker.unsent.state_saved()
-    inner, state = worker.inner, worker.state
-    kept = worker.room.copier(worker.named, vars(state), inner.state) if copies else Tensor.detach
+    inner, state, budget = worker.inner, worker.state, worker.placement.budget
+    kept = budget.copier(worker.named, vars(state), inner.state) if copies else Tensor.detach
     held = dict(state.exchange_state)
-    if worker.is_narrowed:
+    if worker.placement.is_narrowed:
         # As the settings say, so that it loads on any card.
         held["residual"] = held["residual"].to(host.CPU).float()
     names = list(worker.spans.names)
@@ -89,12 +88,12 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
         "lr": worker.lr,
         "stats": worker.stats.state_dict(),
         **({} if names == _first_names(worker) else {"layout": names}),
-        **({} if (place := group.save()) is None else {GROUP: place}),
+        **({} if (of_group := group.save()) is None else {GROUP: of_group}),
         **({} if (stages := worker.settings.stages) is None else {"stages": stages.since(0)}),
         **({"lead": leads} if any(share is not None for share in leads) else {}),
         **({"decayed": decayed} if any(decayed) else {}),
-        **worker.edits.state_dict(worker.named),
-        **worker.drift.state_dict(kept, _place_of(worker)),
+        **worker.writes.edits.state_dict(worker.named),
+        **worker.drift.state_dict(kept, _ranks_of(worker)),
         **_written(worker, kept),
         # `torch.distributed.checkpoint` asks older files for all keys that a new worker has.
         **(worker.monitor.state_dict() if state.round else {}),
@@ -104,7 +103,7 @@ def save(worker: Worker, group: Group, local: int, copies: bool = True) -> dict[
     return {**saved["inner"], **saved}
 
 
-def _place_of(worker: Worker) -> tuple[int, ...]:
+def _ranks_of(worker: Worker) -> tuple[int, ...]:
     return *worker.place, worker.site.rank, worker.site.size
 
 
@@ -149,15 +148,15 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     Raises:
         ConfigError: it was saved under other settings or for other tensors; nothing is changed.
     """
-    fixed = worker.members.fixed
+    together = worker.members.resumes_together
     with _laid_out_as(worker, saved):
         own = save(worker, group, 0, copies=False)
         # What the inner optimizer saves is in "inner", too, and only that is read.
         own = {name: value for name, value in own.items() if name not in own["inner"]}
-        if not fixed and isinstance(saved, dict):
+        if not together and isinstance(saved, dict):
             # The group knows whose state this is, and what of it still counts.
             own["rank"] = saved.get("rank")
-        other = fixed and _is_of_another_rank(saved, own)
+        other = together and _is_of_another_rank(saved, own)
         if other:
             saved = _as_own(saved, own, worker)
         check(saved, own, worker.settings.exchange)
@@ -170,14 +169,14 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
                 "this state was saved with an earlier default %s; the run continues with today's",
                 name,
             )
-    if fixed:
+    if together:
         # This frees the old vectors, so that the new ones can take their memory.
         worker.store(RoundState(host.empty(0), {}, {}, worker.round))
     kept = _round_state(saved, worker.device)
     state = group.resume(worker, kept, saved)
     # If the others go on without a worker, its local steps since the last round are out of date.
-    steps: int = saved["local"] if fixed else 0
-    worker.store(state, saved["lr"], fixed and saved.get("ahead", steps > 0))
+    steps: int = saved["local"] if together else 0
+    worker.store(state, saved["lr"], together and saved.get("ahead", steps > 0))
     if "stages" in saved and (stages := worker.settings.auto_stages):
         worker.follow(stages.then(saved["stages"]))
     if "stats" in saved:
@@ -188,19 +187,19 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     if state.round == kept.round:
         worker.monitor.load_state_dict(saved)
     decayed = zip(
-        worker.named, saved.get("decayed", ()) if fixed and not other else (), strict=False
+        worker.named, saved.get("decayed", ()) if together and not other else (), strict=False
     )
     worker.inner_watch.decayed = {id(p): share for (_, p), share in decayed}
-    worker.edits.load_state_dict(saved, worker.named)
-    worker.drift.load_state_dict(saved, _place_of(worker))
+    worker.writes.edits.load_state_dict(saved, worker.named)
+    worker.drift.load_state_dict(saved, _ranks_of(worker))
     worker.forget_change()
-    if fixed and (written := saved.get("written")):
+    if together and (written := saved.get("written")):
         start = _at_home(written["start"], worker.device)
         worker.note_change(Change(worker.named, start, tuple(written["names"]), worker.site, True))
     if other:
         worker.write(state.anchor if worker.change is None else worker.agreed)
         worker.shared.write(worker.shared.agreed)
-    if fixed:
+    if together:
         worker.write_anchor()
     else:
         _move_to_group(worker, saved["anchor"])
@@ -218,7 +217,7 @@ def _move_to_group(worker: Worker, saved: Tensor) -> None:
         worker.write_anchor()
         worker.shared.write(worker.shared.agreed)
         worker.run_coroutine(worker.broadcast_in_site())
-    worker.run_coroutine(worker.share_residual())
+    worker.run_coroutine(worker.gather_residual_in_site())
 
 
 def origin_of(worker: Worker) -> str:
@@ -297,7 +296,7 @@ def _as_own(saved: dict[str, Any], own: dict[str, Any], worker: Worker) -> dict[
 def is_of_another_shard(worker: Worker, saved: dict[str, Any]) -> bool:
     """Returns whether a state holds the same tensors, but another part of them than this rank's."""
     tensors = saved.get("tensors") if isinstance(saved, dict) else None
-    if not worker.members.fixed or not isinstance(tensors, list) or "inner" not in saved:
+    if not worker.members.resumes_together or not isinstance(tensors, list) or "inner" not in saved:
         return False
     theirs, ours = unwrapped(tensors), unwrapped(worker.tensors)
     whole = not any(is_sharded(p) for _, p in worker.named)

@@ -204,7 +204,7 @@ def mapped(value: Any, change: Callable[[Any], Any]) -> Any:
     return value
 
 
-def share_inner_in_site(worker: Worker) -> CommCoroutine[None]:
+def broadcast_inner_in_site(worker: Worker) -> CommCoroutine[None]:
     """Gives all ranks of a site its first rank's optimizer state of the tensors that all hold.
 
     These ranks must take the same steps, but may have loaded the moments of different workers.

@@ -67,13 +67,12 @@ class LockStep:
         self.run([worker.runner.sync_coroutine() for worker in self.workers])
 
     def _compare_loaded(self) -> None:
-        runners = [worker.runner for worker in self.workers]
-        if any(runner.loaded is not None for runner in runners):
-            for runner in runners:
-                runner.notice_changes()
+        if any(worker.resumer.loaded is not None for worker in self.workers):
+            for worker in self.workers:
+                worker.runner.notice_changes(worker.resumer.compare_start)
             # As in a real run, these bytes are not counted.
-            talks = [runner.compare_coroutine() for runner in runners]
-            Network(talks, [Stats() for _ in runners], self._shards).run()
+            talks = [worker.resumer.compare_coroutine() for worker in self.workers]
+            Network(talks, [Stats() for _ in talks], self._shards).run()
 
     def run(self, talks: Sequence[CommCoroutine[R]]) -> list[R]:
         """Runs one coroutine of each worker, in rank order, and returns what they return."""

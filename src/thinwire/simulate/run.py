@@ -17,7 +17,6 @@ from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.traffic import Sizes, TrafficContext
 from thinwire.optimizer import LocalSGD
-from thinwire.runtime.clock import RoundClock
 from thinwire.simulate import LockStep
 from thinwire.simulate.fast import run_compiled
 from thinwire.simulate.site import SiteProgram, traffic_of
@@ -271,7 +270,7 @@ def trains(
     steps = rounds * H_at(worker.H, 0) if worker.exchange.sync_mode == "scheduled" else None
     overlapped = worker.worker.settings.state_in_parts
     passed = 0.0
-    worker.runner.clock = RoundClock(lambda: passed)
+    worker.runner.use_clock(lambda: passed)
     while worker.round < rounds if steps is None else step < steps:
         if step == took:
             # In one piece, as in `sized_worker`: nobody else takes a shared core between two steps.

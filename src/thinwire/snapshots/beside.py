@@ -10,7 +10,7 @@ from torch import nn
 
 from thinwire.base.flat import unwrapped_name
 from thinwire.internals.torch import COMPILED, own_modules
-from thinwire.replica.frozen import is_quantized
+from thinwire.replica.writes import is_quantized
 
 NOTES = "thinwire.json"
 """Not a file for others, but notes for the export: "adapters" and "quantized"."""

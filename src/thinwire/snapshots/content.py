@@ -21,10 +21,10 @@ from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange.consensus import mismatch
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.earlier import mismatch_with_saved
-from thinwire.replica.frozen import quantized_sums
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped
 from thinwire.replica.site import is_sharded
+from thinwire.replica.writes import quantized_sums
 from thinwire.snapshots.beside import files_beside
 from thinwire.snapshots.folder import File, Folder, RankFiles, Writer
 from thinwire.snapshots.frozen import (
@@ -113,7 +113,7 @@ class RunState:
         held = last_round or {
             # With this worker's local steps: each worker writes its own.
             "model": worker.state_of(self.model),
-            "optimizer": self.optimizer.runner.state_dict(copies=False),
+            "optimizer": self.optimizer.saver.state_dict(copies=False),
             "parts": {name: state_of_part(part) for name, part in self.parts.items()},
         }
         model, rounds = dict(self.without_quantized(held["model"])), held["optimizer"]

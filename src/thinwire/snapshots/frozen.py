@@ -19,8 +19,8 @@ from thinwire.base import piecewise
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import own_buffers, own_modules
-from thinwire.replica.frozen import is_quantized
 from thinwire.replica.site import is_sharded, local, span_of
+from thinwire.replica.writes import is_quantized
 from thinwire.snapshots.folder import Folder
 
 APART = 1 << 20

@@ -345,8 +345,7 @@ class Snapshots:
         self._last_round.follow(self._stop_signal)
         if _sends_notes(optimizer):
             # It stays set after `close`, which ranks may call at different times.
-            optimizer.runner.note = partial(_note, self._stop_signal, self._writing, self.heed)
-            optimizer.runner.noted = None
+            optimizer.runner.send_notes(partial(_note, self._stop_signal, self._writing, self.heed))
         how = f"resumed at step {self.step}, round {optimizer.round}"
         self._log_next("there is no snapshot yet" if resumed is None else how)
         return resumed
@@ -431,8 +430,7 @@ class Snapshots:
 
     def _check(self, due: bool) -> CommCoroutine[bool]:
         """Returns whether any rank was asked to stop; the ranks meet only if they must."""
-        runner = self._known().runner
-        noted, runner.noted = runner.noted, None
+        noted = self._known().runner.take_noted()
         if due or not _sends_notes(self._known()):
             return (yield from self._meet())
         if noted is None:

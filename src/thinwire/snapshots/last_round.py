@@ -87,7 +87,7 @@ class LastRound:
         self._stepping: tuple[int, int] | None = None
         self._undo: list[Callable[[], object]] = []
         # In the other groups the run lives on without this worker, and has newer rounds.
-        if not self._worker.members.fixed:
+        if not self._worker.members.resumes_together:
             return
         runner, inner = self._runner, self._worker.inner
         self._marks[runner.begun] = self._mark(runner.begun, step)
@@ -186,7 +186,8 @@ class LastRound:
     def _mark(self, round: int, step: int) -> Mark:
         runner, run = self._runner, self._run
         local = runner.local if round == runner.begun else 0
-        counters = {"local": local, "position": runner.position_after(round), **runner.saved_origin}
+        counters = {"local": local, "position": runner.position_after(round)}
+        counters |= run.optimizer.saver.origin_entry
         groups = [
             {name: value for name, value in group.items() if name not in ("params", "param_names")}
             for group in self._worker.inner.param_groups

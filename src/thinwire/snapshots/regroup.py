@@ -14,8 +14,8 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Evened
-from thinwire.replica.frozen import quantized_sums
 from thinwire.replica.held import params_of
+from thinwire.replica.writes import quantized_sums
 from thinwire.runtime.offers import ranks_named
 from thinwire.snapshots.content import (
     RunState,
@@ -238,7 +238,7 @@ def reshard(source: State, share: Iterable[State], plan: Regrouping, optimizer: 
         plan: of the set.
         optimizer: this rank's optimizer, in a group of N' workers.
     """
-    exchange, own = optimizer.exchange, optimizer.runner.state_dict(copies=False)
+    exchange, own = optimizer.exchange, optimizer.saver.state_dict(copies=False)
     d = len(source["anchor"])
 
     def first(tensor: Tensor) -> Tensor:

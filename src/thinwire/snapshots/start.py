@@ -24,7 +24,7 @@ from thinwire.exchange.consensus import Info, first_problem
 from thinwire.optimizer import LocalSGD, note_restored
 from thinwire.runtime.consistency import decide_together, mean_of
 from thinwire.runtime.offers import Offer, deliveries, newest, of_different_runs, saved_sets
-from thinwire.runtime.transfer import deliver, global_rank, share_inner_in_site, takes_part
+from thinwire.runtime.transfer import broadcast_inner_in_site, deliver, global_rank, takes_part
 from thinwire.snapshots.content import LAST_ROUND, RunState, head_of
 from thinwire.snapshots.folder import File, RankFiles
 from thinwire.snapshots.frozen import NAME as FROZEN
@@ -79,9 +79,9 @@ def start(run: RunState, open_files: Callable[[], RankFiles]) -> CommCoroutine[S
         counts = yield from _load(run, files, plan, verdict)
         if plan is not None and not plan.is_identical:
             yield from _settle(optimizer, plan)
-        if plan is not None and worker.members.fixed:
+        if plan is not None and worker.members.resumes_together:
             # A rank's file has only its own rows of the agreed model.
-            yield from worker.share_agreed()
+            yield from worker.gather_agreed_in_site()
             note_restored(optimizer)
     except BaseException:
         files.free()
@@ -285,7 +285,7 @@ def _settle(optimizer: LocalSGD, plan: Regrouping) -> CommCoroutine[None]:
         yield from worker.broadcast_in_site()
     if not plan.exact:
         # The ranks of a site have written their files at different steps.
-        yield from share_inner_in_site(worker)
+        yield from broadcast_inner_in_site(worker)
 
 
 def meet(

@@ -200,7 +200,7 @@ class Attached(LocalSGD):
         """Counts a step that other ranks of this site have taken; `receive` gets their weights."""
         for call in self.before_step:
             call()
-        self.runner.notice_changes()
+        self.runner.notice_changes(self.resumer.compare_start)
         receive()
         self.worker.inner_watch.count_decay(of_all=True)
         self._step_done()
@@ -306,7 +306,7 @@ class Attached(LocalSGD):
                 setattr(inner, name, None)
         params = [p for group in inner.param_groups for p in group["params"] if p.grad is not None]
         if found is not None and bool(found):
-            self.worker.room.step_is_skipped()
+            self.worker.placement.budget.step_is_skipped()
             # Without gradients a step changes nothing.
             self._left_out = [(p, p.grad) for p in params if p.grad is not None]
             for p in params:
@@ -323,7 +323,7 @@ class Attached(LocalSGD):
             found = self._follow_wrappers()
             self._end_local_step()
             # The rest of the wrapper's step is still to come, and is no write by the program.
-            self.worker.edits.ignores_next |= found
+            self.worker.writes.edits.ignores_next |= found
 
     def _follow_wrappers(self) -> bool:
         """Makes a local step end with that of a wrapper which keeps weights; True if it is new."""

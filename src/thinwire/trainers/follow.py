@@ -42,7 +42,7 @@ class Follower:
         due = steps_of(range(runner.begun, runner.begun + 1), rounds.worker)
         if lost < due and (resumed or not anew):
             # The checkpoint is from between two rounds. The next round comes when the others' does.
-            runner.local = lost
+            runner.set_local_steps(lost)
         else:
             runner.count_from(runner.run_rounds, step)
 

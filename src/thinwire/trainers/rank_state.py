@@ -75,7 +75,7 @@ def resume_rounds(rounds: LocalSGD, file: str, others: Iterable[str] = ()) -> bo
         ConfigError: the checkpoint was saved under other settings.
     """
     state = own_state(file)
-    for other in others if state is None and rounds.worker.members.fixed else ():
+    for other in others if state is None and rounds.worker.members.resumes_together else ():
         if (state := own_state(other)) is not None:
             file = other
             break
@@ -102,12 +102,12 @@ def load_own_state(
     problem = "is missing" if state is None else problem or of_others(state, rounds)
     if state is None or problem:
         LOG.warning("%s %s: %s", file, problem, without_own_state(rounds))
-        rounds.runner.trainer_resumes(lacks=True)
+        rounds.resumer.trainer_resumes(lacks=True)
         return False
     if OWN_STEPS in state:
         state["local"] = state.pop(OWN_STEPS)
     rounds.load_state_dict(state)
-    rounds.runner.trainer_resumes(lacks=False)
+    rounds.resumer.trainer_resumes(lacks=False)
     if rounds.worker.summary is not None:
         rounds.worker.summary.forget_start()
     if rounds.worker.members.is_first:
@@ -130,7 +130,7 @@ def of_others(state: dict[str, Any], rounds: LocalSGD) -> str:
 
 def without_own_state(rounds: LocalSGD) -> str:
     """Returns what becomes of a resumed rank whose saved rounds cannot be used."""
-    if not rounds.worker.members.fixed:
+    if not rounds.worker.members.resumes_together:
         start = "this worker resumes from its group's model"
     elif rounds.worker.members.has_peers:
         start = (

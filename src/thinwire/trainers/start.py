@@ -21,11 +21,11 @@ from thinwire.exchange.chain import adopt_all
 from thinwire.exchange.consensus import HELLO_BOUND, Info, decide, mismatch, strict
 from thinwire.internals.torch import ignored_by_ddp
 from thinwire.replica.connect import Ranks, transport_of
-from thinwire.replica.frozen import is_quantized
 from thinwire.replica.machines import here, numbered
 from thinwire.replica.membership import ON_SEAT
 from thinwire.replica.parameters import summed
 from thinwire.replica.site import Named, local
+from thinwire.replica.writes import is_quantized
 from thinwire.runtime.transfer import send_tensors
 from thinwire.trainers.rank_state import global_place
 from thinwire.transport import CommCoroutine

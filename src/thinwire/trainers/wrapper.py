@@ -118,7 +118,7 @@ class UnevenInputs(JoinHook):
             _watch_blocks()
         for rounds in self._rounds():
             # Now, since a rank without any inputs would wait in torch's own all-reduce.
-            rounds.runner.compare_start()
+            rounds.resumer.compare_start()
 
     def block_begins(self) -> None:
         """Lets the ranks of a site tell each other which of them have inputs."""

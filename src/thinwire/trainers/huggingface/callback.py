@@ -146,12 +146,12 @@ class ThinwireCallback:
         check_trainer(self.rounds)
         if isinstance(reference := getattr(trainer, "ref_model", None), nn.Module):
             # TRL can let it follow the policy, which holds local steps between two rounds.
-            self.rounds.worker.frozen_watch.add("ref_model", reference)
+            self.rounds.worker.writes.frozen.add("ref_model", reference)
         self._files, anew = OwnFiles(args, state), not state.global_step
         resumed = not anew and resume_rounds(self.rounds, str(self._files.to_resume(checkpoint)))
         if not anew:
             # Now, so that a rank without a file of its own begins with a peer's state.
-            self.rounds.runner.compare_start()
+            self.rounds.resumer.compare_start()
         if share is not None and self._reorders:
             reorder(trainer.callback_handler.train_dataloader, share)
             reseed(share)

@@ -393,7 +393,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         beside = beside or self.broadcast(path)
         self._loaded = own_files.resume(beside, self.global_rank, self.rounds, step)
         for rounds in self.rounds:
-            rounds.runner.compare_start()
+            rounds.resumer.compare_start()
         if self._received is not None:
             shutil.rmtree(self._received, ignore_errors=True)
 

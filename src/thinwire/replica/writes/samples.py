@@ -23,15 +23,15 @@ from thinwire.internals.torch import norm_each
 from thinwire.replica.site import Named, local
 
 ENTRIES = 16
-"""So many entries of each tensor are watched. Other weights differ in nearly all."""
+"""The number of watched entries in each tensor. Other weights differ in nearly all of them."""
 LAST_STEPS, USUAL = 4, 4.0
-"""A write is part of training if it is at most `USUAL` times the largest after the last steps."""
+"""A write is part of training if it is at most `USUAL` times the largest of the recent writes."""
 FAR = 8.0
-"""Other weights are far away if they differ by more than so many times the last step."""
+"""Other weights are far away if they differ by more than `FAR` times the last step."""
 
 
 class Sample(NamedTuple):
-    """What the tensors of one device and dtype hold.
+    """A few entries of each tensor that has one device and dtype.
 
     Args:
         tensors: their identities.
@@ -66,11 +66,11 @@ class Writes:
         self._views: list[tuple[list[int], list[Tensor], list[Tensor], Tensor]] = []
 
     def note(self, named: Named) -> None:
-        """Takes the present values as those that training has left."""
+        """Records the present values; later calls report writes relative to them."""
         self.seen = self._samples(named)
 
     def step_begins(self, named: Named) -> tuple[Samples, Samples]:
-        """Returns what the last step has left, and what the program trains on with."""
+        """Returns the samples from the end of the last step, and from the start of this one."""
         self._between.append((self.seen, self._samples(named)))
         return self._between[-1]
 
@@ -144,7 +144,7 @@ class Writes:
 
 
 def spread(t: Tensor, entries: int = ENTRIES) -> Tensor:
-    """Returns a view of so many entries, evenly spread over a tensor's memory.
+    """Returns a view of `entries` entries, evenly spread over a tensor's memory.
 
     Example:
         >>> spread(torch.arange(40.0).view(5, 8).T)[:3].tolist(), len(spread(torch.ones(3)))
@@ -159,7 +159,7 @@ def spread(t: Tensor, entries: int = ENTRIES) -> Tensor:
 
 
 def comparable(before: Samples, after: Samples) -> Iterator[tuple[Sample, Sample]]:
-    """Yields the samples that belong together: none after a cast, or of other tensors."""
+    """Yields pairs of an old and a new sample, unless their tensors or dtypes differ."""
     for old, new in zip(before, after, strict=False):
         if old.tensors == new.tensors and old.entries.dtype == new.entries.dtype:
             # Another device rounds the norms in another way.
@@ -168,7 +168,7 @@ def comparable(before: Samples, after: Samples) -> Iterator[tuple[Sample, Sample
 
 
 def _distances(before: Samples, after: Samples) -> dict[int, float]:
-    """Returns by how much the watched entries of each tensor differ at most, or its size."""
+    """Returns for each tensor the largest difference in a watched entry or in its norm."""
     found: dict[int, float] = {}
     for old, new in comparable(before, after):
         if (

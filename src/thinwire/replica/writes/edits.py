@@ -1,9 +1,9 @@
 """What a program writes into its model between two steps, and trains on with.
 
-A write is not learned, so a round must neither even it out nor lengthen it:
+The optimizer has not learned such a write, so a round must neither even it out nor lengthen it:
 
-    any write                        the tensor's next update goes as it is
-    a large one, and a new one       the workers take the tensor's exact mean, uncompressed
+    any write                        the tensor's next update is sent unchanged
+    a large write that is new        the workers take the tensor's exact mean, uncompressed
     one after each step, as a mask   the write that follows a round goes into the agreed model
 
 The last two need workers that end each round together; see `follow_changes`.
@@ -19,10 +19,10 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.replica.site import Named
-from thinwire.replica.writes import USUAL, Samples, comparable
+from thinwire.replica.writes.samples import USUAL, Samples, comparable
 
 LARGE = 0.05
-"""A write is large if it moves the entries by this share of their size."""
+"""A write is large if it moves the entries by this fraction of their size."""
 EDITS = "edits"
 """The key of its state in a `state_dict`."""
 
@@ -31,8 +31,8 @@ class Edits:
     """Collects the sizes of writes without a wait for the device; a round reads them.
 
     Attributes:
-        last: by the identity of each tensor that was written to before its last round, the size
-            of the largest write, relative to the tensor.
+        last: maps `id(tensor)` to the largest write before its last round, relative to the tensor's
+            size. Tensors without a write are left out.
         alike: False once the ranks have written different values into the same weights.
         ignores_next: whether thinwire itself has written to the model since the last step.
     """
@@ -69,11 +69,11 @@ class Edits:
         return self._sizes
 
     def take(self, named: Named) -> tuple[frozenset[int], list[int], bool]:
-        """Begins a round of these tensors.
+        """Returns the writes since the last round, when a round of these tensors begins.
 
         Returns:
-            The identities of all tensors that were written to; of those among these whose write
-            is large and new; and whether one was written to before its last round, too.
+            The ids of all tensors that were written to. The ids of the given tensors whose write is
+            large and new. Whether a given tensor was written to before its last round, too.
         """
         sizes = self._read()
         written, large, again = frozenset(sizes), [], False

@@ -41,7 +41,7 @@ class Change:
         start: (d,) float32, their values when the local steps began.
         loaded: the names of tensors whose values differ from what the last round left.
         site: this rank's site; `start` holds only the entries that this rank exchanges.
-        unseen: whether torch has counted none of these writes, as for those through `.data`.
+        unseen: whether torch's version counters have missed all writes, as they do with `.data`.
     """
 
     named: Named
@@ -56,15 +56,15 @@ class Change:
         return tuple(name for name, _ in self.named)
 
     def left(self, old: Named) -> Named:
-        """Returns those of the old tensors that no longer train."""
+        """Returns the old tensors that no longer train."""
         stay = {id(p) for _, p in self.named}
         return [(name, p) for name, p in old if id(p) not in stay]
 
     def described(self, old: Sequence[str]) -> str:
         """Returns in words what has changed, compared with the old names."""
-        joined = [name for name in self.names if name not in old]
+        added = [name for name in self.names if name not in old]
         left = [name for name in old if name not in self.names]
-        kinds = ((self.loaded, "was written to"), (joined, "began to train"), (left, "was frozen"))
+        kinds = ((self.loaded, "was written to"), (added, "began to train"), (left, "was frozen"))
         info = [f"tensor {names[0]!r}{_more(names)} {what}" for names, what in kinds if names]
         return " and ".join(info) or "nothing has changed"
 
@@ -152,7 +152,7 @@ class TrackedModel:
             named = trained_parameters(self._given, self._inner, self._in_turns)
             if [id(p) for _, p in named] != [id(p) for _, p in old.named]:
                 began = split(anchor, self.named, self._site)
-                change = Change(named, _joined(old, named, began), old.loaded, self._site)
+                change = Change(named, _start_values(old, named, began), old.loaded, self._site)
         if between_rounds and (loaded := self._loaded(anchor, edited)):
             named = change.named if change else self.named
             start = flat.read(self._site.pieces(named), device=anchor.device)
@@ -187,7 +187,7 @@ class TrackedModel:
         return Change(named, start, site=self._site)
 
     def _loaded(self, anchor: Tensor, edited: Container[int]) -> dict[str, bool]:
-        """Returns the tensors that no longer equal the anchor, and if torch has seen the write."""
+        """Maps each tensor that differs from the anchor to whether torch has counted the write."""
         stamps = self._stamps()
         # Before the first step each value is compared: many ways to load weights, such as
         # `p.data.copy_`, do not raise the version counter.
@@ -221,7 +221,7 @@ class TrackedModel:
 
 
 def compare_changes(infos: list[Info]) -> Info:
-    """Returns an error about the first rank that differs from rank 0, and if frozen tensors differ.
+    """Returns the verdict: an "error" if a rank differs from rank 0, "apart" if frozen tensors do.
 
     Args:
         infos: what `Change.to_json` returned on each rank, in rank order.
@@ -264,8 +264,8 @@ def _more(names: Sequence[str]) -> str:
     return f" (and {len(names) - 1} more)" if len(names) > 1 else ""
 
 
-def _joined(old: Change, named: Named, began: dict[int, Tensor]) -> Tensor:
-    """Returns where local steps began on these tensors; new ones start as they are.
+def _start_values(old: Change, named: Named, began: dict[int, Tensor]) -> Tensor:
+    """Returns these tensors' values before the local steps; for new ones, their present values.
 
     Args:
         old: the tensors until now, with their starts.

@@ -1,6 +1,6 @@
 """Frozen weights: no round moves them, so they must be equal on all workers, and stay so.
 
-Workers compare their hashes when they join. Later a program may write to them, as when it merges
+Workers compare their hashes at the handshake. Later a program may write to them, as when it merges
 adapters into the base, or lets a teacher follow the student. If the model holds local steps then,
 each worker writes something else. `FrozenWatch` finds that from samples, without a message.
 """
@@ -19,7 +19,7 @@ from thinwire.replica.parameters import Given, tensors_of
 from thinwire.replica.site import Named, is_sharded, local
 
 SAMPLE = 256
-"""About so many entries of each tensor are watched. A merge or an average changes nearly all."""
+"""The rough number of watched entries in each tensor. A merge or an average changes nearly all."""
 
 
 def is_quantized(t: Tensor) -> bool:
@@ -55,8 +55,8 @@ class FrozenWatch:
     """Finds out whether a program has written to weights that no round moves.
 
     Args:
-        frozen: those of the model.
-        inner: what it has trained at some time is not watched.
+        frozen: the model's frozen tensors.
+        inner: the inner optimizer. A tensor that it has ever trained is not watched.
     """
 
     def __init__(self, frozen: Named, inner: torch.optim.Optimizer) -> None:

@@ -1,18 +1,32 @@
-"""What the program has done to its model since the last step; see agreed_model.py."""
+"""What the program has done to its model since the last step; see runtime/agreed_model.py."""
 
 from __future__ import annotations
 
 from itertools import accumulate, pairwise
+from typing import Protocol
 
 from torch import Tensor, nn
 
 from thinwire.base.log import warn
-from thinwire.internals.torch import (
-    version_of,
-)
+from thinwire.internals.torch import version_of
+from thinwire.replica.buffers import SharedBuffers
+from thinwire.replica.membership import Membership
+from thinwire.replica.settings import Settings
 from thinwire.replica.site import Named, local
-from thinwire.replica.worker import Worker
-from thinwire.replica.writes import Writes
+from thinwire.replica.writes.samples import Writes
+from thinwire.replica.writes.watch import WriteWatch
+
+
+class WatchedWorker(Protocol):
+    """What `SinceStep` reads of a `Worker`, which imports this folder."""
+
+    members: Membership
+    settings: Settings
+    shared: SharedBuffers
+    writes: WriteWatch
+
+    @property
+    def named(self) -> Named: ...
 
 
 class SinceStep:
@@ -29,12 +43,13 @@ class SinceStep:
         was_loaded: whether it has loaded a state into the model.
         scored_own: whether it has run the model without gradients, on this worker's own weights,
             although it does not know of `agreed_model()`.
-        warned: the warnings that it has had in this run.
+        warned: the warnings that were given in this run.
     """
 
-    def __init__(self, worker: Worker, module: nn.Module | None) -> None:
+    def __init__(self, worker: WatchedWorker, module: nn.Module | None) -> None:
         self._worker, self.module = worker, module
-        self.writes, self.since_read = Writes(worker.follows_edits), Writes()
+        self.writes = Writes(norms=worker.writes.follows_edits(worker.settings))
+        self.since_read = Writes()
         self.versions_at_step: int | None = None
         self.read = self.was_loaded = self.scored_own = self._looked = False
         self.warned: set[str] = set()
@@ -44,12 +59,12 @@ class SinceStep:
         """Starts anew after a step or a round; notes the values only if writes are `watched`."""
         self.versions_at_step = self.versions()
         self.read = self.was_loaded = self.scored_own = self._looked = False
-        self._worker.edits.ignores_next = False
+        self._worker.writes.edits.ignores_next = False
         if watched:
             self.writes.note(self._worker.named)
 
     def warn(self, text: str, of_all: bool = True) -> None:
-        """Warns once; of what all ranks do alike, on the first rank alone."""
+        """Warns once. With `of_all` every rank does the same, so only the first one warns."""
         if text not in self.warned and (self._worker.members.is_first or not of_all):
             self.warned.add(text)
             warn(text)
@@ -83,7 +98,7 @@ class SinceStep:
         if looked or len(self.writes.found(named, sparse_too=False)) < len(named):
             return False
         if others := self.was_loaded or self.writes.are_far(named):
-            self._worker.edits.add(*self.writes.step_begins(named))
+            self._worker.writes.edits.add(*self.writes.step_begins(named))
             self.writes.forget_usual()
         return others
 
@@ -103,8 +118,8 @@ class SinceStep:
 
     @property
     def layout(self) -> dict[int, slice]:
-        """Each tensor's place in the anchor, by its identity."""
-        named, site = self._worker.named, self._worker.site
+        """Each tensor's slice of the anchor, by `id(tensor)`."""
+        named, site = self._worker.named, self._worker.members.site
         if self._laid_out[0] is not named:
             ends = accumulate((piece.numel() for piece in site.pieces(named)), initial=0)
             entries = {id(p): slice(*at) for (_, p), at in zip(named, pairwise(ends), strict=True)}
