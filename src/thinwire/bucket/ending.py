@@ -20,7 +20,7 @@ from thinwire.base.backoff import doubling
 from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoroutine, get
 from thinwire.bucket.layout import RoundList
 from thinwire.bucket.presence import roll_of
-from thinwire.bucket.site import WholeWorker
+from thinwire.bucket.whole_model import WholeModel
 from thinwire.errors import FrameError
 from thinwire.exchange.consensus import digest
 from thinwire.exchange.outcome import divisor
@@ -47,10 +47,10 @@ class Ending:
         self._ended: tuple[int, str] | None = None
 
     def with_loaded(
-        self, site: WholeWorker, last: RoundList | None, N: int
+        self, whole: WholeModel, last: RoundList | None, N: int
     ) -> StoreCoroutine[None]:
         """Puts the mean of the workers that end now into the model, or warns that it cannot."""
-        round, own = site.worker.round, site.model()
+        round, own = whole.worker.round, whole.model()
         checksum = digest(own)
         if self._ended == (round, checksum):
             return
@@ -64,8 +64,8 @@ class Ending:
             mean, missing = yield from self._mean(folder, sums, own)
             apart |= missing
             if not missing:
-                site.write_model(mean)
-                checksum = digest(site.model())
+                whole.write_model(mean)
+                checksum = digest(whole.model())
         self._ended = (round, checksum)
         if apart := apart - {self._rank}:
             LOG.warning(

@@ -232,7 +232,7 @@ class Lists:
         H = self._site.H
         listed = concluded(listed, notes, self.last, H if isinstance(H, Stages) else None)
         if compare and round % compare == 0:
-            listed = replace(listed, anchor=self._site.digest())
+            listed = replace(listed, anchor=self._site.whole.digest())
         if (yield Create(f"lists/{round}", listed.to_bytes())):
             return Decided(listed, have)
         return (yield from self._collect(worker, None, have))

@@ -190,8 +190,8 @@ class ListedRounds(Group):
         if written := any(worker.run_coroutine(site.collect(written))):
             if self.N > 1:
                 worker.run_coroutine(site.together(partial(check_finite, worker.named)))
-                self._lead(lambda: self._ending.with_loaded(site, self._lists.last, self.N))
-            site.share_model()
+                self._lead(lambda: self._ending.with_loaded(site.whole, self._lists.last, self.N))
+            site.whole.broadcast_model()
         elif self.N > 1:
             self._lead(lambda: self._ending.without_loaded(worker.round))
         return super().keep_written(worker, written)
@@ -239,7 +239,7 @@ class ListedRounds(Group):
         run = yield from run_or_nothing(self._terms.place)
         if run is None and (turn := self._head_start()):
             run = yield from await_run(self._terms.place, turn)
-        hello = self._site.start(None if run is None else run["settings"])
+        hello = self._site.whole.start(None if run is None else run["settings"])
         own = proposal(worker, hello, self.N, self.notes is not None)
         if self.notes is not None:
             own["origin"] = own["name"] if self.notes.origin is None else self.notes.origin
@@ -247,7 +247,7 @@ class ListedRounds(Group):
         terms, created = self._terms, run["name"] == own["name"]
         self._statistics = PostedStatistics(worker, self.rank, terms.run)
         self._life = Life(self.rank, terms.place, run)
-        self._states = States(self._site, run, self._statistics)
+        self._states = States(self._site.whole, run, self._statistics)
         self._lists = Lists(terms, self._life, self._states, self._site)
         wait = self.wait or USUAL_WAIT
         self._ending = Ending(self.rank, terms.run, wait, terms.patience, terms.closes)
@@ -394,7 +394,7 @@ class ListedRounds(Group):
         self._lists.last = listed
         if listed is not None and self.notes is not None:
             self.notes.news = {**self.notes.news, "front": listed.front, "stages": listed.stages}
-            self._site.stages = listed.stages or self._site.stages
+            self._site.follow(listed.stages)
 
     # Rounds.
 
@@ -510,7 +510,7 @@ class ListedRounds(Group):
         return seconds if timed is None else min(seconds, timed.seconds)
 
     def _compare(self, round: int, listed: RoundList | None) -> None:
-        if listed and listed.anchor is not None and listed.anchor != self._site.digest():
+        if listed and listed.anchor is not None and listed.anchor != self._site.whole.digest():
             raise DivergedError([self.rank], "the anchor", round)
 
     def _applied(

@@ -17,8 +17,8 @@ from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine
 from thinwire.bucket.large import create_in_pieces, get_whole
 from thinwire.bucket.layout import FROZEN, OF_A_ROUND, WITH_NOTES, fingerprint, numbers
 from thinwire.bucket.opening import Run, write_settings
-from thinwire.bucket.site import WholeWorker
 from thinwire.bucket.statistics import PostedStatistics
+from thinwire.bucket.whole_model import WholeModel
 from thinwire.errors import FrameError
 from thinwire.internals.torch import saved_buffers
 from thinwire.replica.parameters import Part
@@ -80,9 +80,9 @@ class States:
         damaged: the rounds of the states that could not be read.
     """
 
-    def __init__(self, site: WholeWorker, run: Run, statistics: PostedStatistics) -> None:
+    def __init__(self, whole: WholeModel, run: Run, statistics: PostedStatistics) -> None:
         self._run, self._number, self._statistics = run, fingerprint(run), statistics
-        self._site, worker = site, site.worker
+        self._whole, worker = whole, whole.worker
         self.damaged: set[int] = set()
         # Beside a late round, FSDP2 puts gathered tensors in the place of its shards.
         shards = _parameters(worker)
@@ -94,7 +94,7 @@ class States:
         """Returns the newest whole state that is later than a round, or None."""
         for number in numbers((yield Names("state")))[::-1]:
             if number > after and number not in self.damaged:
-                like = self._site.like_state()
+                like = self._whole.like_state()
                 if (found := (yield from read_state(number, like, self._number))) is not None:
                     values = self._statistics.of_state(found.statistics, number)
                     if values is None:
@@ -112,7 +112,7 @@ class States:
         yield self._rest(worker)
         # Every release reads a history here, though a bucket has its lists for that.
         history = {"round": number, "reigns": [], "stamp": 0, **worker.monitor.to_json()}
-        state = StateTransfer(history, *self._site.state(), host.empty(0)).pieces(self._number, 0)
+        state = StateTransfer(history, *self._whole.state(), host.empty(0)).pieces(self._number, 0)
         behind = self._statistics.behind_state(number)
         created = yield from self._create(f"state/{number}", (*state, behind), f"pieces/{number}")
         del state
@@ -121,7 +121,7 @@ class States:
             return False
         frozen = {name: t for name, t in self._untrained(worker).items() if _is_frozen(t)}
         if frozen and FROZEN.rpartition("/")[2] not in (yield Names("frozen")):
-            saved = _saved({"rest": _on_host(self._site.with_whole_shards(frozen))})
+            saved = _saved({"rest": _on_host(self._whole.with_whole_shards(frozen))})
             yield from self._create(FROZEN, (saved,), "frozen/pieces")
         return True
 
