@@ -444,7 +444,7 @@ class ListedRounds(Group):
         if decided.later is None and listed is not None:
             assert run.report is not None
             took = (yield Pause(0)) - began
-            run.report = replace(run.report, took=took, waited=took)
+            run.set_report(replace(run.report, took=took, waited=took))
             yield from self._applied(worker, listed, notes, posted=bool(own))
             if posted and not counted and worker.site.size > 1:
                 yield from self._check_releases(listed)
