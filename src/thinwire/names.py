@@ -20,7 +20,6 @@ from thinwire.compress import (
     TopK,
     TwoLevel,
 )
-from thinwire.ddp.wrapper import DistributedDataParallel
 from thinwire.errors import (
     ConfigError,
     DivergedError,
@@ -83,6 +82,7 @@ from thinwire.replica.membership import Seat
 from thinwire.research import DPSGD, Choco, DeepSqueeze, EdgeGossip, Marsit
 from thinwire.runs import RunLog, TensorBoard, WeightsAndBiases
 from thinwire.runs.measure import Measured, consensus_distance
+from thinwire.script.wrapper import DistributedDataParallel
 from thinwire.simulate import LockStep
 from thinwire.snapshots import Draws, ResumableLoader, Resumed, Snapshots
 from thinwire.topology import (

@@ -17,8 +17,8 @@ from thinwire.base.command import SETTINGS, VARIABLE
 from thinwire.base.encryption import read_key_file
 from thinwire.base.files import check_writable, encoding_of
 from thinwire.base.text import brief
-from thinwire.ddp import prefix
 from thinwire.errors import ConfigError
+from thinwire.script import prefix
 from thinwire_cli.join.child import cannot_run, exit_like
 
 PARSING = {"allow_interspersed_args": False}

@@ -24,8 +24,8 @@ from types import ModuleType
 import numpy as np
 import torch
 
-from thinwire.ddp.startup import thinwire_startup
 from thinwire.kernels import cpu
+from thinwire.script.startup import thinwire_startup
 
 ALWAYS = ("torch._dynamo", "torch.distributed.run", "thinwire.optimizer")
 

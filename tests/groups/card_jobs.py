@@ -14,16 +14,16 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
-from tests.groups import join_jobs, machine_jobs
 from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import Me, net
 from tests.programs import other_engine
+from tests.script import join_jobs, machine_jobs
 from thinwire.algorithm import evening
 from thinwire.base import host
 from thinwire.exchange.updates import Codec
-from thinwire.machines.script import script
 from thinwire.replica import whole
 from thinwire.replica.site import Site
+from thinwire.script.libraries.torch import follower
 
 SHAPES = [(48, 33), (33,), (48, 33), (48, 33), (), (40, 64), (3, 32, 32)]
 OVERLAPPING = ((0, 4, 3, 0),)
@@ -185,8 +185,8 @@ def skips_alone_when_joined(me: Me) -> dict[str, Any]:
         model(batch).square().mean().backward()
         if step not in ((3, 5, 11), (7, 14, 15), ())[me.rank]:
             optimizer.step()
-    taken = script().rounds[0].taken
-    script().end(60.0)
+    taken = follower().rounds[0].taken
+    follower().end(60.0)
     return {"end": join_jobs.saved(model), "taken": taken}
 
 

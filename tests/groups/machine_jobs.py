@@ -15,7 +15,7 @@ from torch import Tensor, nn
 import thinwire as tw
 from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import H, Me, net
-from thinwire.ddp import script
+from thinwire.script.shared import world
 
 
 def rows(step: int, ranks: slice) -> Tensor:
@@ -187,7 +187,7 @@ def some_load(me: Me, loads: tuple[int, ...]) -> dict[str, Any]:
         model.load_state_dict(held[0])
         optimizer.load_state_dict(held[1])
     dist.barrier()
-    with mock.patch.object(script, "LOADING", 3.0):
+    with mock.patch.object(world, "LOADING", 3.0):
         train(model, optimizer, range(H))
     return {"saved": values(model.state_dict().values()), "round": model.rounds[0].round}
 

@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
-from tests.groups import join_jobs
 from tests.groups.ways import H, Me, net
 from tests.programs import other_engine
+from tests.script import join_jobs
 from thinwire.snapshots import export
 
 

@@ -16,14 +16,14 @@ from torch import nn
 from torch.utils._pytree import tree_map_only
 
 import thinwire as tw
-from tests.groups import join_jobs
 from tests.groups.ways import Me
+from tests.script import join_jobs
 from thinwire.base import host, piecewise
-from thinwire.machines.script import script
 from thinwire.replica import devices
 from thinwire.replica.drift import ASKS, Known
 from thinwire.replica.worker import Worker
 from thinwire.runtime import placement
+from thinwire.script.libraries.torch import follower
 
 SHAPES = [(96 + n, 128) for n in range(8)]
 D = sum(rows * columns for rows, columns in SHAPES)
@@ -186,5 +186,5 @@ def joins(me: Me, sizes: Sequence[int], free: Sequence[float]) -> dict[str, Any]
         own.train(own.inner, range(1))
         me.meet("start")
         own.train(own.inner, range(1, 6))
-        (rounds,) = script().rounds
+        (rounds,) = follower().rounds
         return own.found(rounds.worker)

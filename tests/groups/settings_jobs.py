@@ -18,8 +18,8 @@ import thinwire as tw
 from tests.groups.loop_jobs import Loop
 from tests.groups.ways import Me, net
 from thinwire.base.command import ON_ROUNDS, VARIABLE
-from thinwire.ddp import prefix
 from thinwire.runtime import progress
+from thinwire.script import prefix
 
 
 def command(preset: str | None = None, settings: Any = (), **arguments: Any) -> str:

@@ -14,11 +14,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
 import thinwire as tw
-from tests.groups import join_jobs
 from tests.groups.ways import Me
 from tests.optimizers import noise
+from tests.script import join_jobs
 from thinwire.algorithm.evening import Gain
-from thinwire.machines.script import script
+from thinwire.script.libraries.torch import follower
 
 WIDTH = 66
 """Four shards of it are unequal."""
@@ -61,7 +61,7 @@ def trains(
             batch = noise(1000 * seed + 2 * step + me.rank + 10, 64, WIDTH)
             loss_of(model, batch.chunk(me.each)[me.local]).backward()
             optimizer.step()
-        script().end(60.0) if joins else optimizer.finish()
+        follower().end(60.0) if joins else optimizer.finish()
         end, plain = torch.tensor(join_jobs.saved(model)), net(seed)
         moved = end - torch.tensor(join_jobs.saved(plain))
         nn.utils.vector_to_parameters(end, plain.parameters())

@@ -27,9 +27,9 @@ from tests.groups.auto_jobs import dictate_times, schedule_of
 from tests.groups.key_jobs import with_key
 from tests.groups.loop_jobs import values
 from tests.groups.ways import Me, net
-from thinwire.ddp import prefix
 from thinwire.huggingface import ThinwireCallback
 from thinwire.lightning import ThinwireStrategy
+from thinwire.script import prefix
 
 ROWS, BATCH, LR = 512, 8, 0.1
 X = torch.randn(ROWS, 16, generator=torch.Generator().manual_seed(3))

@@ -162,5 +162,7 @@ def test_dtensor_is_found_under_the_name_that_torch_2_4_has(monkeypatch) -> None
     monkeypatch.setitem(sys.modules, "torch.distributed.tensor", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "torch.distributed._tensor", old)
     assert internals.import_dtensor() is old
-    monkeypatch.delitem(sys.modules, "thinwire.machines.partitions", raising=False)
-    runpy.run_module("thinwire.machines.partitions")
+    monkeypatch.delitem(
+        sys.modules, "thinwire.script.libraries.deepspeed.partitions", raising=False
+    )
+    runpy.run_module("thinwire.script.libraries.deepspeed.partitions")

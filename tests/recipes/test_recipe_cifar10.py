@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.ddp.ddp_runs import THINWIRE_RUN, TORCHRUN, command
 from tests.recipes import RECIPES
+from tests.script.ddp_runs import THINWIRE_RUN, TORCHRUN, command
 
 Image = pytest.importorskip("PIL.Image")
 cifar_data, cifar_model = (pytest.importorskip(name) for name in ("cifar_data", "cifar_model"))

@@ -13,7 +13,6 @@ import torch
 
 import thinwire as tw
 from tests import forked
-from tests.groups import join_jobs, ways
 from tests.released.programs import (
     SIGNTOPK,
     Run,
@@ -24,6 +23,7 @@ from tests.released.programs import (
     key_for,
     net,
 )
+from tests.script import join_jobs, ways
 from thinwire.base.store import open_store
 from thinwire.bucket import layout
 from thinwire.bucket.reader import newest_model

@@ -22,6 +22,8 @@ from thinwire.wire.statistics import split_statistics
 
 SLOWER, IN_A_ROW = 1.5, 5
 """A machine is named if its steps take so many times as long, in so many rounds in a row."""
+IN_BLOCK, BLOCK_ENDED = 1, 2
+"""A script is inside a `join()` block; or at its end, where it waits for the other machines."""
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,7 @@ class Note:
         batches: a checksum of its first batches, once.
         times: the `Times` of its pacer.
         wish: the H, lateness and hurry that its pacer has chosen, if these are new.
+        block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
     """
 
     samples: int = 0
@@ -45,6 +48,7 @@ class Note:
     batches: int = 0
     times: list[int] = field(default_factory=list)
     wish: list[int] = field(default_factory=list)
+    block: int = 0
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""
@@ -154,6 +158,7 @@ class Notes:
         news: as plain data, the last list's "front" and "stages", and whether the run has "ended".
             Also whether a machine is behind or away ("apart"), whether this one had an "other
             start" than the run, the run's "origin", and the "next" phase, for which others left.
+            "blocks" has the `Note.block` of each other machine that has one.
     """
 
     def __init__(self, rank: int) -> None:
@@ -169,6 +174,7 @@ class Notes:
         Raises:
             ConfigError: another machine trains on the same batches.
         """
+        self.news["blocks"] = [n.block for r, n in notes.items() if n.block and r != self._rank]
         twins = [r for r, note in notes.items() if note.batches == self.own.batches != 0]
         if len(twins) > 1:
             raise ConfigError(

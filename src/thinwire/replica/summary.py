@@ -218,7 +218,12 @@ class Summary:
         error = ending_error()
         if self.lost_after == stats.rounds or is_lost_rank(error):
             return  # The error stays the last line, where other ranks' messages point.
-        text = stats.traffic if command_options().get("join") else repr(stats)
+        text = repr(stats)
+        if machines := command_options().get("join", {}).get("machines"):
+            # A ring all-reduce of the gradients of the same steps.
+            ddp = 2 * (machines - 1) / machines * stats.fewer * stats.uplink
+            saving = f". DDP among the machines would have sent {format_size(round(ddp))} each way"
+            text = stats.traffic + saving * (machines > 1 and not stats.unknown)
         LOG.info("%s %s after %s", self.what, "ended" if error is None else "was cut short", text)
         if self.stages is not None:
             LOG.info("to repeat this run bit for bit, give this as H: %s", self.stages.text)

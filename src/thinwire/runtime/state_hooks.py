@@ -16,7 +16,7 @@ from thinwire.runtime.agreed_reads import Reads
 T = TypeVar("T")
 
 
-class _OfThisModel(Generic[T]):
+class HookOfOneModel(Generic[T]):
     """A hook of one module; it does nothing in a copy of the module or after unpickling.
 
     There a callable replaces it that accepts any arguments, and needs no thinwire.
@@ -33,7 +33,7 @@ class _OfThisModel(Generic[T]):
         return getattr, (nullcontext(), "__exit__")
 
 
-class StateHook(_OfThisModel[Reads]):
+class StateHook(HookOfOneModel[Reads]):
     """Replaces tensors in a module's `state_dict` by those that all workers agree on."""
 
     def __init__(self, agreed: Reads) -> None:
@@ -69,7 +69,7 @@ class StateHook(_OfThisModel[Reads]):
                 state[prefix + name] = self._made[id(tensor)] = copied
 
 
-class BeforeLoadHook(_OfThisModel[Loads]):
+class BeforeLoadHook(HookOfOneModel[Loads]):
     """Lets `Loads` know that a module's state is about to be loaded."""
 
     def __call__(self, module: nn.Module, *_: Any) -> None:
@@ -78,7 +78,7 @@ class BeforeLoadHook(_OfThisModel[Loads]):
             agreed.model_is_loaded(module)
 
 
-class AfterLoadHook(_OfThisModel[Loads]):
+class AfterLoadHook(HookOfOneModel[Loads]):
     """Lets `Loads` know that a module's state was loaded."""
 
     def __call__(self, module: nn.Module, _: Any) -> None:

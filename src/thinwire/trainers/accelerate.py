@@ -33,7 +33,7 @@ from thinwire.internals.accelerate import (
 )
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.group import Share
-from thinwire.trainers.follow import Follower, advance
+from thinwire.trainers.follow import StepSkipper, advance
 from thinwire.trainers.order import reorder, reseed
 from thinwire.trainers.rank_state import (
     global_place,
@@ -157,12 +157,12 @@ class _Schedules:
 
     def __init__(self, rounds: LocalSGD, accelerator: Any) -> None:
         self._rounds, self._accelerator, self.step = rounds, accelerator, 0
-        self._follower = Follower(rounds, 0, resumed=False, anew=False)
+        self._skipper = StepSkipper(rounds, 0, resumed=False, anew=False)
         self.skip()
 
     def loaded(self, step: int, resumed: bool) -> None:
         """Notes that Accelerate is about to load the schedulers as they were at this step."""
-        self.step, self._follower = step, Follower(self._rounds, step, resumed, anew=False)
+        self.step, self._skipper = step, StepSkipper(self._rounds, step, resumed, anew=False)
 
     def stepped(self) -> None:
         """Counts a step, and skips those of the rounds that this worker has missed."""
@@ -171,7 +171,7 @@ class _Schedules:
 
     def skip(self, *_: Any) -> None:
         """Steps the schedulers up to the run's position."""
-        skipped = self._follower.behind(self.step, inf)
+        skipped = self._skipper.behind(self.step, inf)
         self.step += skipped
         for prepared in schedulers(self._accelerator) if skipped else ():
             ours = any(each.optimizer is self._rounds.inner for each in prepared.optimizers)

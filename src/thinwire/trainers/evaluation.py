@@ -14,7 +14,7 @@ A model's weights are never swapped between its forward pass and its backward pa
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from math import inf
 from typing import Any
@@ -23,7 +23,7 @@ import torch
 from torch import nn
 
 from thinwire.internals.torch import BeforeCall, in_backward, never_compiled, untraced
-from thinwire.trainers.attach import Attached
+from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.rollouts import Rollouts
 
 
@@ -32,15 +32,17 @@ class Evaluation:
 
     Attributes:
         called: a wrapper calls it with its module and the arguments, before a forward pass.
+        before_look: functions that are called before it judges what the program does.
     """
 
     def __init__(self) -> None:
-        self._all: dict[Attached, _Trained] = {}
+        self._all: dict[HookedRounds, _Trained] = {}
         # By the identity of a module: its watcher, and the optimizers that train some of it.
         self._parts: dict[int, tuple[BeforeCall, list[_Trained]]] = {}
         self.called = never_compiled(self._called)
         self._rollouts, self._makes_data = Rollouts(), False
         self._early: list[BeforeCall] = []
+        self.before_look: list[Callable[[], None]] = []
 
     def watch_early(self, model: nn.Module) -> None:
         """Watches a model until training begins: a policy's first rollout comes before that."""
@@ -53,7 +55,7 @@ class Evaluation:
             self._early.pop().stop()
 
     def add(
-        self, rounds: Attached, models: Sequence[nn.Module], params: Sequence[torch.Tensor] = ()
+        self, rounds: HookedRounds, models: Sequence[nn.Module], params: Sequence[torch.Tensor] = ()
     ) -> None:
         """Watches the parts of these models that hold `params`, by default those of the rounds."""
         params = params or [p for _, p in rounds.worker.named]
@@ -76,7 +78,7 @@ class Evaluation:
         for p in (params[0], params[-1]):
             trained.undo.callback(p.register_post_accumulate_grad_hook(ran).remove)  # type: ignore[no-untyped-call]
 
-    def remove(self, rounds: Attached) -> None:
+    def remove(self, rounds: HookedRounds) -> None:
         """Stops watching what these rounds train."""
         trained = self._all.pop(rounds)
         trained.rest()
@@ -106,12 +108,13 @@ class Evaluation:
         for trained in self._all.values():
             trained.put_back()
 
-    def has_scored(self, rounds: Attached) -> bool:
+    def has_scored(self, rounds: HookedRounds) -> bool:
         """Returns whether the program has evaluated what these rounds train since the last step."""
         return rounds in self._all and self._all[rounds].scored
 
     def mode_is_eval(self, module: nn.Module) -> None:
         """Begins an evaluation, since the program has called `eval()` of a module."""
+        self._catch_up()
         for trained in self._owners(module):
             # Unwatched, as in a trainer's step, no training pass would put the weights back.
             if trained.watching and not (trained.in_graph or id(module) in trained.in_eval_mode):
@@ -126,12 +129,18 @@ class Evaluation:
         in_eval = any(id(module) in trained.in_eval_mode for trained in self._owners(module))
         return module.training or in_graph or in_eval
 
+    def _catch_up(self) -> None:
+        for call in tuple(self.before_look):
+            call()
+
     def _owners(self, module: nn.Module) -> list[_Trained]:
         return self._parts[id(module)][1] if id(module) in self._parts else []
 
     def _called(self, module: nn.Module, inputs: Any) -> None:
         if in_backward():
             return  # Activation checkpointing repeats a forward pass.
+        with untraced():
+            self._catch_up()
         owners, with_grad = self._owners(module), torch.is_grad_enabled()
         if self.trains(module) or (with_grad and not owners):
             self._training_begins()
@@ -175,7 +184,9 @@ class _Trained:
         undo: removes the hooks.
     """
 
-    def __init__(self, rounds: Attached, models: Sequence[nn.Module], rollouts: Rollouts) -> None:
+    def __init__(
+        self, rounds: HookedRounds, models: Sequence[nn.Module], rollouts: Rollouts
+    ) -> None:
         self._rounds, self._models, self._rollouts = rounds, models, rollouts
         self._step = rollouts.step
         self.watchers: dict[int, BeforeCall] = {}
@@ -207,7 +218,8 @@ class _Trained:
 
     def train(self, inputs: Any) -> None:
         """Notes a forward pass of training."""
-        self._rounds.trains_on(inputs)
+        for call in self._rounds.on_training_pass:
+            call(inputs)
         self.rest()
         self.in_graph = True
         self.frozen = not any(p.requires_grad for _, p in self._rounds.worker.named)

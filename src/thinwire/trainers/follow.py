@@ -21,7 +21,7 @@ ENDED: WeakKeyDictionary[Group, int] = WeakKeyDictionary()
 """For each group, the round at which the last training of this process ended in it."""
 
 
-class Follower:
+class StepSkipper:
     """Tells a trainer how many steps to skip.
 
     Args:
@@ -32,7 +32,7 @@ class Follower:
     """
 
     def __init__(self, rounds: LocalSGD, step: int, resumed: bool, anew: bool) -> None:
-        self._rounds, runner = rounds, rounds.runner
+        self.rounds, runner = rounds, rounds.runner
         self._begins = True
         if anew and runner.group in ENDED:
             runner.count_from(min(ENDED[runner.group], runner.run_rounds), step)
@@ -53,7 +53,7 @@ class Follower:
             step: the trainer's count of steps.
             total: the count at which it ends.
         """
-        position, name = self._rounds.position, self._rounds.runner.group.name
+        position, name = self.rounds.position, self.rounds.runner.group.name
         skipped = int(max(0, min(position, total) - step))
         begins, self._begins = self._begins, False
         if skipped and position >= total and begins:
@@ -62,23 +62,25 @@ class Follower:
                 "step, and ends with the run's model. To train further, ask for more steps, or "
                 "give follow=False", name, position, total,
             )  # fmt: skip
-        elif skipped and self._rounds.worker.site.rank == 0:
+        elif skipped and self.rounds.worker.site.rank == 0:
             LOG.info("%s: skips from step %d to %d, where the run is", name, step, step + skipped)
         return skipped
 
     def end(self, total: float) -> None:
         """Notes where a further training in this group begins; the run may be past it already."""
-        runner = self._rounds.runner
+        runner = self.rounds.runner
         round, over = runner.run_rounds, runner.position - total
         while round and (over := over - steps_of(range(round - 1, round), runner.worker)) >= 0:
             round -= 1
         ENDED[runner.group] = round
 
 
-def follower_of(rounds: LocalSGD, step: int, resumed: bool, anew: bool) -> Follower | None:
-    """Returns a `Follower`; None if all workers take part in every round, or there is only one."""
+def skipper_of(rounds: LocalSGD, step: int, resumed: bool, anew: bool) -> StepSkipper | None:
+    """Returns a `StepSkipper`; None if no worker can miss a round."""
     members = rounds.worker.members
-    return None if members.fixed or not members.has_peers else Follower(rounds, step, resumed, anew)
+    return (
+        None if members.fixed or not members.has_peers else StepSkipper(rounds, step, resumed, anew)
+    )
 
 
 def advance(scheduler: Any, steps: int, spare: int = 0) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import ref
 
 import torch
@@ -21,9 +21,7 @@ from thinwire.base.heap import KEEPS_GRADIENTS
 from thinwire.internals.torch import never_compiled
 from thinwire.replica.site import Site
 from thinwire.trainers.patch import replaced
-
-if TYPE_CHECKING:
-    from thinwire.trainers.site_join import SiteJoin
+from thinwire.trainers.site_join import block_of
 
 TORCHS = nn.parallel.DistributedDataParallel
 SIGNATURE = inspect.signature(TORCHS.__init__)
@@ -65,9 +63,6 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
         arguments: DDP's, apart from those about devices and ranks.
         outer: the program's wrapper, whose `no_sync()` and other flags count; None if the program
             gets this one.
-
-    Attributes:
-        joining: tells ranks that have run out of inputs what this one does, under `join()`.
     """
 
     def __init__(
@@ -76,7 +71,6 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
         nn.Module.__init__(self)
         Joinable.__init__(self)
         self.module, self.site = module, site
-        self.joining: SiteJoin | None = None
         self._arguments = dict(arguments)
         self._outer: Callable[[], Any] = (lambda: None) if outer is None else ref(outer)
         self._params, self._syncs = list(module.parameters()), True
@@ -122,8 +116,8 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
             for p in frozen:
                 p.requires_grad_(False)
         self.broadcast_buffers, self._syncs, self._reduced = buffers, syncs, trains
-        if self.joining is not None:
-            self.joining.reducer_is_new()
+        if block := block_of(self):
+            block.reducer_is_new()
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Calls the module; with gradients as DDP does."""
@@ -131,8 +125,8 @@ class SiteDDP(_Unchanged):  # type: ignore[misc]
             return self.module(*inputs, **kwargs)
         if (outer := self._outer()) is not None:
             self.broadcast_buffers = outer.broadcast_buffers
-        if self.joining is not None:
-            self.joining.forward_begins()
+        if block := block_of(self):
+            block.forward_begins()
         elif not self.module.training:
             # It may be an evaluation on this rank alone, and must not broadcast the buffers.
             with replaced(self, "require_forward_param_sync", False):

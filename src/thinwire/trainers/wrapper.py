@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import functools
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from types import MethodType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -15,18 +15,16 @@ from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 
 from thinwire.base.heap import KEEPS_GRADIENTS
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import hooks_of_join, to_device
+from thinwire.internals.torch import comm_hooks, hooks_of_join, rebuild_buckets, to_device
 from thinwire.replica.site import Site
+from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.site_ddp import INSIDE, inside_of, put_inside
-from thinwire.trainers.site_join import NO_STEP, SiteJoin
-
-if TYPE_CHECKING:
-    from thinwire.trainers.attach import Attached
+from thinwire.trainers.site_join import NO_STEP, SEVERAL_MODELS, BlockHook, SiteJoin, block_of
 
 FLAGS = ("require_backward_grad_sync", "require_forward_param_sync")
 
-_ROUNDS: WeakKeyDictionary[nn.Module, list[ref[Attached]]] = WeakKeyDictionary()
+_ROUNDS: WeakKeyDictionary[nn.Module, list[ref[HookedRounds]]] = WeakKeyDictionary()
 """For each wrapper, the rounds that take its place."""
 _UNDO: WeakKeyDictionary[nn.Module, ExitStack] = WeakKeyDictionary()
 
@@ -53,13 +51,44 @@ def join_hook(self: Any, **options: Any) -> JoinHook:
     return UnevenInputs(self, options)
 
 
-def rounds_behind(wrapper: nn.Module) -> list[Attached]:
-    """Returns the rounds that take a wrapper's place."""
-    return [rounds for each in _ROUNDS.get(wrapper, ()) if (rounds := each()) is not None]
+class ReplacedWrappers:
+    """The DDP wrappers whose all-reduce one optimizer's rounds replace."""
+
+    def __init__(self, rounds: HookedRounds) -> None:
+        self._rounds, self._has_stepped = rounds, False
+        self._wrappers: list[ref[nn.Module]] = []
+        rounds.after_inner_step.append(self._stepped)
+
+    def add(self, wrapper: nn.Module) -> None:
+        """Stops a wrapper from sending gradients between workers."""
+        rounds = self._rounds
+        rounds.on_detach.enter_context(_in_place_of(wrapper, ref(rounds), rounds.worker.site))
+        if not self._wrappers and rounds.worker.members.fixed:
+            rounds.runner.on_begin.append(self._round_begins)
+        self._wrappers.append(ref(wrapper))
+
+    def _live(self) -> list[Any]:
+        return [wrapper for each in self._wrappers if (wrapper := each()) is not None]
+
+    def _round_begins(self) -> None:
+        for wrapper in () if self._rounds.is_idle else self._live():
+            Join.notify_join_context(wrapper)  # Wakes the ranks that have run out of inputs.
+
+    def _stepped(self) -> None:
+        for wrapper in () if self._has_stepped else self._live():
+            # Programs register hooks right after the DDP line, which may come after `attach`.
+            self._rounds.compare_with(comm_hooks(wrapper))
+        self._has_stepped = True
+        if block := block_of(self._rounds):
+            block.stepped(self._rounds)
+            return
+        for inside in filter(None, map(inside_of, self._live())):
+            # DDP would send this in its second pass, which may be one rank's evaluation.
+            rebuild_buckets(inside)
 
 
 @contextmanager
-def in_place_of(wrapper: nn.Module, rounds: ref[Attached], site: Site) -> Iterator[None]:
+def _in_place_of(wrapper: nn.Module, rounds: ref[HookedRounds], site: Site) -> Iterator[None]:
     """Lets rounds take the place of a wrapper's all-reduce, until the block ends."""
     if not _ROUNDS.get(wrapper) and not getattr(wrapper, KEEPS_GRADIENTS, False):
         _silence(wrapper, _UNDO.setdefault(wrapper, ExitStack()), site)
@@ -91,21 +120,10 @@ def _silence(wrapper: nn.Module, undo: ExitStack, site: Site) -> None:
         undo.enter_context(replaced(wrapper, name, value))
 
 
-def tell_joined_ranks(wrapper: Any) -> None:
-    """Tells ranks that have run out of inputs under `join()` that a round begins."""
-    Join.notify_join_context(wrapper)
-
-
-def site_join_of(wrapper: nn.Module) -> SiteJoin | None:
-    """Returns the `join()` block that a wrapper's site is in, if it is in one."""
-    inside = inside_of(wrapper)
-    return None if inside is None else inside.joining
-
-
-class UnevenInputs(JoinHook):
+class UnevenInputs(BlockHook):
     """Lets a rank that has run out of inputs take part in the rounds of those that have not.
 
-    torch calls `main_hook` each time that the others have called `tell_joined_ranks`.
+    torch calls `main_hook` each time that the others begin a round.
 
     Args:
         wrapper: the one on which the program has called `join()`.
@@ -113,36 +131,35 @@ class UnevenInputs(JoinHook):
     """
 
     def __init__(self, wrapper: Any, options: Mapping[str, Any]) -> None:
+        super().__init__()
         self.wrapper, self._options = wrapper, options
-        if inside_of(wrapper) is not None:
-            _watch_blocks()
         for rounds in self._rounds():
             # Now, since a rank without any inputs would wait in torch's own all-reduce.
             rounds.resumer.compare_start()
 
-    def block_begins(self) -> None:
+    def block_begins(self, join: Join) -> None:
         """Lets the ranks of a site tell each other which of them have inputs."""
-        if (inside := inside_of(self.wrapper)) is not None:
-            has_reducer = inside.prepare()
-            inside.joining = SiteJoin(inside, inside.site.group, self._options, self._rounds)
-            if has_reducer:
-                inside.joining.reducer_is_new()
+        if (inside := inside_of(self.wrapper)) is None:
+            return
+        if sum(isinstance(hook, UnevenInputs) for hook in hooks_of_join(join)) > 1:
+            # Now: later this rank would wait for all ranks, while its site waits for it.
+            raise ConfigError(f"{SEVERAL_MODELS}; or give ranks_per_worker=1")
+        has_reducer = inside.prepare()
+        block = SiteJoin(inside, inside.site.group, self._options, self._rounds)
+        if has_reducer:
+            block.reducer_is_new()
 
-    def block_ends(self, failed: bool) -> None:
+    def block_ends(self, failed: bool) -> bool:
         """Follows the ranks of this site that still have inputs, before torch waits for all."""
-        if (joining := site_join_of(self.wrapper)) is not None:
-            try:
-                if not failed:
-                    joining.follow()
-            finally:
-                joining.ddp.joining = None
-                joining.end()
+        if block := block_of(inside_of(self.wrapper)):
+            block.end(failed)
+        return True
 
     def main_hook(self) -> None:
         """Takes part in the round that the other ranks have begun."""
         if not (rounds := self._rounds()):
             raise ConfigError(NO_STEP)
-        rounds[0].idle_round()
+        rounds[0].idle_steps(math.inf)
 
     def post_hook(self, is_last_joiner: bool) -> None:
         """Runs a round, after which all ranks hold one model and count their steps alike."""
@@ -150,37 +167,12 @@ class UnevenInputs(JoinHook):
         for rounds in self._rounds():
             rounds.sync()
 
-    def _rounds(self) -> list[Attached]:
-        rounds = [each for each in rounds_behind(self.wrapper) if each.worker.members.fixed]
+    def _rounds(self) -> list[HookedRounds]:
+        live = filter(None, (each() for each in _ROUNDS.get(self.wrapper, ())))
+        rounds = [each for each in live if each.worker.members.fixed]
         if len(rounds) > 1 or any(each.exchange.sync_mode != "synchronous" for each in rounds):
             raise ConfigError(
                 "join() needs one optimizer for the model, and an exchange in which all ranks take "
                 "part. Give all ranks the same number of batches, as DistributedSampler does"
             )
         return rounds
-
-
-@functools.cache
-def _watch_blocks() -> None:
-    """Makes each `Join` tell its `UnevenInputs` when its block begins and ends."""
-    enter, leave = Join.__enter__, Join.__exit__
-
-    def ours(join: Join) -> list[UnevenInputs]:
-        return [hook for hook in hooks_of_join(join) if isinstance(hook, UnevenInputs)]
-
-    def begins(join: Join) -> Any:
-        if len(hooks := ours(join)) > 1 and inside_of(hooks[0].wrapper) is not None:
-            raise ConfigError(
-                "where the ranks of a machine are one worker, Join() takes one wrapped model. Wrap "
-                "the models together, or give ranks_per_worker=1"
-            )
-        for hook in hooks:
-            hook.block_begins()
-        return enter(join)  # type: ignore[no-untyped-call]
-
-    def ends(join: Join, kind: Any, *error: Any) -> Any:
-        for hook in ours(join):
-            hook.block_ends(failed=kind is not None)
-        return leave(join, kind, *error)
-
-    Join.__enter__, Join.__exit__ = begins, ends  # type: ignore[method-assign, assignment, unused-ignore]

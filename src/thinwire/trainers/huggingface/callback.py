@@ -40,7 +40,7 @@ from thinwire.internals.transformers import (
 from thinwire.optimizer import LocalSGD
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.evaluation import Evaluation
-from thinwire.trainers.follow import follower_of
+from thinwire.trainers.follow import skipper_of
 from thinwire.trainers.huggingface.checkpoints import OwnFiles, train_together
 from thinwire.trainers.huggingface.pace import Pace
 from thinwire.trainers.huggingface.traffic import (
@@ -157,7 +157,7 @@ class ThinwireCallback:
             reseed(share)
         self._wrap_methods(trainer)
         self._pace = None
-        if self._follows and (run := follower_of(self.rounds, state.global_step, resumed, anew)):
+        if self._follows and (run := skipper_of(self.rounds, state.global_step, resumed, anew)):
             self._pace = Pace(trainer, run)
             self._pace.skip(control)
             self._pace.set_rate()
@@ -272,12 +272,17 @@ class ThinwireCallback:
 
     def _add_rounds(self, logs: dict[str, Any]) -> None:
         if self.rounds is not None:
-            stats = self.rounds.stats
-            sent = stats.on_link()[0]
-            logs |= {"rounds": self.rounds.round, "sent_megabytes": round(sent / 1e6, 3)}
-            logs["link_megabytes"] = round(stats.link / 1e6, 3)
-            if stats.fewer_than_ddp is not None:
-                logs["fewer_than_ddp"] = round(stats.fewer_than_ddp, 2)
+            logs |= logged_figures(self.rounds)
+
+
+def logged_figures(rounds: LocalSGD) -> dict[str, float]:
+    """Returns the rounds and bytes that a trainer's logs show."""
+    stats = rounds.stats
+    figures = {"rounds": rounds.round, "sent_megabytes": round(stats.on_link()[0] / 1e6, 3)}
+    figures["link_megabytes"] = round(stats.link / 1e6, 3)
+    if stats.fewer_than_ddp is not None:
+        figures["fewer_than_ddp"] = round(stats.fewer_than_ddp, 2)
+    return figures
 
 
 def plug_into(trainer: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from thinwire.internals.transformers import count_as_logged
-from thinwire.trainers.follow import Follower, advance
+from thinwire.trainers.follow import StepSkipper, advance
 
 
 class Pace:
@@ -13,11 +13,11 @@ class Pace:
 
     Args:
         trainer: the trainer, when it begins to train.
-        follower: knows where the run is.
+        skipper: knows where the run is.
     """
 
-    def __init__(self, trainer: Any, follower: Follower) -> None:
-        self._trainer, self._follower = trainer, follower
+    def __init__(self, trainer: Any, skipper: StepSkipper) -> None:
+        self._trainer, self.skipper = trainer, skipper
         self._owed = 0
 
     def skip(self, control: Any, taken: int = 0) -> None:
@@ -30,7 +30,7 @@ class Pace:
         """
         trainer, state = self._trainer, self._trainer.state
         step = state.global_step + taken
-        skipped = self._follower.behind(step, state.max_steps)
+        skipped = self.skipper.behind(step, state.max_steps)
         state.global_step, self._owed = state.global_step + skipped, self._owed + skipped
         count_as_logged(trainer, skipped)
         for flag, what in (("log", "logging"), ("evaluate", "eval"), ("save", "save")):
@@ -49,4 +49,4 @@ class Pace:
 
     def end(self) -> None:
         """Notes where a further `train()` begins."""
-        self._follower.end(self._trainer.state.max_steps)
+        self.skipper.end(self._trainer.state.max_steps)

@@ -7,7 +7,7 @@ from typing import Any
 
 from thinwire.base.log import warn
 from thinwire.internals.lightning import batches_that_stepped, skips_backward
-from thinwire.trainers.follow import Follower, advance
+from thinwire.trainers.follow import StepSkipper, advance
 
 NEVER = 1 << 62
 """With this frequency Lightning leaves a scheduler alone."""
@@ -21,11 +21,11 @@ class Pace:
 
     Args:
         trainer: Lightning's, when it begins to train.
-        follower: knows where the run is.
+        skipper: knows where the run is.
     """
 
-    def __init__(self, trainer: Any, follower: Follower) -> None:
-        self._trainer, self._follower = trainer, follower
+    def __init__(self, trainer: Any, skipper: StepSkipper) -> None:
+        self._trainer, self.skipper = trainer, skipper
         loop = trainer.fit_loop.epoch_loop
         self._automatic = trainer.lightning_module.automatic_optimization
         self._counts = loop.manual_optimization.optim_step_progress.total
@@ -42,7 +42,7 @@ class Pace:
     def skip(self) -> None:
         """Moves the trainer to the run's position; call it at the start and after each batch."""
         trainer, step = self._trainer, self._trainer.global_step
-        if skipped := self._follower.behind(step, self._total):
+        if skipped := self.skipper.behind(step, self._total):
             self._take_over()
             self._counts.ready += skipped
             self._counts.completed += skipped
@@ -59,7 +59,7 @@ class Pace:
         """Gives the schedulers back to Lightning, and notes where a further fit begins."""
         for config, frequency in self._by_epochs:
             config.frequency = frequency
-        self._follower.end(self._total)
+        self.skipper.end(self._total)
 
     def _take_over(self) -> None:
         if self._skips:

@@ -27,7 +27,7 @@ from thinwire.replica.site import Site
 from thinwire.resolve import resolve_ranks
 from thinwire.runtime.group import Group
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
-from thinwire.trainers.follow import follower_of
+from thinwire.trainers.follow import skipper_of
 from thinwire.trainers.lightning import own_files
 from thinwire.trainers.lightning.averages import Averages, leave_agreed
 from thinwire.trainers.lightning.checks import (
@@ -220,7 +220,7 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             reseed(self._share)
         step, anew = trainer.global_step, not trainer.ckpt_path
         for rounds in self.rounds if self._follows else ():
-            if run := follower_of(rounds, step, self._loaded, anew):
+            if run := skipper_of(rounds, step, self._loaded, anew):
                 self._pace = Pace(trainer, run)
         self.keep_pace()
 

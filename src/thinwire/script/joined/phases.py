@@ -1,0 +1,120 @@
+"""A run's phases: it begins anew when more tensors train, or the script has replaced the weights.
+
+Updates carry neither of these to a machine that is away. So each phase is a run of its own, in a
+folder such as `phase-2`. The object `machines/phases/0/2` announces that phase of optimizer 0.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from itertools import count
+from typing import NamedTuple
+
+from torch import Tensor
+
+from thinwire.base.command import command_options, key_of_run
+from thinwire.bucket.calls import Create, Names, StoreCoroutine, get
+from thinwire.bucket.driver import Driver
+from thinwire.bucket.layout import numbers
+from thinwire.bucket.protocol import USUAL_PATIENCE
+from thinwire.internals.torch import default_store
+from thinwire.port import open_place
+from thinwire.script.rounds import switched
+
+_ASKED = count()
+
+
+class Phase(NamedTuple):
+    """One phase of an optimizer's run.
+
+    Args:
+        optimizer: which of the script's optimizers it serves.
+        number: counted from 0.
+        step: the steps that the script had taken before it.
+        founder: the machine with whose model it begins.
+        trained: the indices in the optimizer of the tensors that rounds move; none if not known.
+    """
+
+    optimizer: int = 0
+    number: int = 0
+    step: int = 0
+    founder: int = 0
+    trained: Sequence[int] = ()
+
+    @property
+    def folder(self) -> str:
+        """Its path inside the run's folder.
+
+        Example:
+            >>> Phase().folder, Phase(1, 2).folder
+            ('', '/optimizer-1/phase-2')
+        """
+        parts = (("optimizer", self.optimizer), ("phase", self.number))
+        return "".join(f"/{word}-{number}" for word, number in parts if number)
+
+    def announce(self) -> None:
+        """Tells all machines of this phase, unless another one has."""
+        _driver().drive(_announce(self))
+
+    def successor(self) -> Phase | None:
+        """Returns the next phase, if a machine has announced it."""
+        return _driver().drive(_read(self.optimizer, self.number + 1))
+
+    def fits(self, held: int) -> bool:
+        """Returns whether an optimizer of so many tensors can take part; it may get more later."""
+        return max(self.trained, default=0) < held
+
+    @contextmanager
+    def applied(self, params: Sequence[Tensor]) -> Iterator[None]:
+        """Lets the tensors of this phase train during a block, and no others of the optimizer."""
+        trained = set(self.trained)
+        other = [p for n, p in enumerate(params) if trained and p.requires_grad != (n in trained)]
+        grads = [(p, p.grad) for p in other if p.requires_grad]
+        for p, _ in grads:
+            p.grad = None  # A tensor with a gradient counts as training.
+        try:
+            with switched(other):
+                yield
+        finally:
+            for p, grad in grads:
+                p.grad = grad
+
+
+def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
+    """Returns the newest phase that `fits`; all ranks of a machine call this, and get the same."""
+    key = f"thinwire/phase/{next(_ASKED)}"
+    if rank:
+        told = default_store().get(f"{key}/{rank}")
+        default_store().delete_key(f"{key}/{rank}")  # torchrun keeps its store over a restart.
+        return Phase(*json.loads(told))
+    phase = _driver().drive(_newest(optimizer, held))
+    for other in range(1, size):
+        default_store().set(f"{key}/{other}", json.dumps(phase))
+    return phase
+
+
+@cache
+def _driver() -> Driver:
+    store = open_place(command_options()["join"]["where"], key=key_of_run(None))
+    driver = Driver(store, USUAL_PATIENCE)
+    driver.settled = True  # The command has tried the store, so a refusal means expired keys.
+    return driver
+
+
+def _announce(phase: Phase) -> StoreCoroutine[None]:
+    yield Create(f"machines/phases/{phase.optimizer}/{phase.number}", json.dumps(phase).encode())
+
+
+def _read(optimizer: int, number: int) -> StoreCoroutine[Phase | None]:
+    text = yield from get(f"machines/phases/{optimizer}/{number}")
+    return Phase(*json.loads(text)) if text else None
+
+
+def _newest(optimizer: int, held: int) -> StoreCoroutine[Phase]:
+    for number in numbers((yield Names(f"machines/phases/{optimizer}")))[::-1]:
+        if (phase := (yield from _read(optimizer, number))) and phase.fits(held):
+            return phase
+    return Phase(optimizer)

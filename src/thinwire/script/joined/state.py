@@ -1,0 +1,287 @@
+"""Keeps the state of one optimizer's rounds in the run's folder.
+
+The run's model lives there, so a checkpoint of the script needs nothing of the rounds. A script
+that has started again is behind the run, and its loop cannot be moved. It takes the rates of the
+furthest script, and when that one has finished, it keeps the finished model.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import partial
+from math import inf
+from typing import Any
+
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor
+
+from thinwire.base import piecewise
+from thinwire.base.command import command_options
+from thinwire.base.log import LOG
+from thinwire.base.schedules import H_at
+from thinwire.bucket.notes import BLOCK_ENDED, IN_BLOCK, Front, Note
+from thinwire.internals.torch import default_store, is_capturing
+from thinwire.replica.held import params_of
+from thinwire.replica.site import local
+from thinwire.script.ending import all_agree
+from thinwire.script.joined.data import Division
+from thinwire.script.joined.machine import MachineGroup
+from thinwire.script.joined.phases import Phase
+from thinwire.script.loads import KEY, STEPS
+from thinwire.script.manual_steps import ManualSteps
+from thinwire.script.rounds import ScriptRounds, StateKeeper, switched
+from thinwire.trainers.rollouts import tensors_in
+
+OPTIMIZER, RUN = "optimizer_of_script", "run_of_script"
+"""The keys that a checkpoint gains, beside `STEPS`."""
+SELDOM = 64
+"""Weights that a script replaces again within so many steps are a part of its training."""
+IN_SITE = 30.0
+"""Seconds for which a rank whose weights were replaced waits for the others of its machine."""
+COMPARED, AGAIN = 6, 64
+"""Machines compare the batches of so many steps, every so many rounds. The first may be equal."""
+
+
+def _may_be_twins() -> bool:
+    return not (command_options()["join"]["own_data"] or Division.has_divided)
+
+
+def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """Returns the tensors that an optimizer's next step may move."""
+    return [p for p in params_of(optimizer) if p.requires_grad or p.grad is not None]
+
+
+class StateInStore(StateKeeper):
+    """Tells the other machines where this script is, and follows the one that is furthest.
+
+    Args:
+        machine: the group of the rounds.
+        taken: the steps that the script has taken, also before a checkpoint that it has loaded.
+        rounds: they have just received the run's model.
+
+    Attributes:
+        front: the furthest script, as of the last round.
+        phase: of the run.
+        next_phase: the one for which other machines have left this one, as of the last round.
+        origin: tells the run's checkpoints from those of others; "" if that is not known.
+        replaced_at: the step before which the script has last replaced the weights.
+        in_block: whether the script is inside a `join()` block.
+        has_other_weights: whether the run's weights have replaced other ones of the script.
+        has_phases: False if the rounds cannot begin anew, as inside an engine of DeepSpeed.
+    """
+
+    has_phases = True
+
+    def __init__(self, machine: MachineGroup, taken: int, rounds: ScriptRounds) -> None:
+        self._rounds, self._notes, self.phase = rounds, machine.notes, machine.phase
+        rounds.taken = self._first_taken = taken
+        self.earlier_steps, self.replaced_at = self.phase.step, -inf
+        self._known = set(map(id, training_in(rounds.inner)))
+        self.front: Front | None = None
+        self.next_phase: Phase | None = None
+        self._was_behind = self.in_block = self._waits_in_block = False
+        self._batches, self._to_compare = 0, COMPARED
+        self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        rounds.on_training_pass.append(self._trains_on)
+        rounds.runner.on_begin.append(self._write_note)
+        rounds.runner.on_applied.append(lambda _: self._take_news())
+        unsent = rounds.worker.unsent
+        unsent.lacks = partial(_lacked_beyond_front, weakref.ref(self), unsent.lacks)
+        self._take_news()
+        other, self.origin = self._notes.news["other start"], self._notes.news["origin"]
+        # A script without an optimizer has taken a few steps before it was found.
+        is_new = not (rounds.round or isinstance(rounds.inner, ManualSteps))
+        warns = other and is_new and rounds.worker.members.is_first
+        if warns and self._rounds.taken and not self.phase.number:
+            LOG.warning(
+                "%s has loaded a checkpoint of step %d, but this new run begins with the weights "
+                "of another machine. To continue from that checkpoint, copy it to all machines, "
+                "and give a new folder", machine.name, self._rounds.taken,
+            )  # fmt: skip
+        elif warns and not self._rounds.taken:
+            LOG.warning(
+                "%s began with other weights than the run, and now receives the run's. A copy made "
+                "before, such as a teacher or an average, still differs between machines. Build "
+                "the model from one seed on all of them", machine.name,
+            )  # fmt: skip
+        self.has_other_weights = bool(rounds.round or other)
+        for _, p in rounds.worker.named if self.has_other_weights else ():
+            if p.grad is not None:
+                p.grad.zero_()  # It belongs to the weights that the run's have just replaced.
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the furthest script has taken as many steps as this one, or more."""
+        return self.front is not None and self._rounds.taken <= self.front.step
+
+    def keeps_model(self) -> bool:
+        """Also true if the script has saved the model, and another machine will do so later."""
+        saved = self._rounds.agreed_state.model.read and self._notes.news.get("apart", False)
+        return self._rounds.model_is_chosen or saved
+
+    def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Returns the optimizer's state with the script's step, and the name of the run."""
+        # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
+        later = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
+        own = {STEPS: self._rounds.taken, RUN: self.origin, **later}
+        return {**state, KEY: own} if self._rounds.taken else state
+
+    # A changed model.
+
+    def trainable(self) -> AbstractContextManager[None]:
+        """Unfreezes all tensors of the rounds, which still send what a frozen one has learned."""
+        return switched([p for _, p in self._rounds.worker.named if not p.requires_grad])
+
+    def began_to_train(self) -> bool:
+        """Returns whether the optimizer steps a tensor that it did not at earlier calls."""
+        before = len(self._known)
+        self._known.update(map(id, training_in(self._rounds.inner)))
+        return len(self._known) > before
+
+    def were_replaced(self) -> bool:
+        """Returns whether all ranks of this machine continue from weights that the script put in.
+
+        Compressed, these would take dozens of rounds to arrive.
+        """
+        model, worker = self._rounds.agreed_state.model, self._rounds.worker
+        if self._rounds.taken <= self._first_taken + 1 and not model.was_loaded:
+            return False  # It may write after each step, as to clip, which only the next ones show.
+        # A write through `.data` leaves no sign, but on a device each look is a wait.
+        sign = model.versions_at_step != model.versions() or self._rounds.evaluation.has_scored(
+            self._rounds
+        )
+        if not (sign or worker.named[0][1].device.type == "cpu") or is_capturing():
+            return False
+        self._rounds.evaluation.put_back()
+        if not model.trains_on_from_others() or self._holds_agreed():
+            return False
+        before, self.replaced_at = self.replaced_at, max(self.replaced_at, self._rounds.taken)
+        if self._rounds.taken - before < SELDOM:
+            return False
+        key, size = (
+            f"thinwire/replaced/{self.phase.optimizer}/{self._rounds.taken}",
+            worker.site.size,
+        )
+        if size > 1 and not all_agree(default_store(), key, size, True, IN_SITE):
+            self.replaced_at = inf  # So that it waits only once.
+            return False
+        if self._rounds.taken <= self.phase.step or (
+            self.front and self._rounds.taken < self.front.step
+        ):
+            self._rounds.return_to_agreed()  # The run has passed this point of the script.
+            return False
+        return True
+
+    def _holds_agreed(self) -> bool:
+        pairs = (
+            (self._rounds.agreed_state.reads.of(p), p.detach())
+            for _, p in self._rounds.worker.named
+        )
+        return all(agreed is None or torch.equal(local(agreed), local(p)) for agreed, p in pairs)
+
+    # What the machines tell each other.
+
+    def _trains_on(self, inputs: Any) -> None:
+        """Counts the samples of a forward pass, and adds the first ones to a checksum."""
+        self._rounds.look_for_skips()
+        tensors = [t.detach() for t in tensors_in(inputs) if t.dim()]
+        self._rounds.skips.samples += len(max(tensors, key=Tensor.numel)) if tensors else 0
+        for tensor in tensors if self._to_compare and _may_be_twins() else ():
+            self._batches = crc32(str(piecewise.checksum(tensor)).encode(), self._batches)
+
+    def _write_note(self) -> None:
+        rates = [
+            None if g.get("lr") is None else float(g["lr"]) for g in self._rounds.inner.param_groups
+        ]
+        seconds = float(f"{self._rounds.runner.pacer.step_seconds:.3g}")
+        note = Note(
+            self._rounds.skips.samples * self._rounds.worker.site.size,
+            self._rounds.taken,
+            rates,
+            seconds,
+        )
+        note = replace(
+            note, block=BLOCK_ENDED if self._waits_in_block else IN_BLOCK * self.in_block
+        )
+        if not self._to_compare:
+            note, self._batches = replace(note, batches=self._batches), 0
+            self._to_compare = COMPARED * (self._rounds.runner.begun % AGAIN == 0)
+        self._notes.own, self._rounds.skips.samples = (
+            replace(note, wish=self._rounds.runner.pacer.take_wish()),
+            0,
+        )
+
+    def _take_news(self) -> None:
+        """Takes what the last round has decided; on all ranks of the machine at the same step."""
+        news, name = self._notes.news, self._rounds.runner.group.name
+        if news.get("stages") and self._rounds.worker.settings.auto_stages:
+            self._rounds.runner.pacer.adopt(news["stages"])
+        self.front = Front(*news["front"]) if news.get("front") else None
+        self.next_phase = Phase(*news["next"]) if news.get("next") else None
+        ends = news.get("ended") and not (self.run_has_ended or self.next_phase)
+        self.run_has_ended = bool(news.get("ended"))
+        if (
+            ends
+            and self.front
+            and self.front.step > self._rounds.taken
+            and self._rounds.worker.members.is_first
+        ):
+            LOG.warning(
+                "%s: machine %d has finished with a round at step %d, and this script is at step "
+                "%d. Up to there it leaves the finished model as it is, so you may stop it",
+                name, self.front.rank, self.front.step, self._rounds.taken,
+            )  # fmt: skip
+
+    def end_block(self) -> None:
+        """Takes part in rounds until the `join()` blocks of all other machines have ended."""
+        news, self.in_block = self._notes.news, False
+        # Without a round so far, nobody knows whether the others' scripts have such a block.
+        if self._rounds.worker.members.has_peers and news.get("blocks", True):
+            self._waits_in_block = True
+            while self._waits_in_block:
+                self._rounds.sync()
+                others = [] if self.run_has_ended else self._notes.news.get("blocks", [])
+                self._waits_in_block = IN_BLOCK in others and not self.next_phase
+            if self.front is not None and not self._was_behind:
+                self._rounds.taken = self.front.step  # As under DDP, the steps of others count.
+
+    # A script that is behind the run.
+
+    def step_begins(self) -> None:
+        """Gives the optimizer the run's learning rates, while the script is behind."""
+        front = self.front
+        if front is None or front.step <= self._rounds.taken or self._own_rates:
+            return
+        if not (self._was_behind or self.run_has_ended) and self._rounds.worker.members.is_first:
+            self._was_behind = True
+            LOG.info(
+                "%s: this script is at step %d, and the run at step %d. While it is behind, its "
+                "steps take the run's learning rate",
+                self._rounds.runner.group.name, self._rounds.taken, front.step,
+            )  # fmt: skip
+        for group, rate in zip(self._rounds.inner.param_groups, front.rates, strict=False):
+            if rate is not None and (own := group.get("lr")) is not None:
+                self._own_rates.append((group, own))
+                group["lr"] = torch.full_like(own, rate) if isinstance(own, Tensor) else rate
+
+    def step_ends(self) -> None:
+        """Gives the optimizer its own rates back, from which a scheduler may compute the next."""
+        while self._own_rates:
+            group, own = self._own_rates.pop()
+            group["lr"] = own
+        self._to_compare, rounds = max(0, self._to_compare - 1), self._rounds
+        # The script that has finished may have taken some steps after its last round.
+        spare = H_at(rounds.H, rounds.round)
+        if self.run_has_ended and self.front and rounds.taken >= self.front.step + spare:
+            self.run_has_ended = self._notes.news["ended"] = False  # This one trains for longer.
+
+
+def _lacked_beyond_front(
+    keeper: weakref.ref[StateInStore], lacks: Callable[[], tuple[int, int]]
+) -> tuple[int, int]:
+    """Returns what the agreed model lacks; for a script that is behind the run, that is nothing."""
+    return (0, 0) if (own := keeper()) and own.is_behind else lacks()

@@ -1,0 +1,223 @@
+"""Gives each optimizer of a machine's script a run of its own, in the folder of `--join`."""
+
+from __future__ import annotations
+
+import atexit
+import inspect
+from functools import partial
+from typing import Any, cast
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.base.command import ON_ROUNDS
+from thinwire.base.ending import has_failed
+from thinwire.base.heap import Wrapper
+from thinwire.base.log import LOG, warn
+from thinwire.bucket.notes import Note
+from thinwire.errors import OWN_ROUNDS, ConfigError
+from thinwire.replica.held import params_of, steps_taken
+from thinwire.replica.parameters import Part
+from thinwire.replica.site import is_sharded
+from thinwire.script.follower import World
+from thinwire.script.in_step import Peers
+from thinwire.script.joined import seeds
+from thinwire.script.joined.ddp import MachineWrappers, name_in_store
+from thinwire.script.joined.machine import MachineGroup, own_ranks, sizes_of_machines
+from thinwire.script.joined.phases import Phase, newest_phase
+from thinwire.script.joined.state import OPTIMIZER, RUN, StateInStore, training_in
+from thinwire.script.loads import LOADED, STEPS
+from thinwire.script.manual_steps import PATIENCE
+from thinwire.script.models import models_of
+from thinwire.script.rounds import ScriptRounds
+from thinwire.script.wrapped import ignored_by
+from thinwire.trainers.rollouts import callers
+from thinwire.trainers.site_join import OPEN_BLOCKS
+
+NO_STEP = (
+    "after %d backward passes, no optimizer has stepped the parameters of an nn.Module, so the "
+    "machines have exchanged nothing. Put the tensors that train into a module, as nn.Parameter"
+)
+OF_PREFIX = (
+    "the optimizer has loaded a checkpoint that was saved without --join. Its moments are used, "
+    "and in a new run its weights. Its round, its outer step and what it had not sent yet are lost"
+)
+EARLY = 8
+"""The models of so many new optimizers are watched before the first step; each costs a search."""
+
+
+class JoinedWorld(World):
+    """Rounds between this machine and the others."""
+
+    has_run_for_each_optimizer = True
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.wrappers, self._optimizers = MachineWrappers(self.follower), 0
+        # The number of each optimizer that has had rounds.
+        self._numbers: list[int] = []
+        # The script's lines that step no module, as an attack does with a new optimizer each time.
+        self._without_model: set[object] = set()
+        ON_ROUNDS.append(_refuse_others)
+        atexit.register(self._warn_if_untrained, 1)
+
+    def optimizer_made(self, optimizer: Optimizer) -> None:
+        """Watches its models, since a policy's first rollout comes before its first step."""
+        follower, self._optimizers = self.follower, self._optimizers + 1
+        late = follower.passes or follower.has_trained or follower.ignores_steps
+        if self._optimizers <= EARLY and not late and params_of(optimizer):
+            for model in models_of(optimizer):
+                follower.evaluation.watch_early(model)
+
+    def mode_is_eval(self, module: nn.Module) -> None:
+        """Begins an evaluation, if the script has called `eval()` of a whole model."""
+        if any(module is model for rounds in self.follower.rounds for model in rounds.models):
+            self.follower.evaluation.mode_is_eval(module)
+
+    def backward_begins(self) -> None:
+        """Warns of a script that computes gradients, and never steps a model."""
+        seeds.PASSES.begins()
+        if self.follower.passes == PATIENCE:
+            self._warn_if_untrained(PATIENCE)
+
+    def _warn_if_untrained(self, least: int) -> None:
+        if least <= self.follower.passes <= PATIENCE and not (self._numbers or has_failed()):
+            LOG.warning(NO_STEP, self.follower.passes)
+
+    def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
+        """Returns the modules that an optimizer trains; where a script wraps some, only those."""
+        follower, params = self.follower, params_of(optimizer)
+        known = {id(p) for rounds in follower.rounds for _, p in rounds.worker.named}
+        has_rounds = any(id(p) in known for p in params)
+        line = (*(p.shape for p in params), *callers(inspect.currentframe()))
+        if (line in self._without_model and not has_rounds) or not (models := models_of(optimizer)):
+            self._without_model.add(line)
+            return []
+        has_rounds = has_rounds or any(m in old.models for old in follower.rounds for m in models)
+        if (
+            has_rounds
+            or any(isinstance(m, Wrapper) for m in models)
+            or any(map(is_sharded, params))
+        ):
+            return models
+        # As under DDP. Such a model, a probe for one, may also train on one rank alone.
+        wraps = any(each.wrapper() is not None for each in follower.wrapped)
+        if wraps or (follower.has_trained and own_ranks()[1] > 1):
+            warn(
+                f"the ranks do not share the {type(models[0]).__name__} that "
+                f"{type(optimizer).__name__} steps, so each machine trains its own. To share it, "
+                "wrap it in DistributedDataParallel"
+            )
+            return []
+        return models
+
+    def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
+        """Gives an optimizer the rounds of its run's newest phase."""
+        self._attach_newest(optimizer, self.number_of(optimizer), models)
+
+    def number_of(self, optimizer: Optimizer) -> int:
+        """Returns an optimizer's number among all; a script that resumes may skip the first."""
+        saved = LOADED[optimizer].get(OPTIMIZER, 0) if optimizer in LOADED else None
+        held, used = len(params_of(optimizer)), self._numbers
+        if saved and not used and not newest_phase(saved, held, *own_ranks()).trained:
+            saved = None  # The checkpoint is from another run, and here this one is the first.
+        return max(used, default=-1) + 1 if saved is None or saved in used else saved
+
+    def _attach_newest(self, optimizer: Optimizer, number: int, models: list[Any]) -> StateInStore:
+        params, (rank, size) = params_of(optimizer), own_ranks()
+        phase = newest_phase(number, len(params), rank, size)
+        own = _indices_of(training_in(optimizer), params)
+        if not (phase.trained and (phase.number or optimizer in LOADED or steps_taken(optimizer))):
+            phase = phase._replace(trained=own)  # So another choice of tensors is refused.
+        with phase.applied(params):
+            models = models if models and phase.trained == own else models_of(optimizer)
+            rounds = self.start_phase(models, optimizer, phase)
+        if not (rank or phase.number):
+            phase.announce()
+        return cast(StateInStore, rounds.state_keeper)
+
+    def start_phase(self, models: list[Any], optimizer: Optimizer, phase: Phase) -> ScriptRounds:
+        """Starts rounds with the other machines, for what an optimizer trains of these models."""
+        follower, machine, (rank, size) = self.follower, MachineGroup(phase), own_ranks()
+        # It waits for all, or a machine that is quick to start would train alone.
+        if (counted := sizes_of_machines()[machine.rank]) != size and rank == 0:
+            LOG.warning(
+                "%s has %d ranks, but the data was divided for %d. Its epochs may have another "
+                "length than the others': start a new run to mend that",
+                machine.name, size, counted,
+            )  # fmt: skip
+        if (loaded := LOADED.pop(optimizer, {})) and STEPS not in loaded and rank == 0:
+            LOG.warning(OF_PREFIX)
+        taken = loaded.get(STEPS, steps_taken(optimizer))
+        machine.notes.own = Note(step=taken + 1)
+        machine.notes.origin = loaded.get(RUN, "" if taken or phase.number else None)
+        earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
+        has_buffers = not any(m in old.models for old in earlier for m in models)
+        site, name = dist.group.WORLD if size > 1 else None, name_in_store(len(self._numbers))
+        in_step = next((w.peers.in_step for w in follower.wrapped_of(optimizer)), None)
+        rounds = follower.start_rounds(
+            _part_of(models, optimizer, has_buffers),
+            Peers(site, name, in_step),
+            partial(StateInStore, machine, taken),
+            group=machine,
+            site=site,
+        )
+        self._numbers.append(phase.optimizer)
+        self.wrappers.attach(rounds)
+        return rounds
+
+    def before_step(self, rounds: ScriptRounds) -> bool:
+        """Moves an optimizer to a later phase if one is due, and returns whether it has."""
+        optimizer, old = rounds.inner, _keeper(rounds)
+        LOADED.pop(optimizer, None)  # The run knows better where it is than a state loaded amid it.
+        # New rounds need a step of every rank, so they wait for the next `join()` block.
+        if rounds.is_stepping or not old.has_phases or any(b.has_idle_ranks for b in OPEN_BLOCKS):
+            return False
+        phase, params = old.phase, params_of(optimizer)
+        replaced, grown = old.were_replaced(), False
+        if old.began_to_train():
+            now = _part_of(models_of(optimizer), optimizer, False).parameters()
+            moved = {id(p) for _, p in rounds.worker.named}
+            grown = bool({*map(id, now)} & {*map(id, training_in(optimizer))} - moved)
+        if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
+            return False
+        if rounds.worker.site.rank == 0:
+            trained = sorted({*phase.trained, *_indices_of(training_in(optimizer), params)})
+            founder = old.front.rank if old.front else phase.founder
+            if replaced:  # Perhaps no other machine has these weights.
+                founder = rounds.worker.members.rank
+            Phase(phase.optimizer, phase.number + 1, rounds.taken, founder, trained).announce()
+            why = "more tensors train" if grown else "the model has changed on other machines"
+            LOG.info(
+                "step %d: %s, so the rounds begin anew, and the whole model is sent once",
+                rounds.taken, "the script has replaced the weights" if replaced else why,
+            )  # fmt: skip
+        if rounds.worker.summary is not None:
+            rounds.worker.summary.what = "a phase"
+            rounds.worker.summary.forget_start()  # A short phase is no run that was too short.
+        finish = (replaced or grown) and not old.run_has_ended
+        self.follower.release(rounds, finish, written=replaced)
+        LOADED[optimizer] = {STEPS: rounds.taken, RUN: old.origin}
+        new = self._attach_newest(optimizer, phase.optimizer, [])
+        new.replaced_at = old.replaced_at
+        return new.phase.number > phase.number
+
+
+def _keeper(rounds: ScriptRounds) -> StateInStore:
+    return cast(StateInStore, rounds.state_keeper)
+
+
+def _part_of(models: list[Any], optimizer: Optimizer, has_buffers: bool) -> Part:
+    ignored = set[int]().union(*(ignored_by(m) for m in models if isinstance(m, Wrapper)))
+    return Part(models, ignored, optimizer, has_buffers)
+
+
+def _indices_of(some: list[Tensor], params: list[Tensor]) -> list[int]:
+    chosen = set(map(id, some))
+    return [index for index, p in enumerate(params) if id(p) in chosen]
+
+
+def _refuse_others(rounds: object) -> None:
+    if not isinstance(rounds, ScriptRounds):
+        raise ConfigError(OWN_ROUNDS)

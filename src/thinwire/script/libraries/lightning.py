@@ -1,0 +1,84 @@
+"""The patches of Lightning's `Trainer`."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from thinwire.base.command import command_options
+from thinwire.script.libraries.torch import after_init, follower
+
+if TYPE_CHECKING:
+    from thinwire.trainers.lightning.pace import Pace
+
+
+def install(module: Any) -> None:
+    """Gives each `Trainer` a `ThinwireStrategy` in place of DDP's, or under `--join` a callback."""
+    after_init(module.Trainer, _plug_into)
+
+
+def _plug_into(trainer: Any) -> None:
+    if command_options().get("join"):
+        package = type(trainer.fit_loop).__module__.partition(".loops.")[0]
+        _count_whole(trainer.validate_loop.__class__)
+        trainer.callbacks.insert(0, _callback(import_module(package).Callback))
+    else:
+        from thinwire.trainers.lightning import plug_into
+
+        plug_into(trainer)
+
+
+@cache
+def _count_whole(loop: Any) -> None:
+    """Makes Lightning count all batches of an evaluation, since it reads no more than that."""
+    loop.setup_data = torch.no_grad()(loop.setup_data)
+
+
+class JoinedCallback:
+    """Skips the steps that a machine has missed, and ends with a round."""
+
+    _pace: Pace | None = None
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        """Begins to compare the trainer's step with the run's, once there are rounds."""
+        from thinwire.trainers.follow import StepSkipper
+        from thinwire.trainers.lightning.pace import Pace
+
+        # Lightning counts the steps of several optimizers together, and the run those of each.
+        for rounds in follower().rounds[-1:] if len(trainer.optimizers) == 1 else ():
+            if self._pace is None:
+                self._pace = Pace(trainer, StepSkipper(rounds, 0, False, False))
+            elif self._pace.skipper.rounds is not rounds:
+                self._pace.skipper = StepSkipper(rounds, 0, False, False)
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        """Moves to the run's step, and runs the last round before the last validation."""
+        for rounds in follower().rounds[-1:]:
+            if self._pace is not None and self._pace.skipper.rounds is rounds:
+                before = trainer.global_step
+                self._pace.skip()
+                rounds.taken += trainer.global_step - before
+        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        if trainer.global_step == trainer.max_steps or (last_epoch and trainer.is_last_batch):
+            follower().sync()
+        keepers: list[Any] = [rounds.state_keeper for rounds in follower().rounds]
+        ends = [each.front.step for each in keepers if each.run_has_ended and each.front]
+        trainer.should_stop |= bool(ends) and trainer.estimated_stepping_batches <= min(ends)
+
+    def on_train_end(self, *_: Any) -> None:
+        """Ends training with one model on all machines."""
+        follower().finish()
+        if self._pace is not None:
+            self._pace.end()
+        self._pace = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Its class is made for one of Lightning's two packages, and "ddp_spawn" pickles it.
+        return _callback, (type(self).__bases__[-1],)
+
+
+def _callback(base: type) -> Any:
+    return type("ThinwireCallback", (JoinedCallback, base), {})()

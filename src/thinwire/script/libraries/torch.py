@@ -1,0 +1,170 @@
+"""The patches of torch."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import nn
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from thinwire.base.command import command_options
+from thinwire.base.ending import watch_exit
+from thinwire.base.log import show_log
+from thinwire.internals.torch import (
+    around_ddp_forward,
+    before_destroy,
+    in_backward,
+    is_compiled_whole,
+    never_compiled,
+)
+from thinwire.script.loads import KEY, LOADED
+from thinwire.script.shared import takeover
+
+if TYPE_CHECKING:
+    from thinwire.script.follower import ScriptFollower
+    from thinwire.script.joined.world import JoinedWorld
+
+Call = Callable[..., Any]
+
+
+def patch(holder: Any, name: str) -> Callable[[Call], None]:
+    """Returns a decorator that replaces a function by one that gets the old as first argument."""
+
+    def replace(new: Call) -> None:
+        old = getattr(holder, name)
+        setattr(holder, name, functools.wraps(old)(lambda *a, **named: new(old, *a, **named)))
+
+    return replace
+
+
+def after_init(kind: type, call: Callable[[Any], None]) -> None:
+    """Shows each new object of a class to a function."""
+
+    @patch(kind, "__init__")
+    def made(init: Call, self: Any, /, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **kwargs)
+        call(self)
+
+
+@functools.cache
+def follower() -> ScriptFollower:
+    """Returns this process's follower; the first call installs the hooks that both worlds need."""
+    from thinwire.script.ending import AT_DESTROY, AT_EXIT
+    from thinwire.script.lost import shorten_losses
+
+    if command_options().get("join"):
+        from thinwire.script.joined.world import JoinedWorld
+
+        made = JoinedWorld().follower
+    else:
+        from thinwire.script.shared.world import SharedWorld
+
+        made = SharedWorld().follower
+    step_begins = never_compiled(made.step_begins)
+    register_optimizer_step_pre_hook(lambda optimizer, *_: step_begins(optimizer))
+
+    # A scaler leaves out a first step that overflows, on one rank alone.
+    @patch(torch.amp.GradScaler, "step")  # type: ignore[attr-defined, unused-ignore]
+    def scaler_step(step: Call, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        step_begins(optimizer)
+        return step(scaler, optimizer, *args, **kwargs)
+
+    keep_loaded_states()
+    _watch_backward()
+    before_destroy(functools.partial(made.end, AT_DESTROY))
+    atexit.register(made.end, AT_EXIT)
+    watch_exit()  # Functions of `atexit` cannot see an exit code.
+    shorten_losses()
+    return made
+
+
+@functools.cache
+def keep_loaded_states() -> None:
+    """Makes all optimizers keep the rounds' state that they load, and save it again meanwhile."""
+
+    @patch(Optimizer, "load_state_dict")
+    def load_state_dict(load: Call, self: Any, state_dict: Any) -> Any:
+        loaded = load(self, state_dict)
+        if isinstance(rounds := state_dict.get(KEY), dict):
+            LOADED[self] = rounds
+        return loaded
+
+    @patch(Optimizer, "state_dict")
+    def state_dict(save: Call, self: Any) -> Any:
+        return {**save(self), KEY: LOADED[self]} if self in LOADED else save(self)
+
+
+@functools.cache
+def _watch_backward() -> None:
+    joins = bool(command_options().get("join"))
+
+    # torch has no hook for all backward passes, and a script without an optimizer has no other.
+    @patch(torch.autograd, "backward")
+    def backward(run: Call, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or in_backward():
+            return run(tensors, *args, **kwargs)
+        takeover.backward_begins(torch.distributed)
+        if not (joins or follower.cache_info().currsize):
+            return run(tensors, *args, **kwargs)
+        follower().backward_begins(tensors)
+        result = run(tensors, *args, **kwargs)
+        follower().backward_ended()
+        return result
+
+
+def take_over_ddp(init: Call) -> None:
+    """Makes torch's own class call `init`, under whatever name a library has imported it."""
+    from thinwire.transport.lines import LINES
+
+    LINES.start()  # From now on: a script may prepare its data for long before the DDP line.
+    patch(nn.parallel.DistributedDataParallel, "__init__")(lambda _, *a, **named: init(*a, **named))
+    takeover.watch()
+    _watch_backward()
+
+
+# Under `--join`, where DDP and sharding stay as they are.
+
+
+def join_machines() -> None:
+    """Makes this process a part of its machine."""
+    from thinwire.script.joined import seeds
+
+    show_log()
+    seeds.install()
+    _watch_backward()
+    after_init(Optimizer, lambda optimizer: _world().optimizer_made(optimizer))
+    after_init(nn.parallel.DistributedDataParallel, _wrapper_made)
+
+    # Without a wrapper of ours, this is the first sign of an evaluation.
+    @patch(nn.Module, "eval")
+    def evaluates(to_eval: Call, module: nn.Module) -> Any:
+        result = to_eval(module)
+        if not torch.compiler.is_compiling() and follower.cache_info().currsize:
+            _world().mode_is_eval(module)
+        return result
+
+
+def _world() -> JoinedWorld:
+    return cast("JoinedWorld", follower().world)
+
+
+def _wrapper_made(wrapper: Any) -> None:
+    _world().wrappers.add(wrapper)
+    if not is_compiled_whole(wrapper):  # There a patch would break the graph.
+        _patch_ddp()
+
+
+@functools.cache
+def _patch_ddp() -> None:
+    from thinwire.script.joined.ddp import MachineHook
+
+    # A rank without inputs must follow the rounds, too, and not only DDP's collectives.
+    @patch(nn.parallel.DistributedDataParallel, "join_hook")
+    def join_hook(torchs: Call, wrapper: Any, **options: Any) -> Any:
+        return MachineHook(_world().wrappers, wrapper, torchs(wrapper, **options), options)
+
+    around_ddp_forward(_world().wrappers.in_forward)

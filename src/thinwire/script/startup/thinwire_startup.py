@@ -1,0 +1,71 @@
+"""Waits in each Python process under `thinwire run` until it imports torch or a trainer.
+
+Python runs this at its start: through `sitecustomize.py` in this folder, which the command puts
+into PYTHONPATH, or through `thinwire.pth` if a launch script has replaced PYTHONPATH. It imports
+nothing that Python has not loaded by then.
+"""
+
+import os
+import sys
+
+AWAITED = {
+    "torch": "in_torch",
+    "transformers.trainer": "in_transformers",
+    "lightning.pytorch.trainer.trainer": "in_lightning",
+    "pytorch_lightning.trainer.trainer": "in_lightning",
+    "deepspeed.runtime.engine": "in_deepspeed",
+    "accelerate.accelerator": "in_accelerate",
+}
+"""Modules, and the function of `thinwire.script.prefix` that is called once each is imported."""
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+
+class AfterImport:
+    """Finds the awaited modules as Python would, and acts when they have been imported."""
+
+    @classmethod
+    def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+        """Returns how to load an awaited module; None for any other."""
+        if name not in AWAITED:
+            return None
+        others = (f for f in sys.meta_path if f is not cls and hasattr(f, "find_spec"))
+        spec: Any = next(filter(None, (f.find_spec(name, path, target) for f in others)), None)
+        if spec is not None and hasattr(spec.loader, "exec_module"):
+            run = spec.loader.exec_module
+
+            def exec_module(module: "Any") -> None:
+                run(module)
+                if module.__name__ == name:  # A loader may serve several modules.
+                    _act(name, module)
+
+            spec.loader.exec_module = exec_module
+        return spec
+
+
+def _act(name: str, module: "Any") -> None:
+    if not (options := os.environ.get("THINWIRE_RUN")):
+        sys.exit(
+            "thinwire: the options of `thinwire run`, such as --key, have not reached this "
+            "process. Have the launcher pass on THINWIRE_RUN, or all of PYTHONPATH"
+        )
+    try:
+        from thinwire.script import prefix
+    except ImportError as error:
+        text = (
+            f"thinwire: {sys.executable} cannot import thinwire ({error}), so `thinwire run` "
+            "changes nothing there. Install thinwire in the environment of the script"
+        )
+        if __import__("json").loads(options).get("key"):
+            sys.exit(f"{text}; without it --key encrypts nothing")
+        sys.stderr.write(f"{text}\n")
+        return
+    getattr(prefix, AWAITED[name])(module)
+
+
+def install() -> None:
+    """Starts to wait; a second call does nothing."""
+    if AfterImport not in sys.meta_path:
+        sys.meta_path.insert(0, AfterImport)

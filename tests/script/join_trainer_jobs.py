@@ -1,0 +1,90 @@
+"""The trainers on one machine each, as `thinwire run --join` runs them."""
+
+from __future__ import annotations
+
+import accelerate
+import lightning.pytorch as pl
+import torch
+import transformers.trainer
+from accelerate import Accelerator
+from lightning.pytorch.plugins.environments import TorchElasticEnvironment
+from torch import nn
+from torch.utils.data import DataLoader
+
+from tests.script.join_jobs import BATCH, Stream, X, Y, enter, net, saved
+from thinwire.script import prefix
+from thinwire.script.libraries.torch import follower
+
+DATA = [{"rows": row} for row in range(288)]
+SEEN, SCORED = [], []
+
+
+class Model(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = net()
+
+    def forward(self, rows, return_loss=True):
+        (SEEN if self.training else SCORED).extend(rows.tolist())
+        if self.training:
+            # As for a target without dropout: the step must go on with the weights that train.
+            before = next(self.parameters()).clone()
+            assert torch.equal(next(self.eval().train().parameters()), before)
+        return {"loss": nn.functional.cross_entropy(self.net(X[rows]), Y[rows])}
+
+    def training_step(self, batch, _):
+        return self(**batch)
+
+    validation_step = training_step
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.01)
+
+
+def trained(me, sizes, trainer, epochs=1):
+    machine, _ = enter(me, sizes)
+    model, folder, logged = Model(), me.folder / f"out-{machine}", {}
+    loaders = DataLoader(DATA, BATCH, shuffle=True), DataLoader(DATA[:64], BATCH)
+    if trainer == "Trainer":
+        prefix.in_transformers(transformers.trainer)
+        args = transformers.TrainingArguments(
+            str(folder), per_device_train_batch_size=BATCH, num_train_epochs=1, use_cpu=True,
+            eval_strategy="epoch", save_steps=5, report_to=[], disable_tqdm=True,
+        )  # fmt: skip
+        (own := transformers.Trainer(model, args, None, DATA, DATA[:64])).train()
+        logged = own.state.log_history[-1]
+    elif trainer == "Lightning":
+        prefix.in_lightning(pl)
+        several = {"strategy": "ddp", "plugins": [TorchElasticEnvironment()]}
+        pl.Trainer(
+            max_epochs=epochs, devices=sizes[machine], default_root_dir=folder, logger=False,
+            enable_progress_bar=False, num_sanity_val_steps=0,
+            **(several if sizes[machine] > 1 else {}),
+        ).fit(model, *loaders)  # fmt: skip
+    else:
+        accelerator = Accelerator(cpu=True)
+        wrapped, optimizer, *loaders = accelerator.prepare(
+            model, model.configure_optimizers(), *loaders
+        )
+        for batch in loaders[0]:
+            optimizer.zero_grad()
+            accelerator.backward(wrapped(**batch)["loss"])
+            optimizer.step()
+        for batch in loaders[1]:
+            with torch.no_grad():
+                wrapped.eval()(**batch)
+        follower().end(60.0)
+    found = {"seen": SEEN, "scored": SCORED, "running": len(follower().rounds), "logged": logged}
+    return {"end": saved(model), **found}
+
+
+def streamed(me, sizes, split):
+    """Accelerate's first rank reads a stream for all ranks of its machine."""
+    enter(me, sizes)
+    prefix.in_accelerate(accelerate.accelerator)
+    config = accelerate.DataLoaderConfiguration(split_batches=split)
+    accelerator, seen = Accelerator(cpu=True, dataloader_config=config), []
+    for rows in accelerator.prepare(DataLoader(Stream(), 3 * BATCH)):
+        torch.ones((), requires_grad=True).backward()
+        seen.append(rows.tolist())
+    return seen
