@@ -102,7 +102,11 @@ def run(
     ] = None,
     own_data: Annotated[
         bool,
-        typer.Option("--own-data", help="Each machine that joins has its own data: divide none."),
+        typer.Option(
+            "--own-data",
+            help="Divide no data among joined machines: each reads all that it has, in an order of "
+            "its own.",
+        ),
     ] = False,
 ) -> None:
     """Run a script that was written for DDP, with compressed rounds.

@@ -27,8 +27,7 @@ from thinwire.base.command import VARIABLE
 from thinwire.base.ending import has_failed
 from thinwire.bucket import protocol
 from thinwire.script import prefix
-from thinwire.script.joined.machine import sizes_of_machines
-from thinwire.script.libraries.torch import follower
+from thinwire.script.libraries.torch import follower, machine_data
 
 ROWS, BATCH = 1440, 8
 X = noise(5, ROWS, 32)
@@ -170,7 +169,7 @@ def let_come_first(me, is_first):
         return await_run(*args)
 
     protocol.await_run, protocol.GRACE = noted, 600.0  # However long machine 0 compiles.
-    sizes_of_machines()
+    machine_data().shapes()
     until(lambda: is_first or waits.exists() or (me.folder / "run/state/0").exists())
 
 

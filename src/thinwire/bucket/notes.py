@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.schedules import Stages
 from thinwire.bucket.layout import RoundList
-from thinwire.errors import ConfigError, FrameError
+from thinwire.errors import FrameError
 from thinwire.wire.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
 from thinwire.wire.statistics import split_statistics
 
@@ -35,20 +35,26 @@ class Note:
         step: how many steps its script has taken.
         rates: the script's learning rate for each group of parameters.
         seconds: what a local step takes.
-        batches: a checksum of its first batches, once.
         times: the `Times` of its pacer.
         wish: the H, lateness and hurry that its pacer has chosen, if these are new.
         block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
+        data: its `DataPlace`, if a loader is divided.
+        trained: the samples that such loaders have given it since its last note.
+        sketch: without such a loader, bits that are equal for equal samples, behind a first 1.
+        hashes: a number that depends on PYTHONHASHSEED.
     """
 
     samples: int = 0
     step: int = 0
     rates: list[float | None] = field(default_factory=list)
     seconds: float = 0.0
-    batches: int = 0
     times: list[int] = field(default_factory=list)
     wish: list[int] = field(default_factory=list)
     block: int = 0
+    data: list[int] = field(default_factory=list)
+    trained: int = 0
+    sketch: int = 0
+    hashes: int = 0
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""
@@ -83,8 +89,10 @@ def read_note(frame: bytes, run: int, round: int, rank: int) -> Note:
     """
     _, body = unseal(frame, Address(run, round, rank, WATCH_PART), Kind.HELLO)
     try:
-        return Note(**json.loads(bytes(body)))
-    except (ValueError, TypeError) as error:
+        # Notes of other releases have fields that this one does not need.
+        held = json.loads(bytes(body)).items()
+        return Note(**{name: value for name, value in held if name in vars(Note())})
+    except (ValueError, TypeError, AttributeError) as error:
         raise FrameError(f"the note of machine {rank}, round {round}: {error}") from None
 
 
@@ -158,31 +166,28 @@ class Notes:
         news: as plain data, the last list's "front" and "stages", and whether the run has "ended".
             Also whether a machine is behind or away ("apart"), whether this one had an "other
             start" than the run, the run's "origin", and the "next" phase, for which others left.
-            "blocks" has the `Note.block` of each other machine that has one.
+            "blocks" has the `Note.block` of each other machine that has one, and "finished" the
+            rank and the last step of each that has left while this one goes further.
+        on_notes: functions that get the notes of each round in which this machine takes part.
     """
 
     def __init__(self, rank: int) -> None:
         self._rank, self.own = rank, Note()
         self.origin: str | None = None
         self.news: dict[str, Any] = {}
+        self.on_notes: list[Callable[[Mapping[int, Note]], None]] = []
+        self._steps: dict[int, int] = {}
         self._slow: Counter[int] = Counter()
         self._named: set[int] = set()
 
-    def compare(self, notes: Mapping[int, Note], round: int) -> None:
-        """Names a slow machine, after a round in which this one has taken part.
-
-        Raises:
-            ConfigError: another machine trains on the same batches.
-        """
+    def compare(self, notes: Mapping[int, Note], round: int, left: Container[int]) -> None:
+        """Takes the notes of a round in which this machine has taken part, and names a slow one."""
+        self._steps |= {rank: note.step for rank, note in notes.items()}
+        gone = [[r, step] for r, step in self._steps.items() if r in left and r not in notes]
+        self.news["finished"] = [each for each in gone if each[1] < self.own.step]
         self.news["blocks"] = [n.block for r, n in notes.items() if n.block and r != self._rank]
-        twins = [r for r, note in notes.items() if note.batches == self.own.batches != 0]
-        if len(twins) > 1:
-            raise ConfigError(
-                f"machines {twins} train on the same batches, so all but one add nothing. The "
-                "script reads its data without a DataLoader or a global generator: let it choose "
-                "its part by the variables THINWIRE_MACHINE and THINWIRE_MACHINES, and start a new "
-                "run. If the model's inputs are meant to be equal, give --own-data"
-            )
+        for call in self.on_notes:
+            call(notes)
         least = min((note.seconds for note in notes.values()), default=0.0)
         slow = [rank for rank, note in notes.items() if note.seconds > SLOWER * least > 0]
         self._slow = Counter({rank: self._slow[rank] + 1 for rank in slow})

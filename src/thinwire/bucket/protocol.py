@@ -518,7 +518,7 @@ class ListedRounds(Group):
     ) -> StoreCoroutine[None]:
         """Does what follows a round; the first worker on its list keeps the store in order."""
         if posted and self.notes is not None:
-            self.notes.compare(notes, worker.round - 1)
+            self.notes.compare(notes, worker.round - 1, listed.left)
             steps = [note.step for note in notes.values()]
             self.notes.news["apart"] = steps != steps[:1] * self.N
             name_changes(self._lists.last, listed, self.rank, worker.round - 1)

@@ -565,38 +565,86 @@ def without_collectives() -> Iterator[None]:
         yield
 
 
-def filter_loaders(
-    sampler: Callable[[Any, Any], Any],
-    stream: Callable[[Any], Callable[[int], bool] | None],
-    seeds: int,
-) -> None:
+class _WatchedSampler:
+    """A loader's sampler of batches, whose length and passes come from a `MachineData`."""
+
+    def __init__(self, loader: Any, source: Any, data: Any) -> None:
+        # Accelerate resumes an epoch by skipping batches, and it has counted this machine's.
+        self._skips: int = getattr(source, "skip_batches", 0)
+        self._given, self._source = source, source.batch_sampler if self._skips else source
+        # A loader with persistent workers holds its iterator, and they must end when it is dropped.
+        self._loader = ref(loader) if loader.persistent_workers else lambda: loader
+        self._data = data
+        self.begun: Any = None
+
+    def __len__(self) -> int:
+        return int(self._data.length(self._loader(), lambda: len(self._source), self._skips))
+
+    def __iter__(self) -> Any:
+        self.begun = self._data.begin(self._loader(), self._source, self._skips)
+        return iter(self._given) if self.begun is None else self.begun
+
+
+class _RawBatches(Iterator[Any]):
+    """The batches that a loader's iterator would yield without thinwire."""
+
+    def __init__(self, iterator: Any, take: Callable[[Any], Any]) -> None:
+        self._iterator, self._take = ref(iterator), take  # Its workers end when it is dropped.
+
+    def __next__(self) -> Any:
+        return self._take(self._iterator())
+
+
+def watch_loaders(data: Any) -> None:
     """Comes between each `DataLoader` and its data, also in subclasses with their own iterators.
 
     Args:
-        sampler: given a loader and its sampler of batches, returns the one to use.
-        stream: given a loader that is about to be read, returns which batches to keep, or None.
-        seeds: is added to the seeds of worker processes, unless they read a stream.
+        data: a `MachineData`, which answers lengths and hands out the batches of each pass.
     """
     loaders: Any = torch.utils.data.dataloader
     indices = TORCH.need(loaders.DataLoader, "_index_sampler", "divide the data").fget
     iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "divide the data")
-    init, take = iterator.__init__, iterator.__next__
+    init, reset, take = iterator.__init__, iterator._reset, iterator.__next__
+
+    def is_stream(loader: Any) -> bool:
+        return isinstance(loader.dataset, torch.utils.data.IterableDataset)
+
+    def sampler(loader: Any) -> Any:
+        source = indices(loader)
+        return source if is_stream(loader) else _WatchedSampler(loader, source, data)
+
+    def pass_of(self: Any) -> Any:
+        return self._thinwire_stream or getattr(self._index_sampler, "begun", None)
 
     def begin(self: Any, loader: Any) -> None:
+        batches = _RawBatches(self, take)
+        self._thinwire_stream = data.begin(loader, batches) if is_stream(loader) else None
         init(self, loader)
-        self._thinwire_keeps = stream(loader)
-        if self._thinwire_keeps is None:
-            self._base_seed = (self._base_seed + seeds) % (1 << 63)
+        if (begun := pass_of(self)) is not None:
+            self._base_seed = begun.seed_of_workers(self._base_seed, loader.generator is not None)
 
-    def next_kept(self: Any) -> Any:
-        keeps = self._thinwire_keeps
-        while True:
-            batch = take(self)
-            if keeps is None or keeps(self._num_yielded - 1):
-                return batch
+    def begin_again(self: Any, loader: Any, first_iter: bool = False) -> None:
+        if is_stream(loader) and not first_iter:  # Persistent workers keep their iterator.
+            self._thinwire_stream = data.begin(loader, _RawBatches(self, take))
+        reset(self, loader, first_iter)
 
-    loaders.DataLoader._index_sampler = property(lambda self: sampler(self, indices(self)))
-    iterator.__init__, iterator.__next__ = begin, next_kept
+    def fetch(self: Any) -> Any:
+        begun = pass_of(self)
+        return take(self) if begun is None else begun.fetch(functools.partial(take, self))
+
+    loaders.DataLoader._index_sampler = property(sampler)
+    iterator.__init__, iterator._reset, iterator.__next__ = begin, begin_again, fetch
+
+
+def is_restoring_loader() -> bool:
+    """Returns whether torchdata is reading a `StatefulDataLoader` up to its saved place."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        is_torchdatas = frame.f_globals.get("__name__", "").startswith("torchdata.")
+        if is_torchdatas and frame.f_code.co_name in ("__init__", "load_state_dict"):
+            return True
+        frame = frame.f_back
+    return False
 
 
 _DESTROYING = threading.Event()

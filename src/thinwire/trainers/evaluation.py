@@ -32,6 +32,7 @@ class Evaluation:
 
     Attributes:
         called: a wrapper calls it with its module and the arguments, before a forward pass.
+        rollouts: tells the passes that make training data.
         before_look: functions that are called before it judges what the program does.
     """
 
@@ -40,7 +41,7 @@ class Evaluation:
         # By the identity of a module: its watcher, and the optimizers that train some of it.
         self._parts: dict[int, tuple[BeforeCall, list[_Trained]]] = {}
         self.called = never_compiled(self._called)
-        self._rollouts, self._makes_data = Rollouts(), False
+        self.rollouts, self._makes_data = Rollouts(), False
         self._early: list[BeforeCall] = []
         self.before_look: list[Callable[[], None]] = []
 
@@ -60,7 +61,7 @@ class Evaluation:
         """Watches the parts of these models that hold `params`, by default those of the rounds."""
         params = params or [p for _, p in rounds.worker.named]
         ours = {id(p) for p in params}
-        trained = self._all[rounds] = _Trained(rounds, models, self._rollouts)
+        trained = self._all[rounds] = _Trained(rounds, models, self.rollouts)
         self._training_begins()
         # All parts, since methods such as `generate` call them by themselves.
         for part in dict.fromkeys(m for model in models for m in model.modules()):
@@ -145,14 +146,14 @@ class Evaluation:
         if self.trains(module) or (with_grad and not owners):
             self._training_begins()
             with untraced():
-                self._rollouts.trains_on(inputs)
+                self.rollouts.trains_on(inputs)
                 for trained in owners:
                     trained.train(inputs)
             return
         with untraced():
             if inputs is not None:
                 may = not (with_grad or any(trained.in_graph for trained in owners))
-                self._makes_data = may and self._rollouts.makes_data(inputs, module.training)
+                self._makes_data = may and self.rollouts.makes_data(inputs, module.training)
             for trained in owners:
                 trained.look(module, self._makes_data)
 
@@ -230,6 +231,8 @@ class _Trained:
         self._passes += unsure and not self.in_graph
         if makes_data:
             self.put_back()
+            for call in self._rounds.on_rollout:
+                call()
             if self._rollouts.feeding is None and not self.scored:
                 self._rounds.note_own_score()
             return
@@ -242,6 +245,8 @@ class _Trained:
         self.show(again=id(module) in self.whole)
         if first:
             self._rounds.name_own_average()
+            for call in self._rounds.on_score:
+                call()
 
     def show(self, again: bool) -> None:
         """Puts the agreed weights into the model.

@@ -32,6 +32,8 @@ class HookedRounds(LocalSGD):
         before_step, after_step: functions that are called around each local step.
         after_inner_step: those that are called when the weights have moved, before any round.
         on_training_pass: those that get the arguments of a step's forward passes.
+        on_score: those that are called when an evaluation begins, once between two steps.
+        on_rollout: those that are called before a forward pass that makes training data.
         skips: counts backward passes, to find steps that the program has left out.
         is_stepping: whether the inner optimizer is in its step.
         is_idle: whether this rank counts steps that only other ranks take.
@@ -44,6 +46,8 @@ class HookedRounds(LocalSGD):
         self.after_step: list[Callable[[], None]] = []
         self.after_inner_step: list[Callable[[], None]] = []
         self.on_training_pass: list[Callable[[Any], None]] = []
+        self.on_score: list[Callable[[], None]] = []
+        self.on_rollout: list[Callable[[], None]] = []
         self.skips, self.on_detach = SkippedSteps(), ExitStack()
         self._steps_inner = self._first_step = True
         self._makes_state = self.is_stepping = self.is_idle = False

@@ -66,13 +66,20 @@ class Rollouts:
     Attributes:
         feeding: a line that has made inputs for the next training pass, if one has run.
         step: the steps that the program has taken.
+        have_trained: whether some line's inputs were trained on, or it has run in every step.
     """
 
     def __init__(self) -> None:
         self._lines: dict[object, _Line] = {}
         self._open: list[_Line] = []
-        self.step = 0
+        self.step, self.have_trained = 0, False
         self.feeding: _Line | None = None
+
+    @property
+    def is_first(self) -> bool:
+        """Whether the program still trains on its first rollout."""
+        turns = [line.turns for line in self._lines.values() if line.feeds]
+        return set(turns) == {1}
 
     def makes_data(self, inputs: Any, train_mode: bool) -> bool:
         """Returns whether a call without gradients, with these arguments, makes training data."""
@@ -91,6 +98,7 @@ class Rollouts:
         # A line that has followed a rollout each time is a part of it, such as the next token.
         follows = self.feeding is not None and self.feeding.turns == line.turns
         makes = (line.feeds or follows or line.steps >= IN_A_ROW) and (line.new or train_mode)
+        self.have_trained |= makes
         if makes and line.feeds:
             self.feeding = line
         return makes
@@ -103,6 +111,7 @@ class Rollouts:
             seen = torch.cat([each.to(line.now[0].device) for each in line.now])
             line.compare(seen)
             line.feeds = line.feeds or (trained is not None and _share(trained, seen) >= 0.5)
+            self.have_trained |= line.feeds
             seen = seen if line.earlier is None else torch.cat([line.earlier.to(seen.device), seen])
             line.now, line.rows, line.earlier = [], 0, seen if line.turns < JUDGED else None
 

@@ -72,6 +72,8 @@ def run_machine(
             given = {"where": where, "machine": machine, "machines": N, "seed": seed}
             environment |= variables({**given, "own_data": joining.own_data})
             environment |= {"THINWIRE_MACHINE": str(machine), "THINWIRE_MACHINES": str(N)}
+            # Else each machine would order a set of strings, such as its classes, in its own way.
+            environment.setdefault("PYTHONHASHSEED", str(seed))
             code, signalled = run_child(command, environment)
             if code == 0 and not signalled:
                 roster.mark_ended()

@@ -118,7 +118,7 @@ class MachineHook(BlockHook):
             return
         self._wrappers.in_block.add(ddp)
         for keeper in self._keepers():
-            keeper.in_block = True
+            keeper.begin_block()
         if any(hasattr(hook, "zero") for hook in hooks):
             return  # The hook of ZeroRedundancyOptimizer steps on a rank without inputs, too.
         group = ddp.process_group

@@ -1,9 +1,9 @@
-"""This machine as a worker of a run: its group, its ranks, and the sizes of all machines."""
+"""This machine as a worker of a run: its group, its ranks, and the shapes of all machines."""
 
 from __future__ import annotations
 
 import os
-from functools import cache
+import re
 
 import torch.distributed as dist
 
@@ -18,6 +18,7 @@ from thinwire.errors import ConfigError
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
 from thinwire.runtime.round import Round
+from thinwire.script.joined.data.loaders import MachineShape
 from thinwire.script.joined.phases import Phase
 
 AT_START = 600.0
@@ -89,26 +90,30 @@ def own_ranks() -> tuple[int, int]:
     return int(os.environ.get("RANK", "0")), size
 
 
-@cache
-def sizes_of_machines() -> tuple[int, ...]:
-    """Returns the number of ranks with which each machine has begun; waits until all have."""
-    machine = MachineGroup(Phase())
-    return machine.drive(_sizes(machine.rank, machine.N, *own_ranks()))
+def shapes_of_machines(batch: int, accumulates: int) -> list[MachineShape]:
+    """Returns the shape with which each machine has begun, given this one's; waits for all."""
+    machine, (rank, size) = MachineGroup(Phase()), own_ranks()
+    own = MachineShape(size, batch, accumulates)
+    return machine.drive(_shapes(machine.rank, machine.N, rank, own))
 
 
-def _sizes(machine: int, N: int, rank: int, size: int) -> StoreCoroutine[tuple[int, ...]]:
-    names, own = tuple(f"machines/ranks/{each}" for each in range(N)), str(size).encode()
-    yield Create(names[machine], own)
+def _shapes(
+    machine: int, N: int, rank: int, own: MachineShape
+) -> StoreCoroutine[list[MachineShape]]:
+    names, text = tuple(f"machines/ranks/{each}" for each in range(N)), " ".join(map(str, own))
+    yield Create(names[machine], text.encode())
     began, pauses, remind = (yield Pause(0)), doubling(SHORTEST, 1.0), 5.0
-    while None in (sizes := (yield Get(names))):
-        missing = [each for each in range(N) if sizes[each] is None]
+    while None in (stored := (yield Get(names))):
+        missing = [each for each in range(N) if stored[each] is None]
         if (waited := (yield Pause(next(pauses))) - began) > AT_START:
             for each in missing:
-                yield Create(names[each], own)
+                yield Create(names[each], text.encode())
         elif waited > remind and rank == 0:
             remind += REMINDER
             LOG.info(
                 "machine %d waits for machines %s to start; in %.0f s it begins without them",
                 machine, missing, AT_START - waited,
             )  # fmt: skip
-    return tuple(int(text) if text.isdigit() else size for text in sizes)
+    # Up to format 5, an object holds the number of ranks alone.
+    shapes = (re.fullmatch(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5})?", each) for each in stored)
+    return [MachineShape(*map(int, found[0].split())) if found else own for found in shapes]

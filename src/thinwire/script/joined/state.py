@@ -10,17 +10,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Any
 
 import torch
-from isal.isal_zlib import crc32
 from torch import Tensor
 
-from thinwire.base import piecewise
-from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.bucket.notes import BLOCK_ENDED, IN_BLOCK, Front, Note
@@ -28,7 +24,8 @@ from thinwire.internals.torch import default_store, is_capturing
 from thinwire.replica.held import params_of
 from thinwire.replica.site import local
 from thinwire.script.ending import all_agree
-from thinwire.script.joined.data import Division
+from thinwire.script.joined.data.checks import DataChecks, Tally
+from thinwire.script.joined.data.loaders import NO_PLACE, MachineData
 from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.joined.phases import Phase
 from thinwire.script.loads import KEY, STEPS
@@ -36,18 +33,12 @@ from thinwire.script.manual_steps import ManualSteps
 from thinwire.script.rounds import ScriptRounds, StateKeeper, switched
 from thinwire.trainers.rollouts import tensors_in
 
-OPTIMIZER, RUN = "optimizer_of_script", "run_of_script"
+OPTIMIZER, RUN, IN_DATA = "optimizer_of_script", "run_of_script", "place_in_data"
 """The keys that a checkpoint gains, beside `STEPS`."""
 SELDOM = 64
 """Weights that a script replaces again within so many steps are a part of its training."""
 IN_SITE = 30.0
 """Seconds for which a rank whose weights were replaced waits for the others of its machine."""
-COMPARED, AGAIN = 6, 64
-"""Machines compare the batches of so many steps, every so many rounds. The first may be equal."""
-
-
-def _may_be_twins() -> bool:
-    return not (command_options()["join"]["own_data"] or Division.has_divided)
 
 
 def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
@@ -61,6 +52,7 @@ class StateInStore(StateKeeper):
     Args:
         machine: the group of the rounds.
         taken: the steps that the script has taken, also before a checkpoint that it has loaded.
+        data, tally: this process's.
         rounds: they have just received the run's model.
 
     Attributes:
@@ -71,20 +63,34 @@ class StateInStore(StateKeeper):
         replaced_at: the step before which the script has last replaced the weights.
         in_block: whether the script is inside a `join()` block.
         has_other_weights: whether the run's weights have replaced other ones of the script.
+        checks: compares this machine's data with the others'.
+        on_step: functions that are called after each step of the optimizer, before any round.
+        changes_phase: whether these rounds end only to begin anew.
         has_phases: False if the rounds cannot begin anew, as inside an engine of DeepSpeed.
     """
 
-    has_phases = True
+    has_phases, changes_phase = True, False
 
-    def __init__(self, machine: MachineGroup, taken: int, rounds: ScriptRounds) -> None:
+    def __init__(
+        self,
+        machine: MachineGroup,
+        taken: int,
+        data: MachineData,
+        tally: Tally,
+        rounds: ScriptRounds,
+    ) -> None:
         self._rounds, self._notes, self.phase = rounds, machine.notes, machine.phase
+        self._data, self.checks = data, DataChecks(data, tally, rounds)
+        self._notes.on_notes.append(self.checks.compare)
+        self.on_step: list[Callable[[], None]] = []
+        # The `Note.block` of each other machine that has one; None until a round has shown them.
+        self._blocks: list[int] | None = None
         rounds.taken = self._first_taken = taken
         self.earlier_steps, self.replaced_at = self.phase.step, -inf
         self._known = set(map(id, training_in(rounds.inner)))
         self.front: Front | None = None
         self.next_phase: Phase | None = None
         self._was_behind = self.in_block = self._waits_in_block = False
-        self._batches, self._to_compare = 0, COMPARED
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
         rounds.on_training_pass.append(self._trains_on)
         rounds.runner.on_begin.append(self._write_note)
@@ -124,10 +130,11 @@ class StateInStore(StateKeeper):
         return self._rounds.model_is_chosen or saved
 
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Returns the optimizer's state with the script's step, and the name of the run."""
+        """Returns the optimizer's state with the script's step, its epoch and the run's name."""
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
         later = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
-        own = {STEPS: self._rounds.taken, RUN: self.origin, **later}
+        in_data = latest.saved_place() if (latest := self._data.latest()) else NO_PLACE
+        own = {STEPS: self._rounds.taken, RUN: self.origin, IN_DATA: in_data, **later}
         return {**state, KEY: own} if self._rounds.taken else state
 
     # A changed model.
@@ -147,106 +154,89 @@ class StateInStore(StateKeeper):
 
         Compressed, these would take dozens of rounds to arrive.
         """
-        model, worker = self._rounds.agreed_state.model, self._rounds.worker
-        if self._rounds.taken <= self._first_taken + 1 and not model.was_loaded:
+        rounds, taken = self._rounds, self._rounds.taken
+        model, worker = rounds.agreed_state.model, rounds.worker
+        if taken <= self._first_taken + 1 and not model.was_loaded:
             return False  # It may write after each step, as to clip, which only the next ones show.
         # A write through `.data` leaves no sign, but on a device each look is a wait.
-        sign = model.versions_at_step != model.versions() or self._rounds.evaluation.has_scored(
-            self._rounds
-        )
+        sign = model.versions_at_step != model.versions() or rounds.evaluation.has_scored(rounds)
         if not (sign or worker.named[0][1].device.type == "cpu") or is_capturing():
             return False
-        self._rounds.evaluation.put_back()
+        rounds.evaluation.put_back()
         if not model.trains_on_from_others() or self._holds_agreed():
             return False
-        before, self.replaced_at = self.replaced_at, max(self.replaced_at, self._rounds.taken)
-        if self._rounds.taken - before < SELDOM:
+        before, self.replaced_at = self.replaced_at, max(self.replaced_at, taken)
+        if taken - before < SELDOM:
             return False
-        key, size = (
-            f"thinwire/replaced/{self.phase.optimizer}/{self._rounds.taken}",
-            worker.site.size,
-        )
+        key, size = f"thinwire/replaced/{self.phase.optimizer}/{taken}", worker.site.size
         if size > 1 and not all_agree(default_store(), key, size, True, IN_SITE):
             self.replaced_at = inf  # So that it waits only once.
             return False
-        if self._rounds.taken <= self.phase.step or (
-            self.front and self._rounds.taken < self.front.step
-        ):
-            self._rounds.return_to_agreed()  # The run has passed this point of the script.
+        if taken <= self.phase.step or (self.front and taken < self.front.step):
+            rounds.return_to_agreed()  # The run has passed this point of the script.
             return False
         return True
 
     def _holds_agreed(self) -> bool:
-        pairs = (
-            (self._rounds.agreed_state.reads.of(p), p.detach())
-            for _, p in self._rounds.worker.named
-        )
+        reads = self._rounds.agreed_state.reads
+        pairs = ((reads.of(p), p.detach()) for _, p in self._rounds.worker.named)
         return all(agreed is None or torch.equal(local(agreed), local(p)) for agreed, p in pairs)
 
     # What the machines tell each other.
 
     def _trains_on(self, inputs: Any) -> None:
-        """Counts the samples of a forward pass, and adds the first ones to a checksum."""
         self._rounds.look_for_skips()
-        tensors = [t.detach() for t in tensors_in(inputs) if t.dim()]
-        self._rounds.skips.samples += len(max(tensors, key=Tensor.numel)) if tensors else 0
-        for tensor in tensors if self._to_compare and _may_be_twins() else ():
-            self._batches = crc32(str(piecewise.checksum(tensor)).encode(), self._batches)
+        if tensors := [t.detach() for t in tensors_in(inputs) if t.dim()]:
+            self._rounds.skips.samples += len(largest := max(tensors, key=Tensor.numel))
+            self.checks.trains_on(largest)
 
     def _write_note(self) -> None:
-        rates = [
-            None if g.get("lr") is None else float(g["lr"]) for g in self._rounds.inner.param_groups
-        ]
-        seconds = float(f"{self._rounds.runner.pacer.step_seconds:.3g}")
+        rounds, pacer = self._rounds, self._rounds.runner.pacer
         note = Note(
-            self._rounds.skips.samples * self._rounds.worker.site.size,
-            self._rounds.taken,
-            rates,
-            seconds,
+            samples=rounds.skips.samples * rounds.worker.site.size,
+            step=rounds.taken,
+            rates=[
+                None if g.get("lr") is None else float(g["lr"]) for g in rounds.inner.param_groups
+            ],
+            seconds=float(f"{pacer.step_seconds:.3g}"),
+            wish=pacer.take_wish(),
+            block=BLOCK_ENDED if self._waits_in_block else IN_BLOCK * self.in_block,
         )
-        note = replace(
-            note, block=BLOCK_ENDED if self._waits_in_block else IN_BLOCK * self.in_block
-        )
-        if not self._to_compare:
-            note, self._batches = replace(note, batches=self._batches), 0
-            self._to_compare = COMPARED * (self._rounds.runner.begun % AGAIN == 0)
-        self._notes.own, self._rounds.skips.samples = (
-            replace(note, wish=self._rounds.runner.pacer.take_wish()),
-            0,
-        )
+        self._notes.own, rounds.skips.samples = self.checks.completed(note), 0
 
     def _take_news(self) -> None:
         """Takes what the last round has decided; on all ranks of the machine at the same step."""
-        news, name = self._notes.news, self._rounds.runner.group.name
-        if news.get("stages") and self._rounds.worker.settings.auto_stages:
-            self._rounds.runner.pacer.adopt(news["stages"])
-        self.front = Front(*news["front"]) if news.get("front") else None
+        news, rounds = self._notes.news, self._rounds
+        if news.get("stages") and rounds.worker.settings.auto_stages:
+            rounds.runner.pacer.adopt(news["stages"])
+        self.front = front = Front(*news["front"]) if news.get("front") else None
         self.next_phase = Phase(*news["next"]) if news.get("next") else None
+        self._blocks = news.get("blocks")
+        if not self.next_phase:
+            self.checks.name_finished(dict(news.get("finished", ())))
         ends = news.get("ended") and not (self.run_has_ended or self.next_phase)
         self.run_has_ended = bool(news.get("ended"))
-        if (
-            ends
-            and self.front
-            and self.front.step > self._rounds.taken
-            and self._rounds.worker.members.is_first
-        ):
+        if ends and front and front.step > rounds.taken and rounds.worker.members.is_first:
             LOG.warning(
                 "%s: machine %d has finished with a round at step %d, and this script is at step "
                 "%d. Up to there it leaves the finished model as it is, so you may stop it",
-                name, self.front.rank, self.front.step, self._rounds.taken,
+                rounds.runner.group.name, front.rank, front.step, rounds.taken,
             )  # fmt: skip
+
+    def begin_block(self) -> None:
+        """Notes that the script enters a `join()` block."""
+        self.in_block, self._blocks = True, None
 
     def end_block(self) -> None:
         """Takes part in rounds until the `join()` blocks of all other machines have ended."""
-        news, self.in_block = self._notes.news, False
-        # Without a round so far, nobody knows whether the others' scripts have such a block.
-        if self._rounds.worker.members.has_peers and news.get("blocks", True):
+        # Without a round in this block, nobody knows whether the others' scripts have one.
+        if self._data.machines > 1 and self._blocks != []:
             self._waits_in_block = True
             while self._waits_in_block:
                 self._rounds.sync()
-                others = [] if self.run_has_ended else self._notes.news.get("blocks", [])
-                self._waits_in_block = IN_BLOCK in others and not self.next_phase
-            if self.front is not None and not self._was_behind:
+                goes_on = not (self.run_has_ended or self.next_phase)
+                self._waits_in_block = goes_on and IN_BLOCK in (self._blocks or ())
+            if self.front is not None and self._blocks and not self._was_behind:
                 self._rounds.taken = self.front.step  # As under DDP, the steps of others count.
 
     # A script that is behind the run.
@@ -256,8 +246,8 @@ class StateInStore(StateKeeper):
         front = self.front
         if front is None or front.step <= self._rounds.taken or self._own_rates:
             return
-        if not (self._was_behind or self.run_has_ended) and self._rounds.worker.members.is_first:
-            self._was_behind = True
+        is_news, self._was_behind = not (self._was_behind or self.run_has_ended), True
+        if is_news and self._rounds.worker.members.is_first:
             LOG.info(
                 "%s: this script is at step %d, and the run at step %d. While it is behind, its "
                 "steps take the run's learning rate",
@@ -273,7 +263,9 @@ class StateInStore(StateKeeper):
         while self._own_rates:
             group, own = self._own_rates.pop()
             group["lr"] = own
-        self._to_compare, rounds = max(0, self._to_compare - 1), self._rounds
+        for call in (*self.on_step, self.checks.step_ends):
+            call()
+        rounds = self._rounds
         # The script that has finished may have taken some steps after its last round.
         spare = H_at(rounds.H, rounds.round)
         if self.run_has_ended and self.front and rounds.taken >= self.front.step + spare:

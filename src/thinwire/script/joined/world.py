@@ -6,6 +6,7 @@ import atexit
 import inspect
 from functools import partial
 from typing import Any, cast
+from weakref import WeakSet
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -18,15 +19,17 @@ from thinwire.base.log import LOG, warn
 from thinwire.bucket.notes import Note
 from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.replica.held import params_of, steps_taken
-from thinwire.replica.parameters import Part
+from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
-from thinwire.script.joined import seeds
+from thinwire.script.joined.data.activity import Clock
+from thinwire.script.joined.data.checks import Tally
+from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import MachineWrappers, name_in_store
-from thinwire.script.joined.machine import MachineGroup, own_ranks, sizes_of_machines
+from thinwire.script.joined.machine import MachineGroup, own_ranks
 from thinwire.script.joined.phases import Phase, newest_phase
-from thinwire.script.joined.state import OPTIMIZER, RUN, StateInStore, training_in
+from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, StateInStore, training_in
 from thinwire.script.loads import LOADED, STEPS
 from thinwire.script.manual_steps import PATIENCE
 from thinwire.script.models import models_of
@@ -48,12 +51,20 @@ EARLY = 8
 
 
 class JoinedWorld(World):
-    """Rounds between this machine and the others."""
+    """Rounds between this machine and the others.
+
+    Args:
+        data: this process's, which is told what the script does.
+    """
 
     has_run_for_each_optimizer = True
 
-    def __init__(self) -> None:
+    def __init__(self, data: MachineData) -> None:
         super().__init__()
+        self._data, self._activity, self._tally = data, data.activity, Tally()
+        # The optimizers that were made since the last step.
+        self._new: WeakSet[Optimizer] = WeakSet()
+        self._activity.loaded = self._loaded
         self.wrappers, self._optimizers = MachineWrappers(self.follower), 0
         # The number of each optimizer that has had rounds.
         self._numbers: list[int] = []
@@ -69,15 +80,42 @@ class JoinedWorld(World):
         if self._optimizers <= EARLY and not late and params_of(optimizer):
             for model in models_of(optimizer):
                 follower.evaluation.watch_early(model)
+                self._activity.models.add(unwrapped_module(model))
+        # An attack makes an optimizer for its inputs, and a probe of ours one for a miniature.
+        is_of_script = not any(rounds.is_stepping for rounds in follower.rounds)
+        if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
+            self._activity.note_seed()
+            self._activity.has_new_optimizer = True
+            self._new.add(optimizer)
+            if late:  # The models of an earlier fold say nothing of what the script does now.
+                self._activity.models.clear()
+
+    def _loaded(self) -> tuple[Clock, list[int]] | None:
+        """Returns the clock and the place in the data of a checkpoint that no step has followed."""
+        states = [{STEPS: steps_taken(each), **LOADED.get(each, {})} for each in self._new]
+        found = [((s.get(OPTIMIZER, 0), s[STEPS]), s.get(IN_DATA, [])) for s in states if s[STEPS]]
+        return max(found, default=None)
+
+    def _stepped(self, rounds: ScriptRounds) -> None:
+        self._new.clear()
+        self._activity.models.update(map(unwrapped_module, rounds.models))
+        self._activity.has_rollouts |= self.follower.evaluation.rollouts.have_trained
+        self._activity.stepped((_keeper(rounds).phase.optimizer, rounds.taken))
+
+    def _scored(self) -> None:
+        self._activity.count("scores")
+        self._activity.pauses()
 
     def mode_is_eval(self, module: nn.Module) -> None:
         """Begins an evaluation, if the script has called `eval()` of a whole model."""
+        if unwrapped_module(module) in self._activity.models:
+            self._activity.pauses()
         if any(module is model for rounds in self.follower.rounds for model in rounds.models):
             self.follower.evaluation.mode_is_eval(module)
 
     def backward_begins(self) -> None:
         """Warns of a script that computes gradients, and never steps a model."""
-        seeds.PASSES.begins()
+        self._activity.backward_begins()
         if self.follower.passes == PATIENCE:
             self._warn_if_untrained(PATIENCE)
 
@@ -141,7 +179,7 @@ class JoinedWorld(World):
         """Starts rounds with the other machines, for what an optimizer trains of these models."""
         follower, machine, (rank, size) = self.follower, MachineGroup(phase), own_ranks()
         # It waits for all, or a machine that is quick to start would train alone.
-        if (counted := sizes_of_machines()[machine.rank]) != size and rank == 0:
+        if (counted := self._data.shapes()[machine.rank].ranks) != size and rank == 0:
             LOG.warning(
                 "%s has %d ranks, but the data was divided for %d. Its epochs may have another "
                 "length than the others': start a new run to mend that",
@@ -159,13 +197,23 @@ class JoinedWorld(World):
         rounds = follower.start_rounds(
             _part_of(models, optimizer, has_buffers),
             Peers(site, name, in_step),
-            partial(StateInStore, machine, taken),
+            partial(StateInStore, machine, taken, self._data, self._tally),
             group=machine,
             site=site,
         )
         self._numbers.append(phase.optimizer)
         self.wrappers.attach(rounds)
+        _keeper(rounds).on_step.append(partial(self._stepped, rounds))
+        rounds.on_score.append(self._scored)
+        rounds.on_rollout.append(self._activity.trains)
+        rounds.on_detach.callback(self._rounds_ended, rounds)
         return rounds
+
+    def _rounds_ended(self, rounds: ScriptRounds) -> None:
+        if not _keeper(rounds).changes_phase:
+            _keeper(rounds).checks.training_ends(is_last=not self.follower.rounds)
+            if self._activity.has_loader and not self.follower.rounds:
+                self._activity.pauses()  # A trainer's fit has ended.
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Moves an optimizer to a later phase if one is due, and returns whether it has."""
@@ -196,7 +244,7 @@ class JoinedWorld(World):
         if rounds.worker.summary is not None:
             rounds.worker.summary.what = "a phase"
             rounds.worker.summary.forget_start()  # A short phase is no run that was too short.
-        finish = (replaced or grown) and not old.run_has_ended
+        finish, old.changes_phase = (replaced or grown) and not old.run_has_ended, True
         self.follower.release(rounds, finish, written=replaced)
         LOADED[optimizer] = {STEPS: rounds.taken, RUN: old.origin}
         new = self._attach_newest(optimizer, phase.optimizer, [])

@@ -4,9 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
-from thinwire.script.joined.data import follow_accelerator
+from torch.utils.data import DataLoader
+
+from thinwire.script.libraries.torch import Call, machine_data, patch
 
 
 def install(module: Any) -> None:
-    """Patches `accelerate.accelerator`."""
-    follow_accelerator(module.Accelerator)
+    """Notes how the loaders that an `Accelerator` prepares bring their batches to the ranks."""
+
+    # A machine whose first rank reads for all takes several batches in a step.
+    @patch(module.Accelerator, "prepare_data_loader")
+    def prepared(prepare: Call, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+        loader = prepare(accelerator, *args, **kwargs)
+        if isinstance(loader, DataLoader):
+            role = machine_data().roles.of(getattr(loader, "base_dataloader", loader))
+            if accelerator.split_batches:
+                role.reading = "split"
+            elif type(loader).__name__ == "DataLoaderDispatcher":
+                role.reading = "dispatched"
+        return loader

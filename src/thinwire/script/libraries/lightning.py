@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from thinwire.base.command import command_options
-from thinwire.script.libraries.torch import after_init, follower
+from thinwire.script.libraries.torch import Call, after_init, follower, machine_data, patch
 
 if TYPE_CHECKING:
     from thinwire.trainers.lightning.pace import Pace
@@ -23,7 +23,7 @@ def install(module: Any) -> None:
 def _plug_into(trainer: Any) -> None:
     if command_options().get("join"):
         package = type(trainer.fit_loop).__module__.partition(".loops.")[0]
-        _count_whole(trainer.validate_loop.__class__)
+        _patch_loops(trainer.fit_loop.__class__, trainer.validate_loop.__class__)
         trainer.callbacks.insert(0, _callback(import_module(package).Callback))
     else:
         from thinwire.trainers.lightning import plug_into
@@ -32,9 +32,19 @@ def _plug_into(trainer: Any) -> None:
 
 
 @cache
-def _count_whole(loop: Any) -> None:
-    """Makes Lightning count all batches of an evaluation, since it reads no more than that."""
-    loop.setup_data = torch.no_grad()(loop.setup_data)
+def _patch_loops(fit: Any, evaluation: Any) -> None:
+    # Lightning reads no more batches of an evaluation than it has counted here.
+    evaluation.setup_data = torch.no_grad()(evaluation.setup_data)
+
+    # The loaders that it counts or starts here are the ones that train.
+    @patch(fit, "setup_data")
+    def setup_data(set_up: Call, loop: Any) -> None:
+        roles = machine_data().roles
+        roles.declaring = loop.trainer.accumulate_grad_batches
+        try:
+            set_up(loop)
+        finally:
+            roles.declaring = 0
 
 
 class JoinedCallback:

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire.base.command import command_options
 from thinwire.base.ending import watch_exit
@@ -20,12 +22,15 @@ from thinwire.internals.torch import (
     in_backward,
     is_compiled_whole,
     never_compiled,
+    own_parameters,
+    watch_loaders,
 )
 from thinwire.script.loads import KEY, LOADED
 from thinwire.script.shared import takeover
 
 if TYPE_CHECKING:
     from thinwire.script.follower import ScriptFollower
+    from thinwire.script.joined.data.loaders import MachineData
     from thinwire.script.joined.world import JoinedWorld
 
 Call = Callable[..., Any]
@@ -59,7 +64,7 @@ def follower() -> ScriptFollower:
     if command_options().get("join"):
         from thinwire.script.joined.world import JoinedWorld
 
-        made = JoinedWorld().follower
+        made = JoinedWorld(machine_data()).follower
     else:
         from thinwire.script.shared.world import SharedWorld
 
@@ -129,12 +134,28 @@ def take_over_ddp(init: Call) -> None:
 # Under `--join`, where DDP and sharding stay as they are.
 
 
+@functools.cache
+def machine_data() -> MachineData:
+    """Returns what divides this process's data."""
+    from thinwire.script.joined.data.loaders import MachineData
+
+    def shapes(batch: int, accumulates: int) -> Any:
+        from thinwire.script.joined.machine import shapes_of_machines
+
+        return shapes_of_machines(batch, accumulates)
+
+    given = command_options()["join"]
+    return MachineData(given["machine"], given["machines"], not given["own_data"], shapes)
+
+
 def join_machines() -> None:
     """Makes this process a part of its machine."""
-    from thinwire.script.joined import seeds
+    from thinwire.script.joined.data.generators import seed_unseeded
 
     show_log()
-    seeds.install()
+    seed_unseeded(command_options()["join"]["seed"])
+    if machine_data().machines > 1:
+        _divide_loaders(machine_data())
     _watch_backward()
     after_init(Optimizer, lambda optimizer: _world().optimizer_made(optimizer))
     after_init(nn.parallel.DistributedDataParallel, _wrapper_made)
@@ -146,6 +167,42 @@ def join_machines() -> None:
         if not torch.compiler.is_compiling() and follower.cache_info().currsize:
             _world().mode_is_eval(module)
         return result
+
+
+def _divide_loaders(data: MachineData) -> None:
+    watch_loaders(data)
+    patched: set[type] = {DataLoader}
+
+    # The length of other loaders is their sampler's.
+    @patch(DataLoader, "__len__")
+    def of_stream(length: Call, loader: Any) -> Any:
+        is_stream = isinstance(loader.dataset, IterableDataset)
+        return data.length(loader, lambda: length(loader)) if is_stream else length(loader)
+
+    def loader_made(loader: Any) -> None:
+        data.loader_made(loader)
+        kind = next(each for each in type(loader).__mro__ if "__len__" in vars(each))
+        if kind not in patched:
+            patched.add(kind)
+            # It repeats its sampler for ever, and ends each epoch by a length of its own.
+            if counts_own_batches(kind):
+                patch(kind, "__len__")(lambda old, own: data.length(own, lambda: old(own)))
+
+    after_init(DataLoader, loader_made)
+    # A new model's first weights must be equal on all machines, also after another has trained.
+    register_module_parameter_registration_hook(
+        lambda module, name, _: (
+            data.activity.pauses() if name not in own_parameters(module) else None
+        )
+    )
+
+
+def counts_own_batches(kind: Any) -> bool:
+    """Returns whether a subclass of `DataLoader` yields as many batches as its own length says."""
+    names = [
+        getattr(getattr(f, "__code__", None), "co_names", ()) for f in (kind.__len__, kind.__iter__)
+    ]
+    return "super" not in names[0] and "len" in names[1]
 
 
 def _world() -> JoinedWorld:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
+from torch.utils.data import DataLoader
+
 from thinwire.base.command import command_options
-from thinwire.script.libraries.torch import after_init, follower
+from thinwire.script.libraries.torch import after_init, follower, machine_data
 
 if TYPE_CHECKING:
     from thinwire.trainers.huggingface.pace import Pace
@@ -23,8 +25,19 @@ def _plug_into(trainer: Any) -> None:
 
     if command_options().get("join"):
         trainer.add_callback(JoinedCallback(trainer))
+        # On the object, since many subclasses have a method of their own.
+        trainer.get_train_dataloader = partial(_training_loader, trainer)
     else:
         plug_into(trainer)
+
+
+def _training_loader(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    """Returns the trainer's loader, and tells the machine that this is the one to divide."""
+    loader = type(trainer).get_train_dataloader(trainer, *args, **kwargs)
+    if isinstance(inside := getattr(loader, "base_dataloader", loader), DataLoader):
+        roles = machine_data().roles
+        roles.declare(roles.of(inside), trainer.args.gradient_accumulation_steps)
+    return loader
 
 
 class JoinedCallback:
