@@ -299,7 +299,7 @@ def test_the_rounds_continue_and_one_line_says_what_is_lost(ran, way: str, how, 
 
 @with_rounds
 def test_a_file_of_the_other_way_says_what_it_loses(ran, way: str) -> None:
-    (told,) = ran(way, "a_file_of_the_other_way")[0]["told"]
+    told = ran(way, "a_file_of_the_other_way")[0]["told"][-1]
     assert ("without --join" if way in JOINED else "under --join") in told
     assert "had not sent yet" in told
 
@@ -343,8 +343,8 @@ def test_the_scripts_collectives_are_counted_and_named_once(ran, way: str) -> No
 @with_rounds
 def test_no_saving_is_claimed_against_bytes_that_ddp_would_not_send(ran, way: str) -> None:
     half = ran(way, "half_precision_hook")[0]
-    if way in JOINED:  # Each of two ranks counts its part of the model.
-        assert 2 * half["stats"]["gradients"] == pytest.approx(16 * 2 * half["d"], rel=0.1)
+    if way in JOINED:  # The last line of its log compares with these bytes.
+        assert half["stats"]["gradients"] == pytest.approx(16 * 2 * half["d"], rel=0.01)
         return
     assert half["stats"]["ddp_link"] == (4 + 16 * 2) * half["d"]
     # The model, and in each step 4 rows of 8 values with their indices; 5 for a machine's batches.

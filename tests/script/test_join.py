@@ -66,7 +66,7 @@ def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) ->
     ends = (run := machines((1, 1))).values(jobs.loop, sizes=(1, 1), data=data)
     one_model(run, ends)
     first, second = (set(map(tuple, torch.tensor(e["seen"]).view(-1, 8).tolist())) for e in ends)
-    assert len(first & second) == {"shuffled": 0, "in order, by workers": 9}.get(data, 1)
+    assert len(first & second) == (data == "drawn")  # The first batch is drawn before training.
     assert len(first) == len(second) == (24 if data == "drawn" else 90)
     assert ends[0]["length"] == (None if data in ("stream", "drawn") else 90)
     assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
@@ -105,11 +105,11 @@ def test_a_plain_command_runs_its_last_round_as_it_exits(tmp_path) -> None:
     assert (status.listed, status.left) == (((0, 1),) * 3, (0, 1))
 
 
-def test_equal_batches_stop_the_first_round(machines) -> None:
-    for ended in (run := machines((1, 1))).start(jobs.loop, sizes=(1, 1), data="listed", H=None):
-        assert "machines [0, 1] train on the same batches" in ended.error
-        assert "THINWIRE_MACHINE" in ended.error
-    assert [file.name for file in run.folder.glob("run/lists/*")] == ["0"]
+def test_equal_batches_are_named(machines) -> None:
+    (run := machines((1, 1))).values(jobs.loop, sizes=(1, 1), data="listed", H=None)
+    for log in run.logs:
+        assert "machines [0, 1] train on the same batches" in log
+        assert "THINWIRE_MACHINE" in log
 
 
 def test_own_data_is_read_whole(machines) -> None:
@@ -286,7 +286,7 @@ def test_a_checkpoint_that_the_run_does_not_continue_is_refused_or_named(machine
 
 def test_updates_by_hand_that_undo_the_rounds_are_refused(machines) -> None:
     ends = machines((1, 1)).start(jobs.by_hand_from_copies, enough=1)
-    assert any("weights of its own" in (end.error or "") for end in ends if end)
+    assert any("undoes each round" in (end.error or "") for end in ends if end)
 
 
 def test_other_first_weights_give_way_to_those_of_machine_0(machines) -> None:
@@ -343,6 +343,4 @@ def test_unequal_machines_divide_a_stream_that_accelerate_dispatches(machines, s
     job = Job("tests.script.join_trainer_jobs", "streamed")
     ends = machines((2, 1)).values(job, sizes=(2, 1), split=split)
     assert {len(end) for end in ends} == {30 if split else 20}
-    # Accelerate has fetched two steps before the first backward pass.
-    rows = sorted(row for end in ends for batch in end[2:] for row in batch)
-    assert rows == list(range(96 if split else 144, jobs.ROWS))
+    assert sorted(row for end in ends for batch in end for row in batch) == list(range(jobs.ROWS))

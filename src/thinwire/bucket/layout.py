@@ -14,10 +14,11 @@
     frozen/tensors        frozen parameters and large buffers, as they were at the start
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
 
-A run begins in format 5 under `thinwire run --join`, or if its first worker has several ranks.
-Updates may then be in parts, one of each rank, and large objects in pieces. Under `--join`, objects
-end with a note (notes.py), and `machines/` says which machines run, and with how many ranks; format
-4 is that without pieces.
+A run begins in format 6 under `thinwire run --join`. Its objects end with a note (notes.py), and
+`machines/` says which machines run, and with which ranks and batches. In format 5 notes say nothing
+of the data, and `machines/` nothing of batches; format 4 is that without pieces.
+A run whose first worker has several ranks begins in format 5. From that format on, updates may be
+in parts, one of each rank, and large objects in pieces.
 Any other run begins in format 3 if its model has running statistics, such as BatchNorm's, and else
 in format 2, whose objects hold one frame each. Workers also add statistics, and updates in parts,
 to a run of an earlier format.
@@ -39,7 +40,8 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 5
+FORMAT = 6
+WITH_PARTS = 5
 WITH_NOTES = 4
 WITHOUT_NOTES = 3
 WITHOUT_STATISTICS = 2

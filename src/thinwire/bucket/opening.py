@@ -23,6 +23,7 @@ from thinwire.bucket.layout import (
     SETTINGS,
     UNBOUND,
     WITH_NOTES,
+    WITH_PARTS,
     WITHOUT_NOTES,
     WITHOUT_STATISTICS,
     fingerprint,
@@ -105,11 +106,11 @@ def proposal(worker: Worker, own: Info, N: int, notes: bool = False) -> Run:
         raise ConfigError(own["problem"])
     # The earliest format that serves, so that earlier releases can take part.
     format = WITHOUT_NOTES if statistics_in(worker.shared) else WITHOUT_STATISTICS
-    is_newest = notes or worker.site.size > 1
+    newer = {"format": FORMAT if notes else WITH_PARTS, "notes": notes}
     own = {
         **own,
         "thinwire": own["thinwire"] + MARK,
-        **({"format": FORMAT, "notes": notes} if is_newest else {"format": format}),
+        **(newer if notes or worker.site.size > 1 else {"format": format}),
         "settings": {**own["settings"], "N": N},
         # Frozen tensors with their checksums: nobody sends them, so they must be equal.
         "tensors": [*own["tensors"], *own.get("still", [])],

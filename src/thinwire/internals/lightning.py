@@ -20,6 +20,14 @@ def _library() -> Library:
     return Library("pytorch_lightning" if old else "lightning", "2.6.6")
 
 
+def loops_of(module: Any) -> tuple[Any, Any]:
+    """Returns the classes of the loops that fit and that evaluate, from the trainer's module."""
+    fit, evaluation = (
+        _library().need(module, name, "divide the data") for name in ("_FitLoop", "_EvaluationLoop")
+    )
+    return fit, evaluation
+
+
 def backend_and_timeout(strategy: Any) -> tuple[str, Any]:
     """Returns the settings with which a `DDPStrategy` would make its process group."""
     need, purpose = _library().need, "make the process group under torchrun"

@@ -37,9 +37,14 @@ def _coming(frame: FrameType) -> list[dis.Instruction]:
 
 def divides_by_result(frame: FrameType) -> bool:
     """Returns whether a frame will divide by what its running call returns."""
-    # Python 3.11 may run a builtin in the instruction before CALL.
-    after = next((each for each in _coming(frame)[1:3] if each.opname != "CALL"), None)
+    # Also in `total / max(1, len(loader))`.
+    after = next((each for each in _coming(frame)[1:] if "CALL" not in each.opname), None)
     return after is not None and (after.argrepr in ("/", "/=") or "TRUE_DIVIDE" in after.opname)
+
+
+def has_loop_ahead(frame: FrameType) -> bool:
+    """Returns whether a frame has yet to come to a `for` loop."""
+    return any(each.opname == "GET_ITER" for each in _coming(frame))
 
 
 def loop_calls(frame: FrameType | None, name: str) -> bool:

@@ -566,22 +566,25 @@ def without_collectives() -> Iterator[None]:
 
 
 class _WatchedSampler:
-    """A loader's sampler of batches, whose length and passes come from a `MachineData`."""
+    """A loader's sampler of batches, whose length and passes come from `watch_loaders`' caller."""
 
-    def __init__(self, loader: Any, source: Any, data: Any) -> None:
+    def __init__(
+        self, loader: Any, source: Any, length: Callable[..., int], begin: Callable[..., Any]
+    ) -> None:
         # Accelerate resumes an epoch by skipping batches, and it has counted this machine's.
         self._skips: int = getattr(source, "skip_batches", 0)
         self._given, self._source = source, source.batch_sampler if self._skips else source
-        # A loader with persistent workers holds its iterator, and they must end when it is dropped.
-        self._loader = ref(loader) if loader.persistent_workers else lambda: loader
-        self._data = data
+        # A loader may hold its iterator, and its workers must end when it is dropped.
+        self._loader, self._length, self._begin = ref(loader), length, begin
         self.begun: Any = None
 
     def __len__(self) -> int:
-        return int(self._data.length(self._loader(), lambda: len(self._source), self._skips))
+        if (loader := self._loader()) is None:
+            return len(self._given)
+        return self._length(loader, lambda: len(self._source), self._skips)
 
     def __iter__(self) -> Any:
-        self.begun = self._data.begin(self._loader(), self._source, self._skips)
+        self.begun = self._begin(self._loader(), self._source, self._skips)
         return iter(self._given) if self.begun is None else self.begun
 
 
@@ -595,37 +598,48 @@ class _RawBatches(Iterator[Any]):
         return self._take(self._iterator())
 
 
-def watch_loaders(data: Any) -> None:
+def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) -> None:
     """Comes between each `DataLoader` and its data, also in subclasses with their own iterators.
 
     Args:
-        data: a `MachineData`, which answers lengths and hands out the batches of each pass.
+        length: like `MachineData.length`, for loaders with a sampler.
+        begin_pass: given a loader, its source and the batches to skip, returns a `LoaderPass`.
     """
     loaders: Any = torch.utils.data.dataloader
     indices = TORCH.need(loaders.DataLoader, "_index_sampler", "divide the data").fget
     iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "divide the data")
     init, reset, take = iterator.__init__, iterator._reset, iterator.__next__
 
+    kinds, starting = TORCH.need(loaders, "_DatasetKind", "divide the data"), threading.local()
+    create_fetcher = kinds.create_fetcher
+
     def is_stream(loader: Any) -> bool:
         return isinstance(loader.dataset, torch.utils.data.IterableDataset)
 
     def sampler(loader: Any) -> Any:
         source = indices(loader)
-        return source if is_stream(loader) else _WatchedSampler(loader, source, data)
+        return source if is_stream(loader) else _WatchedSampler(loader, source, length, begin_pass)
 
     def pass_of(self: Any) -> Any:
         return self._thinwire_stream or getattr(self._index_sampler, "begun", None)
 
     def begin(self: Any, loader: Any) -> None:
         batches = _RawBatches(self, take)
-        self._thinwire_stream = data.begin(loader, batches) if is_stream(loader) else None
+        self._thinwire_stream = begin_pass(loader, batches) if is_stream(loader) else None
         init(self, loader)
+        starting.stream = None if loader.num_workers else self._thinwire_stream
         if (begun := pass_of(self)) is not None:
             self._base_seed = begun.seed_of_workers(self._base_seed, loader.generator is not None)
 
+    def start_dataset(*args: Any, **kwargs: Any) -> Any:
+        # Without workers, the iterator's constructor calls this right after `begin`.
+        begun = vars(starting).pop("stream", None)
+        with nullcontext() if begun is None else begun.starting_stream():
+            return create_fetcher(*args, **kwargs)
+
     def begin_again(self: Any, loader: Any, first_iter: bool = False) -> None:
         if is_stream(loader) and not first_iter:  # Persistent workers keep their iterator.
-            self._thinwire_stream = data.begin(loader, _RawBatches(self, take))
+            self._thinwire_stream = begin_pass(loader, _RawBatches(self, take))
         reset(self, loader, first_iter)
 
     def fetch(self: Any) -> Any:
@@ -633,7 +647,13 @@ def watch_loaders(data: Any) -> None:
         return take(self) if begun is None else begun.fetch(functools.partial(take, self))
 
     loaders.DataLoader._index_sampler = property(sampler)
+    kinds.create_fetcher = staticmethod(start_dataset)
     iterator.__init__, iterator._reset, iterator.__next__ = begin, begin_again, fetch
+
+
+def cloned(batch: Any) -> Any:
+    """Returns a batch with copies of its tensors."""
+    return import_module("torch.utils._pytree").tree_map_only(Tensor, Tensor.clone, batch)
 
 
 def is_restoring_loader() -> bool:

@@ -31,7 +31,7 @@ from thinwire.internals.torch import (
     unseen_by_autograd,
     watch_collectives,
 )
-from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of
+from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Part
 from thinwire.script.ending import AT_EXIT, all_can_finish
@@ -50,8 +50,9 @@ class World(ABC):
     """What differs between the prefix and `--join`.
 
     Attributes:
-        follower: the one that asks this world.
-        has_run_for_each_optimizer: whether an optimizer's successor meets the others elsewhere.
+        follower: that of this process.
+        has_run_for_each_optimizer: whether each optimizer has its own run, which must be left when
+            another optimizer replaces it.
     """
 
     has_run_for_each_optimizer = False
@@ -72,7 +73,7 @@ class World(ABC):
 
     @abstractmethod
     def before_step(self, rounds: ScriptRounds) -> bool:
-        """Takes what the script has loaded or changed; returns whether it has made new rounds."""
+        """Applies a loaded checkpoint or a changed model; returns whether it has new rounds."""
 
 
 class ScriptFollower:
@@ -98,7 +99,7 @@ class ScriptFollower:
         self._unrelated: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._replaced: WeakSet[Optimizer] = WeakSet()
         self._finder = ManualStepFinder()
-        self._manual: ManualSteps | None = None
+        self._manual: list[ManualSteps] = []
         # These outlive their wrappers, which ranks may drop at different times.
         self._first_collectives: WeakKeyDictionary[Any, FirstCollectives] = WeakKeyDictionary()
         self._watch_collectives = functools.cache(lambda: watch_collectives(self._collective))
@@ -137,7 +138,9 @@ class ScriptFollower:
         # a container get the rounds, when it steps them.
         is_part = any(old.is_stepping for old in older) or is_container(optimizer)
         if is_part or not (models := self.world.models_of(optimizer)):
-            self._unrelated[optimizer] = len(optimizer.param_groups)
+            # Wrapped parameters that are frozen now may train later.
+            if is_part or not any(each.params() & held for each in self.wrapped):
+                self._unrelated[optimizer] = len(optimizer.param_groups)
             return
         self.evaluation.put_back()
         for block in OPEN_BLOCKS:
@@ -191,25 +194,37 @@ class ScriptFollower:
         """
         self.passes += 1
         self.world.backward_begins()
-        params = [] if self.rounds else self._finder.changing(losses, list(self._unrelated))
+        # Beside rounds it looks only if a pass has had no step, as when another model trains.
+        if not all(rounds.is_stepping and rounds.inner in self._manual for rounds in self.rounds):
+            return
+        params = self._finder.changing(losses, list(self._unrelated))
         if params and (models := self.world.models_of(ManualSteps(params))):
             if self._finder.others_step:
                 raise ConfigError(f"{next(models[0].named_parameters())[0]!r} and {COPIES}")
             # In the model's order, and with those that this pass has not used.
-            own = dict.fromkeys(p for model in models for p in model.parameters())
-            self._manual = ManualSteps([p for p in own if p.requires_grad])
+            own, known = (
+                dict.fromkeys(p for m in models for p in m.parameters()),
+                trained_with_rounds(),
+            )
+            self._manual.append(
+                ManualSteps([p for p in own if p.requires_grad and id(p) not in known])
+            )
 
     def backward_ended(self) -> None:
         """Begins a local step, if the script has no optimizer that would."""
-        if (manual := self._manual) is None:
-            return
-        manual.look()
-        if manual.rounds is None or manual.rounds in self.rounds:
-            self.meet(manual)
-        if isinstance(rounds := rounds_of(manual), ScriptRounds):
-            manual.backward_ended(rounds)
-        else:
-            self._manual = None
+        self.end_manual_steps()
+        for manual in list(self._manual):
+            if manual.rounds is None or manual.rounds in self.rounds:
+                self.meet(manual)
+            if isinstance(rounds := rounds_of(manual), ScriptRounds):
+                manual.backward_ended(rounds)
+            else:
+                self._manual.remove(manual)
+
+    def end_manual_steps(self) -> None:
+        """Counts the updates that the script has made by hand since its last backward pass."""
+        for manual in self._manual:
+            manual.look()
 
     # DDP wrappers.
 
@@ -263,6 +278,8 @@ class ScriptFollower:
         own = [s for w in self.wrapped if (s := w.peers.in_step) and s.group is group]
         if not own or current_thread() is not main_thread():
             return None
+        if not in_backward():
+            self.end_manual_steps()  # Another rank may be waiting in the round of such a step.
         for each in own:
             each.collective_begins()
         if in_backward():
@@ -327,26 +344,28 @@ class ScriptFollower:
         """Ends all rounds, with a last one if all ranks come within so many seconds."""
         if os.getpid() != self._process:
             return
-        self.is_ending = True
-        while self.rounds:
-            running = [rounds for rounds in self.rounds if rounds.peers == self.rounds[0].peers]
+        self.is_ending, left = True, list(self.rounds)
+        while left:
+            running = [rounds for rounds in left if rounds.peers == left[0].peers]
+            left = [rounds for rounds in left if rounds not in running]
             try:
                 self._end_together(running, patience)
             except (ThinwireError, RuntimeError) as error:
                 # The script has done its work, and without thinwire it would end well.
                 LOG.warning("the last round did not run: %s", error)
-            self.rounds = [rounds for rounds in self.rounds if rounds not in running]
+                self.rounds = [rounds for rounds in self.rounds if rounds not in running]
         self.wrapped.clear()
         self.is_ending = False
 
     def _end_together(self, running: list[ScriptRounds], patience: float) -> None:
         if has_failed():
-            # It only tells the other ranks. A late round might wait for one that is gone, and to
-            # leave would tell other machines that the script has finished.
+            # Only tell the other ranks not to wait: a late round might wait for one that is gone.
             all_can_finish(running, patience)
+            # Do not leave, which other machines would take for a normal end. But the script may
+            # yet catch its error, and leave at its exit.
+            self.rounds = [r for r in self.rounds if r not in running or not r.worker.members.fixed]
             return
-        if self._manual is not None:
-            self._manual.look()
+        self.end_manual_steps()
         self.evaluation.put_back()
         for rounds in running:
             # Only a wait tells a rank that has ended sooner to take part in a late round.

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base.log import LOG
+from thinwire.optimizer import trained_with_rounds
 from thinwire.replica.held import params_of
 from thinwire.replica.probe import Behaviour
 from thinwire.replica.writes import Writes
@@ -26,9 +27,8 @@ BY_HAND = (
     "opt=torch.optim.AdamW), and in Keras use the PyTorch training loop of its guide"
 )
 COPIES = (
-    "the model's other weights change, but no torch.optim optimizer steps them, so rounds cannot "
-    "follow. Step them with a subclass of torch.optim.Optimizer that holds the parameters "
-    "themselves, not copies"
+    "the model's other weights change, but no torch.optim optimizer steps them, and rounds cannot "
+    "follow that here. If the optimizer holds copies, give it the model's own parameters"
 )
 PATIENCE = 1024
 """Backward passes within which a script is expected to step; some accumulate hundreds."""
@@ -61,7 +61,8 @@ class ManualStepFinder:
         self._passes += 1
         if self._passes & (self._passes - 1):
             return []
-        stepped = {id(p) for optimizer in optimizers for p in params_of(optimizer)}
+        # Also those of a trainer's plug-in, or of rounds that the script has made itself.
+        stepped = {id(p) for each in optimizers for p in params_of(each)} | trained_with_rounds()
         nodes = [
             getattr(t, "grad_fn", None) for t in ([losses] if torch.is_tensor(losses) else losses)
         ]
@@ -84,7 +85,7 @@ class ManualSteps(torch.optim.Optimizer):
 
     def __init__(self, params: Sequence[Tensor]) -> None:
         super().__init__(params, {})
-        # With `undoes=None` the worker stops a run whose steps overwrite each round from copies.
+        # `undoes=None` makes the worker check that the steps do not overwrite the rounds.
         self.stands_for = Behaviour("the script updates the weights itself", undoes=None)
         self.rounds: ScriptRounds | None = None
         self._writes = Writes()

@@ -12,6 +12,7 @@ from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from thinwire.base.command import command_options
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.group import Group
 from thinwire.runtime.position import steps_of
@@ -59,8 +60,8 @@ class StepSkipper:
         if skipped and position >= total and begins:
             LOG.warning(
                 "%s: the run is at step %d already, and this training ends at step %d: it takes no "
-                "step, and ends with the run's model. To train further, ask for more steps, or "
-                "give follow=False", name, position, total,
+                "step, and ends with the run's model. To train further, ask for more steps%s",
+                name, position, total, ", or give follow=False" * ("join" not in command_options()),
             )  # fmt: skip
         elif skipped and self.rounds.worker.site.rank == 0:
             LOG.info("%s: skips from step %d to %d, where the run is", name, step, step + skipped)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from types import MethodType
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -55,13 +55,14 @@ class ReplacedWrappers:
     """The DDP wrappers whose all-reduce one optimizer's rounds replace."""
 
     def __init__(self, rounds: HookedRounds) -> None:
-        self._rounds, self._has_stepped = rounds, False
+        # Weakly, so that rounds without a wrapper are freed as soon as the program drops them.
+        self._rounds, self._has_stepped = cast(Callable[[], HookedRounds], ref(rounds)), False
         self._wrappers: list[ref[nn.Module]] = []
         rounds.after_inner_step.append(self._stepped)
 
     def add(self, wrapper: nn.Module) -> None:
         """Stops a wrapper from sending gradients between workers."""
-        rounds = self._rounds
+        rounds = self._rounds()
         rounds.on_detach.enter_context(_in_place_of(wrapper, ref(rounds), rounds.worker.site))
         if not self._wrappers and rounds.worker.members.fixed:
             rounds.runner.on_begin.append(self._round_begins)
@@ -71,16 +72,16 @@ class ReplacedWrappers:
         return [wrapper for each in self._wrappers if (wrapper := each()) is not None]
 
     def _round_begins(self) -> None:
-        for wrapper in () if self._rounds.is_idle else self._live():
+        for wrapper in () if self._rounds().is_idle else self._live():
             Join.notify_join_context(wrapper)  # Wakes the ranks that have run out of inputs.
 
     def _stepped(self) -> None:
         for wrapper in () if self._has_stepped else self._live():
             # Programs register hooks right after the DDP line, which may come after `attach`.
-            self._rounds.compare_with(comm_hooks(wrapper))
+            self._rounds().compare_with(comm_hooks(wrapper))
         self._has_stepped = True
-        if block := block_of(self._rounds):
-            block.stepped(self._rounds)
+        if block := block_of(self._rounds()):
+            block.stepped(self._rounds())
             return
         for inside in filter(None, map(inside_of, self._live())):
             # DDP would send this in its second pass, which may be one rank's evaluation.

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
-from weakref import WeakSet
+from weakref import WeakSet, finalize, ref
 
 import torch.distributed as dist
 from torch.distributed.algorithms.join import Join, JoinHook
@@ -51,10 +51,14 @@ class MachineWrappers:
     def add(self, wrapper: Wrapper) -> None:
         """Follows a new wrapper."""
         follower, has_others = self.follower, wrapper.process_group.size() > 1
-        follower.wrapped[:] = [each for each in follower.wrapped if each.wrapper() is not None]
         self._shared += has_others  # One rank alone may wrap a further model.
         name = name_in_store("wrapper", self._shared)
-        follower.add_wrapped(WrappedModel(wrapper), name, dist.group.WORLD if has_others else None)
+        wrapped = WrappedModel(wrapper)
+        follower.add_wrapped(wrapped, name, dist.group.WORLD if has_others else None)
+        finalize(wrapper, self._forget, ref(wrapped))
+
+    def _forget(self, weak: ref[WrappedModel]) -> None:
+        self.follower.wrapped = [each for each in self.follower.wrapped if each is not weak()]
 
     def attach(self, rounds: ScriptRounds) -> None:
         """Connects new rounds to the wrappers of their models."""
@@ -62,8 +66,11 @@ class MachineWrappers:
         rounds.compare_with([hook for wrapper in own for hook in comm_hooks(wrapper)])
         cast(StateInStore, rounds.state_keeper).in_block = any(w in self.in_block for w in own)
         rounds.after_inner_step.append(partial(self._stepped, rounds, own))
-        for wrapped in self.follower.wrapped_of(rounds.inner)[:1]:
+        for wrapped in (trained := self.follower.wrapped_of(rounds.inner))[:1]:
             rounds.watch_wrapper(wrapped.wrapper, rounds.peers.name, in_site=True)
+        for wrapped in trained:
+            # Else each fit of a search would stay in memory: its rounds hold the wrapper.
+            rounds.on_detach.callback(lambda own=wrapped: own.rounds.remove(rounds))  # type: ignore[misc]
 
     def _stepped(self, rounds: ScriptRounds, own: list[Wrapper]) -> None:
         if block := block_of(rounds):
@@ -79,6 +86,7 @@ class MachineWrappers:
     @contextmanager
     def in_forward(self, wrapper: Any, begins: bool) -> Iterator[None]:
         """Surrounds what DDP does before it calls its module (`begins`), and after."""
+        self.follower.end_manual_steps()
         if begins and (block := block_of(wrapper)):
             block.forward_begins()
         for wrapped in self.follower.wrapped if begins else ():
@@ -105,6 +113,7 @@ class MachineHook(BlockHook):
         super().__init__()
         self._wrappers, self.ddp, self._torchs, self._options = wrappers, ddp, torchs, options
         self._refuses = False
+        self._taken: dict[ScriptRounds, int] = {}
 
     def _keepers(self) -> list[StateInStore]:
         own = (rounds for rounds in self._wrappers.follower.rounds if self.ddp in rounds.models)
@@ -117,6 +126,7 @@ class MachineHook(BlockHook):
         if ends_with_first_rank(join):
             return
         self._wrappers.in_block.add(ddp)
+        self._taken = {rounds: rounds.taken for rounds in follower.rounds}
         for keeper in self._keepers():
             keeper.begin_block()
         if any(hasattr(hook, "zero") for hook in hooks):
@@ -131,6 +141,8 @@ class MachineHook(BlockHook):
     def block_ends(self, failed: bool) -> bool:
         """Follows the other ranks of this machine, in place of torch's wait for them."""
         self._wrappers.in_block.discard(self.ddp)
+        if not failed:
+            self._wrappers.follower.end_manual_steps()
         for keeper in self._keepers() if failed else ():
             keeper.in_block = False
         if block := block_of(self.ddp):
@@ -153,9 +165,11 @@ class MachineHook(BlockHook):
         ignored = {*self.ddp.parameters_to_ignore, *(name for name, t in named if id(t) in moved)}
         with replaced(self.ddp, "parameters_to_ignore", ignored):
             self._torchs.post_hook(is_last_joiner)
-        keepers = self._keepers()
+        keepers, before, self._taken = self._keepers(), self._taken, {}
+        running = self._wrappers.follower.rounds
+        stepped = [r for r in running if r.taken != before.get(r) or r.state_keeper in keepers]
         for keeper in keepers:
             # With several optimizers, nobody knows in whose round the other machines wait.
-            if keeper.in_block and len(self._wrappers.follower.rounds) == 1:
+            if keeper.in_block and len(stepped) == 1:
                 keeper.end_block()
             keeper.in_block = False

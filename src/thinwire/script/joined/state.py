@@ -25,7 +25,7 @@ from thinwire.replica.held import params_of
 from thinwire.replica.site import local
 from thinwire.script.ending import all_agree
 from thinwire.script.joined.data.checks import DataChecks, Tally
-from thinwire.script.joined.data.loaders import NO_PLACE, MachineData
+from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.joined.phases import Phase
 from thinwire.script.loads import KEY, STEPS
@@ -133,7 +133,7 @@ class StateInStore(StateKeeper):
         """Returns the optimizer's state with the script's step, its epoch and the run's name."""
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
         later = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
-        in_data = latest.saved_place() if (latest := self._data.latest()) else NO_PLACE
+        in_data = [*self._data.saved_place()]
         own = {STEPS: self._rounds.taken, RUN: self.origin, IN_DATA: in_data, **later}
         return {**state, KEY: own} if self._rounds.taken else state
 
@@ -229,7 +229,7 @@ class StateInStore(StateKeeper):
 
     def end_block(self) -> None:
         """Takes part in rounds until the `join()` blocks of all other machines have ended."""
-        # Without a round in this block, nobody knows whether the others' scripts have one.
+        # With [] no other machine is in a block. With None a round must show whether one is.
         if self._data.machines > 1 and self._blocks != []:
             self._waits_in_block = True
             while self._waits_in_block:

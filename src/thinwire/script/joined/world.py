@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import inspect
 from functools import partial
+from types import FrameType
 from typing import Any, cast
 from weakref import WeakSet
 
@@ -23,7 +24,7 @@ from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
-from thinwire.script.joined.data.activity import Clock
+from thinwire.script.joined.data.activity import SavedPlace
 from thinwire.script.joined.data.checks import Tally
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import MachineWrappers, name_in_store
@@ -39,12 +40,13 @@ from thinwire.trainers.rollouts import callers
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
 NO_STEP = (
-    "after %d backward passes, no optimizer has stepped the parameters of an nn.Module, so the "
-    "machines have exchanged nothing. Put the tensors that train into a module, as nn.Parameter"
+    "no optimizer has stepped the parameters of an nn.Module, so the machines have exchanged "
+    "nothing. Put the tensors that train into a module, as nn.Parameter"
 )
 OF_PREFIX = (
-    "the optimizer has loaded a checkpoint that was saved without --join. Its moments are used, "
-    "and in a new run its weights. Its round, its outer step and what it had not sent yet are lost"
+    "the optimizer has loaded a checkpoint that was saved without --join. Its moments are kept, "
+    "and its weights only if this is a new run. Its round, its outer step and what it had not sent "
+    "yet are lost"
 )
 EARLY = 8
 """The models of so many new optimizers are watched before the first step; each costs a search."""
@@ -84,34 +86,43 @@ class JoinedWorld(World):
         # An attack makes an optimizer for its inputs, and a probe of ours one for a miniature.
         is_of_script = not any(rounds.is_stepping for rounds in follower.rounds)
         if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
-            self._activity.note_seed()
+            self._activity.note_seeds()
             self._activity.has_new_optimizer = True
             self._new.add(optimizer)
             if late:  # The models of an earlier fold say nothing of what the script does now.
                 self._activity.models.clear()
 
-    def _loaded(self) -> tuple[Clock, list[int]] | None:
-        """Returns the clock and the place in the data of a checkpoint that no step has followed."""
+    def _loaded(self) -> SavedPlace | None:
+        """Returns the place in the data of a checkpoint that no step has followed."""
         states = [{STEPS: steps_taken(each), **LOADED.get(each, {})} for each in self._new]
-        found = [((s.get(OPTIMIZER, 0), s[STEPS]), s.get(IN_DATA, [])) for s in states if s[STEPS]]
-        return max(found, default=None)
+        return max((SavedPlace(*s.get(IN_DATA, ())) for s in states if s[STEPS]), default=None)
 
     def _stepped(self, rounds: ScriptRounds) -> None:
         self._new.clear()
         self._activity.models.update(map(unwrapped_module, rounds.models))
         self._activity.has_rollouts |= self.follower.evaluation.rollouts.have_trained
-        self._activity.stepped((_keeper(rounds).phase.optimizer, rounds.taken))
+        self._activity.stepped(_keeper(rounds).phase.optimizer, rounds.taken)
 
     def _scored(self) -> None:
         self._activity.count("scores")
-        self._activity.pauses()
+        self._activity.evaluation_begins(ends_visibly=False)
 
-    def mode_is_eval(self, module: nn.Module) -> None:
+    def mode_is_eval(self, module: nn.Module, caller: FrameType) -> None:
         """Begins an evaluation, if the script has called `eval()` of a whole model."""
         if unwrapped_module(module) in self._activity.models:
-            self._activity.pauses()
+            # A function for evaluations alone, which puts the mode back before it returns.
+            names = caller.f_code.co_names
+            is_apart = "backward" not in names and caller.f_code.co_name != "<module>"
+            self._activity.evaluation_begins(ends_visibly=is_apart and "train" in names)
         if any(module is model for rounds in self.follower.rounds for model in rounds.models):
             self.follower.evaluation.mode_is_eval(module)
+
+    def mode_is_train(self, module: nn.Module) -> None:
+        """Ends an evaluation amid training, if the script calls `train()` of a whole model."""
+        if not module.training and module in self._activity.models:
+            amid = any(each.saved_place() for each in self._data.open_passes())
+            if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
+                self._activity.trains_again()
 
     def backward_begins(self) -> None:
         """Warns of a script that computes gradients, and never steps a model."""
@@ -120,8 +131,10 @@ class JoinedWorld(World):
             self._warn_if_untrained(PATIENCE)
 
     def _warn_if_untrained(self, least: int) -> None:
-        if least <= self.follower.passes <= PATIENCE and not (self._numbers or has_failed()):
-            LOG.warning(NO_STEP, self.follower.passes)
+        # Gradients may also come from `torch.func`, without a backward pass.
+        has_tried = least <= self.follower.passes + bool(self._without_model) <= PATIENCE + 1
+        if has_tried and not (self._numbers or has_failed()):
+            LOG.warning(NO_STEP)
 
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
         """Returns the modules that an optimizer trains; where a script wraps some, only those."""
@@ -139,7 +152,7 @@ class JoinedWorld(World):
             or any(map(is_sharded, params))
         ):
             return models
-        # As under DDP. Such a model, a probe for one, may also train on one rank alone.
+        # As under DDP, an unwrapped model is not shared: it may be a probe that one rank trains.
         wraps = any(each.wrapper() is not None for each in follower.wrapped)
         if wraps or (follower.has_trained and own_ranks()[1] > 1):
             warn(
@@ -178,11 +191,11 @@ class JoinedWorld(World):
     def start_phase(self, models: list[Any], optimizer: Optimizer, phase: Phase) -> ScriptRounds:
         """Starts rounds with the other machines, for what an optimizer trains of these models."""
         follower, machine, (rank, size) = self.follower, MachineGroup(phase), own_ranks()
-        # It waits for all, or a machine that is quick to start would train alone.
+        # `shapes` waits for all machines, or one that is quick to start would train alone.
         if (counted := self._data.shapes()[machine.rank].ranks) != size and rank == 0:
             LOG.warning(
                 "%s has %d ranks, but the data was divided for %d. Its epochs may have another "
-                "length than the others': start a new run to mend that",
+                "length than the others': start a new run to fix that",
                 machine.name, size, counted,
             )  # fmt: skip
         if (loaded := LOADED.pop(optimizer, {})) and STEPS not in loaded and rank == 0:
@@ -205,20 +218,23 @@ class JoinedWorld(World):
         self.wrappers.attach(rounds)
         _keeper(rounds).on_step.append(partial(self._stepped, rounds))
         rounds.on_score.append(self._scored)
-        rounds.on_rollout.append(self._activity.trains)
+        rounds.on_rollout.append(self._activity.trains_again)
+        rounds.on_training_pass.append(lambda _: self._activity.trains_again())
         rounds.on_detach.callback(self._rounds_ended, rounds)
         return rounds
 
     def _rounds_ended(self, rounds: ScriptRounds) -> None:
         if not _keeper(rounds).changes_phase:
             _keeper(rounds).checks.training_ends(is_last=not self.follower.rounds)
-            if self._activity.has_loader and not self.follower.rounds:
-                self._activity.pauses()  # A trainer's fit has ended.
+            if not self.follower.rounds:  # A trainer's fit has ended.
+                self._data.roles.forget_declared()
+                self._activity.evaluation_begins(ends_visibly=False)
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Moves an optimizer to a later phase if one is due, and returns whether it has."""
         optimizer, old = rounds.inner, _keeper(rounds)
-        LOADED.pop(optimizer, None)  # The run knows better where it is than a state loaded amid it.
+        # A state that is loaded during training is ignored: the run's folder has the position.
+        LOADED.pop(optimizer, None)
         # New rounds need a step of every rank, so they wait for the next `join()` block.
         if rounds.is_stepping or not old.has_phases or any(b.has_idle_ranks for b in OPEN_BLOCKS):
             return False

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from thinwire.base.command import command_options
+from thinwire.internals.lightning import loops_of
 from thinwire.script.libraries.torch import Call, after_init, follower, machine_data, patch
 
 if TYPE_CHECKING:
@@ -18,12 +19,14 @@ if TYPE_CHECKING:
 def install(module: Any) -> None:
     """Gives each `Trainer` a `ThinwireStrategy` in place of DDP's, or under `--join` a callback."""
     after_init(module.Trainer, _plug_into)
+    if command_options().get("join"):
+        # Now, since the processes that "ddp_spawn" starts make no trainer of their own.
+        _patch_loops(*loops_of(import_module(module.Trainer.__module__)))
 
 
 def _plug_into(trainer: Any) -> None:
     if command_options().get("join"):
         package = type(trainer.fit_loop).__module__.partition(".loops.")[0]
-        _patch_loops(trainer.fit_loop.__class__, trainer.validate_loop.__class__)
         trainer.callbacks.insert(0, _callback(import_module(package).Callback))
     else:
         from thinwire.trainers.lightning import plug_into
@@ -72,7 +75,13 @@ class JoinedCallback:
                 self._pace.skip()
                 rounds.taken += trainer.global_step - before
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        if trainer.global_step == trainer.max_steps or (last_epoch and trainer.is_last_batch):
+        # A fit that has skipped steps ends in an earlier epoch.
+        is_last = self._pace is not None and self._pace.has_reached_end
+        if (
+            is_last
+            or trainer.global_step == trainer.max_steps
+            or (last_epoch and trainer.is_last_batch)
+        ):
             follower().sync()
         keepers: list[Any] = [rounds.state_keeper for rounds in follower().rounds]
         ends = [each.front.step for each in keepers if each.run_has_ended and each.front]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
@@ -165,12 +166,21 @@ def join_machines() -> None:
     def evaluates(to_eval: Call, module: nn.Module) -> Any:
         result = to_eval(module)
         if not torch.compiler.is_compiling() and follower.cache_info().currsize:
-            _world().mode_is_eval(module)
+            _world().mode_is_eval(module, sys._getframe(2))
         return result
+
+    # And this is the first sign of its end, in a script that draws its batches itself.
+    @patch(nn.Module, "train")
+    def trains(to_mode: Call, module: nn.Module, mode: bool = True) -> Any:
+        if not torch.compiler.is_compiling() and mode and follower.cache_info().currsize:
+            _world().mode_is_train(module)
+        return to_mode(module, mode)
 
 
 def _divide_loaders(data: MachineData) -> None:
-    watch_loaders(data)
+    from thinwire.script.joined.data.passes import begin_pass
+
+    watch_loaders(data.length, functools.partial(begin_pass, data))
     patched: set[type] = {DataLoader}
 
     # The length of other loaders is their sampler's.

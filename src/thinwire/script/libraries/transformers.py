@@ -25,18 +25,19 @@ def _plug_into(trainer: Any) -> None:
 
     if command_options().get("join"):
         trainer.add_callback(JoinedCallback(trainer))
-        # On the object, since many subclasses have a method of their own.
-        trainer.get_train_dataloader = partial(_training_loader, trainer)
+        for name in ("get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"):
+            # On the object, since many subclasses have methods of their own.
+            setattr(trainer, name, partial(_declared_loader, trainer, name))
     else:
         plug_into(trainer)
 
 
-def _training_loader(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-    """Returns the trainer's loader, and tells the machine that this is the one to divide."""
-    loader = type(trainer).get_train_dataloader(trainer, *args, **kwargs)
+def _declared_loader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+    """Returns one of the trainer's loaders, and tells the machine whether it trains."""
+    loader = getattr(type(trainer), name)(trainer, *args, **kwargs)
     if isinstance(inside := getattr(loader, "base_dataloader", loader), DataLoader):
-        roles = machine_data().roles
-        roles.declare(roles.of(inside), trainer.args.gradient_accumulation_steps)
+        roles, trains = machine_data().roles, name == "get_train_dataloader"
+        roles.declare(roles.of(inside), trains * trainer.args.gradient_accumulation_steps)
     return loader
 
 

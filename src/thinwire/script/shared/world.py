@@ -14,7 +14,7 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base import host, piecewise
 from thinwire.base.log import LOG, show_log
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import default_store, never_compiled
+from thinwire.internals.torch import default_store, never_compiled, unseen_by_autograd
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.machines import numbered
 from thinwire.replica.parameters import Part
@@ -210,7 +210,8 @@ class SharedWorld(World):
         for p, before in zip(params, kept, strict=True):
             together = worker.members.fixed and worker.settings.in_step
             if together and not piecewise.equal(before.to(p.device), p):
-                p.detach().copy_(before)
+                with unseen_by_autograd([p]):  # A second-order optimizer still needs its graph.
+                    p.detach().copy_(before)
         # A wrapper such as Lookahead may have made state of its own in this very step.
         has_state = steps_taken(optimizer) > bool(wrappers_around(optimizer))
         unmarked = rounds.resumer.loaded is None and worker.members.fixed and saved is None

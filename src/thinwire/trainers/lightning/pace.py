@@ -52,8 +52,13 @@ class Pace:
         for config, frequency in self._by_epochs:
             advance(config.scheduler, _passed(self._seen, step + skipped, frequency * self._epoch))
         self._seen = step + skipped
-        if self._skips and self._seen >= self._total:
+        if self.has_reached_end:
             trainer.should_stop = True
+
+    @property
+    def has_reached_end(self) -> bool:
+        """Whether the fit has skipped steps, and has come to the run's last step."""
+        return self._skips and self._seen >= self._total
 
     def end(self) -> None:
         """Gives the schedulers back to Lightning, and notes where a further fit begins."""

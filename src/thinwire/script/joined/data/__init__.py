@@ -4,7 +4,8 @@
     generators.py  the global generators: common to all machines, or each one's own
     activity.py    what the script is doing
     roles.py       whether a loader trains: the guess, and its check
-    loaders.py     one pass over a loader, and the loaders of this process
+    loaders.py     the lengths of loaders, and this machine's part of each
+    passes.py      one pass over a loader
     checks.py      what the machines compare, and what the log says of the data
 
 Each process of a command imports all but `checks.py`, so these import nothing heavy.

@@ -80,7 +80,7 @@ class DataChecks:
 
     def trains_on(self, inputs: Tensor) -> None:
         """Notes the input of a training pass, if no loader is known to divide it."""
-        if self._data.divides and not (self._data.activity.has_loader or is_capturing()):
+        if self._data.compares_batches and not is_capturing():
             rows = inputs[:SAMPLES]
             if sum(map(len, self._means)) < SKETCH + SAMPLES:
                 # A sample's mean survives most augmentations, and costs no wait for the card.
@@ -95,8 +95,10 @@ class DataChecks:
             self._watches_schedulers = True
             for each in objects_of(LRScheduler, self._rounds.inner):
                 if innermost(getattr(each, "optimizer", None)) is self._rounds.inner:  # type: ignore[arg-type]
+                    # Not those of a LambdaLR, whose function may keep a whole model alive.
+                    held = vars(each) if vars(each).keys() & TOTALS else {}
                     # When the function that trains returns, its schedule has ended.
-                    weakref.finalize(each, _schedule_ended, weakref.ref(self), vars(each))
+                    weakref.finalize(each, _schedule_ended, weakref.ref(self), held)
 
     def completed(self, note: Note) -> Note:
         """Returns this machine's note with what it says of its data."""
@@ -132,7 +134,8 @@ class DataChecks:
                     machine, rank,
                 )  # fmt: skip
             if own.data and other.data:
-                self._compare_places(rank, DataPlace(*own.data), DataPlace(*other.data))
+                places = DataPlace(*own.data), DataPlace(*other.data)
+                self._compare_places(rank, *places, own.step == other.step)
             self._compare_sketches(rank, own.sketch, other.sketch)
             self._compare_rates(rank, own, other)
         self._earlier = notes
@@ -142,10 +145,13 @@ class DataChecks:
         self._in_a_row[kind, rank] = (self._in_a_row[kind, rank] + 1) * holds
         return self._in_a_row[kind, rank] > 1
 
-    def _compare_places(self, rank: int, own: DataPlace, other: DataPlace) -> None:
+    def _compare_places(
+        self, rank: int, own: DataPlace, other: DataPlace, at_one_step: bool
+    ) -> None:
         machine, shapes = self._data.machine, self._data.shapes()
-        if (own.optimizer, own.began, own.steps) != (other.optimizer, other.began, other.steps):
-            return  # One has resumed, and is at another step.
+        in_step = own.steps == other.steps >= 0
+        if own.began != other.began and not (in_step and at_one_step):
+            return  # One has resumed, and is in another epoch.
         planned = [shapes[each].batch or 1 for each in (machine, rank)]
         if own.size != other.size:
             self._warn(
@@ -164,16 +170,16 @@ class DataChecks:
         elif own.batch * planned[1] != other.batch * planned[0]:
             self._warn(
                 "order",
-                "machine %d has batches of %d, and machine %d of %d, but the data was divided for "
-                "sizes as %d to %d. So their parts overlap: start a new run, with equal batches",
+                "machine %d has batches of %d, and machine %d of %d, but the data was divided in "
+                "the ratio %d:%d. So their parts overlap: start a new run, with equal batches",
                 machine, own.batch, rank, other.batch, *planned,
             )  # fmt: skip
-        elif self._lasts("place", rank, abs(own.group - other.group) > 1):
+        elif self._lasts("place", rank, in_step and abs(own.group - other.group) > 1):
             self._warn(
                 "order",
-                "%d steps into an epoch, machine %d is at group %d of its batches, and machine %d "
-                "at group %d. Let both accumulate equally many batches for a step",
-                own.steps, machine, own.group, rank, other.group,
+                "%d steps into an epoch, machine %d has read %.2g times as far in the data as "
+                "machine %d. Let both accumulate equally many batches for a step",
+                own.steps, machine, (own.group + 1) / (other.group + 1), rank,
             )  # fmt: skip
         elif own.group == other.group and 0 != own.head != other.head != 0:
             self._warn(
@@ -205,9 +211,9 @@ class DataChecks:
     def _name_twins(self, rank: int) -> None:
         self._warn(
             "twins",
-            "machines %s train on the same batches, so all but one add nothing. The script reads "
-            "its data without a DataLoader or a global generator: let it choose its part by the "
-            "variables THINWIRE_MACHINE and THINWIRE_MACHINES",
+            "machines %s train on the same batches, so all but one add nothing. Read the data "
+            "with a DataLoader, or let the script choose its part, or its seed, by the variables "
+            "THINWIRE_MACHINE and THINWIRE_MACHINES",
             sorted([self._data.machine, rank]),
         )
 
@@ -277,7 +283,8 @@ class DataChecks:
             self._warn(
                 "schedule",
                 "the schedule of the learning rate was cut short %s: an epoch has only %.0f %% of "
-                "its steps here. Compute the steps from len(loader), not from the dataset's size",
+                "its steps here. If the script computes them from the dataset's size, use "
+                "len(loader)",
                 where, 100 * fraction,
             )  # fmt: skip
 

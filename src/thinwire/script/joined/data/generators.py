@@ -1,6 +1,6 @@
 """The global random generators: each machine's own while it trains, and else common to all.
 
-Common states are seeded from the script's seed and its step. So they are equal whatever a machine
+Common states are seeded from the script's seeds and its epoch. So they are equal whatever a machine
 has drawn before, and after any resume.
 """
 
@@ -16,6 +16,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+
+Seeds = list[int]
+"""One for each of `ON_HOST`; the cards follow the first."""
 
 
 class GlobalGenerator(NamedTuple):
@@ -97,9 +100,9 @@ class Generators:
 
     def __init__(self, machine: int) -> None:
         self._machine, self.are_own = machine, False
-        # By name: the mark that the last switch has left; the own state, and the common one that
-        # has taken its place.
+        # By a generator's name, its mark after the last switch.
         self._marks: dict[str, object] = {}
+        # During a pause: its own state, that state's content, and the content of its common one.
         self._aside: dict[str, tuple[Any, bytes, bytes]] = {}
 
     def _was_seeded(self, generator: GlobalGenerator) -> bool:
@@ -115,25 +118,31 @@ class Generators:
                 continue
             own, content, common = self._aside.pop(each.name, (None, b"", b""))
             if each.content() == common:
-                each.set(
-                    own
-                )  # Nothing has drawn, so ranks stay in step if one has evaluated alone.
+                # Nobody has drawn from it. So ranks stay in step if one has evaluated alone.
+                each.set(own)
             else:
                 # From its state, so that ranks which drew alike still do, and others do not.
                 each.seed(mixed(self._machine, each.content(), b"" if seeded else content))
         self._switched(own=True)
 
-    def to_common(self, seed: int) -> None:
+    def to_common(self, seeds: Seeds) -> None:
         """Seeds them alike on all machines, but for those that the script has just seeded."""
-        if not self.are_own:
-            return
-        for each in (*ON_HOST, *_on_cards()):
+        for each, seed in _with_seeds(seeds):
             if not self._was_seeded(each):
                 own, content = each.get(), each.content()
-                # Without the card's number: a rank's card has another on each machine.
-                each.seed(mixed(seed, each.name.partition(" ")[0]))
+                each.seed(seed)
                 self._aside[each.name] = own, content, each.content()
         self._switched(own=False)
+
+    def renew_common(self, seeds: Seeds) -> None:
+        """Seeds anew those that an evaluation has drawn from: machines may have drawn unequally."""
+        for each, seed in (
+            () if self.are_own or self._was_seeded(ON_HOST[0]) else _with_seeds(seeds)
+        ):
+            has_drawn = each.name in self._aside and each.content() != self._aside[each.name][2]
+            if has_drawn and not self._was_seeded(each):
+                each.seed(seed)
+                self._marks[each.name] = each.mark()
 
     def _switched(self, own: bool) -> None:
         host = ON_HOST if own != self.are_own or self._was_seeded(ON_HOST[0]) else ()
@@ -141,11 +150,17 @@ class Generators:
         self.are_own = own
 
 
+def _with_seeds(seeds: Seeds) -> list[tuple[GlobalGenerator, int]]:
+    # Not by a card's number: a rank's card may have another one on each machine.
+    on_cards = [(card, mixed(seeds[0], "card")) for card in _on_cards()]
+    return [*zip(ON_HOST, seeds, strict=True), *on_cards]
+
+
 class PrivateDraws:
     """States of the host's generators that only one sampler or stream draws from."""
 
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
+    def __init__(self, seeds: Seeds) -> None:
+        self._seeds = seeds
         self._states: list[Any] = []
 
     @contextmanager
@@ -153,7 +168,7 @@ class PrivateDraws:
         """Puts these states into the global generators during a block."""
         outside = [each.get() for each in ON_HOST]
         for number, each in enumerate(ON_HOST):
-            each.set(self._states[number]) if self._states else each.seed(self._seed)
+            each.set(self._states[number]) if self._states else each.seed(self._seeds[number])
         try:
             yield
         finally:

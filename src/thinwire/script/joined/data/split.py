@@ -75,11 +75,14 @@ class Split:
         first = starts[self.machine] * self.batches
         return [(first + n) % batches for n in range(steps * self.batches)]
 
+    def own_of_last(self, batches: int, drop_last: bool, is_only: bool) -> list[int]:
+        """Like `own`, but a loader with a single short group still takes a step."""
+        return self.own(batches, drop_last) or (self.own(batches) if is_only else [])
+
     def numbers(self, batches: int, drop_last: bool = False) -> list[int]:
         """Returns the numbers of this machine's batches in a pass of so many."""
         full, rest = divmod(batches, period := self.period)
-        own = self.own(period)
-        last = self.own(rest, drop_last and full > 0)
+        own, last = self.own(period), self.own_of_last(rest, drop_last, not full)
         return [g * period + n for g in range(full) for n in own] + [
             full * period + n for n in last
         ]
@@ -87,7 +90,7 @@ class Split:
     def length(self, batches: int, drop_last: bool = False) -> int:
         """Returns `len(self.numbers(...))`, also for a length that is too large to list."""
         full, rest = divmod(batches, self.period)
-        return full * len(self.own(self.period)) + len(self.own(rest, drop_last and full > 0))
+        return full * len(self.own(self.period)) + len(self.own_of_last(rest, drop_last, not full))
 
 
 def fits(samples: Sequence[int]) -> bool:
@@ -162,7 +165,7 @@ class Dealer(Iterator[Any]):
         if not self._divides:
             self._ready += ((Dealt(first, False), batch) for batch in group)
             return bool(group)
-        own = self._split().own(len(group), self._drop_last and first > 0 and len(group) < size)
+        own = self._split().own_of_last(len(group), self._drop_last, not first)
         if not self.trains:  # If it never does, each batch must have come once.
             others = sorted({*range(len(group))} - {*own})
             self._others += ((Dealt(first + n, False), group[n]) for n in others)
@@ -197,7 +200,7 @@ class Dealer(Iterator[Any]):
     def confirm(self) -> None:
         """Hands out only this machine's batches from now on.
 
-        Batches of others that the script has had count as its own, so that all end together.
+        Batches that were delivered already count towards its part, so that all end together.
         """
         self.trains = True
         self._others.clear()

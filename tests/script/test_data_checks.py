@@ -1,0 +1,214 @@
+"""Where a guess about the data was wrong, or the machines differ, the log says so."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from tests.groups.ways import Run
+from tests.script.join_jobs import X, Y, enter, follower, net, step
+
+pytestmark = pytest.mark.network
+
+
+def started(me, rate=0.01, **options):
+    enter(me, (1, 1), **options)
+    return (model := net()), torch.optim.AdamW(model.parameters(), rate)
+
+
+def epochs(model, optimizer, loader, times=1, after_step=lambda: None):
+    seen = []
+    for _ in range(times):
+        for rows in loader:
+            model.train().zero_grad()
+            nn.functional.cross_entropy(model(X[rows]), Y[rows]).backward()
+            optimizer.step()
+            after_step()
+            seen += rows.tolist()
+    return seen
+
+
+def score(model):
+    with torch.no_grad():
+        model.eval()(X)
+
+
+def sound(me):
+    model, optimizer = started(me)
+    loader = DataLoader(range(320), 8, shuffle=True)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 3 * len(loader))
+    for _ in range(3):
+        epochs(model, optimizer, loader, after_step=schedule.step)
+        score(model)
+
+
+def other_sizes(me):
+    epochs(*started(me), DataLoader(range(320 + 8 * me.rank), 8, shuffle=True))
+
+
+def other_orders(me):
+    made, sampler = started(me), DistributedSampler(range(320), 1, 0, seed=me.rank)
+    epochs(*made, DataLoader(range(320), 8, sampler=sampler))
+
+
+def other_batches_later(me):
+    made = started(me)
+    for batch in (8, 8 << me.rank):
+        epochs(*made, DataLoader(range(256), batch, shuffle=True))
+
+
+def other_rates(me):
+    epochs(*started(me, 0.01 + 0.001 * me.rank), DataLoader(range(320), 8, shuffle=True))
+
+
+def other_ends(me):
+    epochs(*started(me), DataLoader(range(256), 8, shuffle=True), 2 - me.rank)
+
+
+def same_samples_with_noise(me):
+    (model, optimizer), order = started(me, H=8), random.Random(0)
+    for _ in range(32):
+        rows = order.sample(range(len(X)), 8)
+        model.zero_grad()
+        nn.functional.cross_entropy(model(X[rows] + 0.2 * torch.randn(8, 32)), Y[rows]).backward()
+        optimizer.step()
+
+
+def equal_first_rollout(me):
+    model, optimizer = started(me, H=8)
+    for _ in range(3):
+        rollout = torch.randperm(len(X))[:256]
+        with torch.no_grad():
+            model.eval()(X[rollout])
+        for rows in rollout.split(8):
+            step(model, optimizer, rows)
+
+
+def schedule_from_the_size(me):
+    model, optimizer = started(me)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 2 * 320 // 8)
+    epochs(model, optimizer, DataLoader(range(320), 8, shuffle=True), 2, schedule.step)
+
+
+def schedule_by_hand(me):
+    model, optimizer = started(me)
+
+    def lower():
+        optimizer.param_groups[0]["lr"] -= 0.01 / 80
+
+    epochs(model, optimizer, DataLoader(range(320), 8, shuffle=True), 2, lower)
+
+
+def epochs_shorter_than_a_round(me):
+    (model, optimizer), loader = started(me, H=8), DataLoader(range(32), 8, shuffle=True)
+    for _ in range(3):
+        epochs(model, optimizer, loader)
+        score(model)
+
+
+def length_of_a_shuffled_validation(me):
+    model, optimizer = started(me)
+    train, valid = (DataLoader(range(size), 8, shuffle=True) for size in (320, 80))
+    told = len(valid)
+    epochs(model, optimizer, train)
+    with torch.no_grad():
+        return told, sum(1 for _ in valid)
+
+
+def a_small_loader_in_order(me):
+    made = started(me)
+    small, large = DataLoader(range(80), 8), DataLoader(range(320), 8)
+    told = len(small)
+    seen = epochs(*made, small, 2)
+    assert (told, sorted(seen)) == (10, sorted([*range(80)] * 2))
+    return seen, large.batch_size
+
+
+class Counted(IterableDataset):
+    def __init__(self, first):
+        self.first = first
+
+    def __iter__(self):
+        return iter(range(self.first, 640))
+
+
+def resumes_by_a_count(me):
+    (model, optimizer), file, first = started(me), me.folder / f"{me.rank}.pt", 0
+    if file.exists():
+        optimizer.load_state_dict(torch.load(file))
+        first = 8 * 8
+    for number, rows in enumerate(DataLoader(Counted(first), 8)):
+        step(model, optimizer, rows)
+        if number == 7 and not first:
+            return torch.save(optimizer.state_dict(), file)
+    return None
+
+
+def to_its_end(me, script):
+    found = script(me)
+    follower().end(60.0)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("script", "words"),
+    [
+        (other_sizes, "machine 0 has 320 samples, and machine 1 has 328"),
+        (other_orders, "read their data in different orders"),
+        (other_batches_later, "machine 0 has batches of 8, and machine 1 of 16"),
+        (other_rates, "the learning rate is 0.01 on machine 0, and 0.011 on machine 1"),
+        (other_ends, "machine 1 has finished at step 16"),
+        (same_samples_with_noise, "machines [0, 1] train on the same batches"),
+        (schedule_from_the_size, "was cut short at step 40 of 80"),
+        (schedule_by_hand, "was cut short at 53% of its highest rate"),
+        (epochs_shorter_than_a_round, "at step 4 scores the same model"),
+        (length_of_a_shuffled_validation, "got the length of this machine's part"),
+        (a_small_loader_in_order, "got its undivided length. So it is not divided"),
+    ],
+)
+def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str) -> None:
+    (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=script)
+    (line,) = (line for line in run.logs[0].splitlines() if words in line)
+    assert "--own-data" in line
+
+
+@pytest.mark.parametrize("script", [sound, equal_first_rollout])
+def test_a_sound_script_gets_no_warning(tmp_path, script) -> None:
+    (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=script)
+    assert "--own-data" not in "".join(run.logs)
+
+
+def test_the_log_says_what_was_divided_and_what_came_of_it(tmp_path) -> None:
+    (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=sound)
+    assert "the loader of test_data_checks.py:" in run.logs[1]
+    assert "an epoch has 20 batches here, and 40 alone" in run.logs[1]
+    assert "a batch of all machines together has 16 samples" in run.logs[1]
+    assert "have trained on 960 samples, 3 times the 320" in run.logs[1]
+
+
+def test_a_stream_that_resumes_too_early_is_named(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    for is_resumed in (False, True):
+        run.values(resumes_by_a_count)
+        assert ("at an earlier place" in run.logs[0]) == is_resumed
+
+
+def undivided(me, shuffles):
+    made = started(me, own_data=True)
+    loader = DataLoader(range(320), 8, sampler=DistributedSampler(range(320), 1, 0, shuffles))
+    seen = epochs(*made, loader)
+    with torch.no_grad():
+        return len(loader), seen, torch.cat(list(loader)).tolist()
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_with_own_data_each_machine_reads_all_in_an_order_of_its_own(tmp_path, shuffles) -> None:
+    first, second = Run("bucket", 2, tmp_path).values(undivided, shuffles=shuffles)
+    assert first[0] == second[0] == 40
+    assert sorted(first[1]) == sorted(second[1]) == list(range(320))
+    assert not {*first[1][:120]} & {*second[1][:120]}
+    assert first[2] == second[2] == first[1]

@@ -1,0 +1,84 @@
+"""Machines take equally many steps, and between them every sample, whatever their sizes."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from itertools import count, islice
+
+import pytest
+from hypothesis import assume, given
+from hypothesis import strategies as st
+
+from thinwire.script.joined.data.split import Dealer, Split, fits, rotated
+
+MACHINES = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 2)), min_size=2, max_size=4)
+"""For each, the size of its batches and how many it reads for a step."""
+
+
+def splits(machines):
+    samples = [size * batches for size, batches in machines]
+    assume(fits(samples))
+    return [Split(m, samples, batches) for m, (_, batches) in enumerate(machines)]
+
+
+@given(MACHINES, st.integers(1, 400), st.booleans())
+def test_machines_take_equal_steps_and_leave_out_only_what_drop_last_does(machines, size, drop):
+    counts, steps = Counter(), set()
+    for split, (batch, each) in zip(splits(machines), machines, strict=True):
+        batches = size // batch if drop else math.ceil(size / batch)
+        assume(not drop or batches >= split.period)
+        numbers = split.numbers(batches, drop)
+        assert len(numbers) == split.length(batches, drop)
+        steps.add(len(numbers) / each)
+        counts.update(s for n in numbers for s in range(n * batch, min(size, (n + 1) * batch)))
+    assert len(steps) == 1
+    step = sum(samples := [batch * each for batch, each in machines])
+    # At the end, machines know the size of the data only in whole blocks of all their batches.
+    slack = math.lcm(*samples) + 2 * step
+    assert size - len(counts) <= (slack if drop else 0)
+    assert sum(counts.values()) - len(counts) <= slack
+
+
+@given(st.integers(2, 5), st.integers(1, 60))
+def test_equal_machines_are_padded_as_by_a_distributed_sampler(N, batches):
+    numbers = [Split(m, [3] * N).numbers(batches) for m in range(N)]
+    assert {len(own) for own in numbers} == {math.ceil(batches / N)}
+    assert sorted({n for own in numbers for n in own}) == list(range(batches))
+
+
+def read(split, source, expected, ahead, trains_after):
+    """Returns what a script gets from a loader whose workers are so many batches ahead."""
+    dealer = Dealer(lambda n: list(islice(source, n)), lambda: split, False, expected)
+    loading, found = deque(), []
+    while len(found) < 1000:
+        if len(found) == trains_after and not dealer.trains:
+            dealer.confirm()
+        loading += islice(dealer, 1 + ahead - len(loading))
+        if not loading:
+            break
+        batch = loading.popleft()
+        found += [batch] * dealer.keeps()
+    return found
+
+
+@given(MACHINES, st.integers(0, 80), st.booleans(), st.integers(0, 8))
+def test_a_pass_that_does_not_train_gets_each_batch_once(machines, batches, expected, ahead):
+    for split in splits(machines):
+        found = read(split, iter(range(batches)), expected, ahead, None)
+        assert (sorted(found) if expected else found) == list(range(batches))
+
+
+@given(st.integers(2, 4), st.integers(8, 80), st.booleans(), st.integers(0, 12))
+def test_a_pass_that_trains_has_its_length_however_far_workers_are_ahead(
+    N, batches, expected, ahead
+):
+    for split in (Split(m, [1] * N) for m in range(N)):
+        found, own = read(split, iter(range(batches)), expected, ahead, 1), split.numbers(batches)
+        assert found == (own if expected else [0, *own[1:]])
+
+
+@pytest.mark.parametrize("expected", [False, True])
+def test_a_source_without_an_end_is_divided_without_a_hang(expected) -> None:
+    assert read(Split(1, (1, 1)), count(), expected, 2, 1)[1:4] == [3, 5, 7]
+    assert list(islice(rotated(count(), 1 << 60, 0.5), 2)) == [32767, 32768]
