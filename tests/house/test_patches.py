@@ -10,7 +10,7 @@ import pytest
 from tests.house.house_source import SRC, files, module_of, room_of, tree_of
 from thinwire.internals.patches import PATCHES
 
-CALLS = ("setattr", "delattr", "replaced", "_wrap", "signal", "setsockopt")
+CALLS = ("setattr", "delattr", "replaced", "patch", "_wrap", "signal", "setsockopt")
 TABLES = ("vars(", "__dict__", "__annotations__", "sys.meta_path", "sys.modules")
 PUBLIC = {"grad", "data", "daemon", "should_stop", "should_training_stop", "__cause__"}
 """Attributes that their libraries mean programs to set."""
@@ -20,6 +20,8 @@ NO_PATCHES = {
     "internals.torch:new_gloo_options", "kernels.conventions:_once", "kernels.meanwhile:_forked",
     "replica.miniature:miniature", "snapshots.loader:__init__",
     "topology.changing:matching", "trainers.patch:replaced", "transport.process_group:_all_reduce",
+    "script.libraries.torch:patch", "script.libraries.deepspeed.engine:make_optimizer",
+    "script.libraries.deepspeed.engine:__init__", "script.joined.world:before_step",
     "port.store:_connected", "replica.whole:__init__",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections import Counter
+from collections.abc import Iterable
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -32,11 +33,13 @@ LIVE = (
     "transport.work", "transport.groups", "transport.places", "transport.waits",
     "transport.process_group", "transport.board", "transport.lanes", "transport.lines",
     "transport.emulated", "base.network",
-    "process.group", "ddp.ending", "ddp.in_step", "ddp.site_steps",
+    "process.group", "script.ending", "script.in_step", "script.site_steps",
     "replica.miniature", "replica.probe",
-    "base.command", "ddp.takeover", "ddp.startup.sitecustomize", "ddp.startup.thinwire_startup",
+    "base.command", "script.shared.takeover", "script.startup.sitecustomize",
+    "script.startup.thinwire_startup",
     "runtime.clock", "runtime.pacer", "runtime.progress",
-    "replica.machines", "machines.data", "machines.place", "machines.prefix",
+    "replica.machines", "script.joined.data.generators", "script.joined.machine",
+    "script.joined.ddp",
     "kernels.meanwhile", "version",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from
@@ -187,6 +190,26 @@ def test_the_walk_sees_the_imports_that_are_there() -> None:
     assert {"exchange", "outer"} <= own_imports(SRC / "thinwire" / "algorithm" / "one_round.py")
     assert "compress.base" in own_imports(SRC / "thinwire" / "compress" / "topk.py")
     assert len(files()) > 40
+
+
+IN_SCRIPT = ("shared", "joined"), ("libraries",), ("wrapper",), ("prefix", "startup")
+"""The parts of script/ above its follower, lowest first."""
+
+
+def test_the_follower_of_scripts_has_no_circle_and_no_arrow_up() -> None:
+    def level(module: str) -> int:
+        part = module.split(".")[1]
+        return next((n for n, parts in enumerate(IN_SCRIPT, 1) if part in parts), 0)
+
+    def inside(modules: Iterable[str]) -> set[str]:
+        return {module for module in modules if module.startswith(("script.", "trainers."))}
+
+    arrows = {module_of(p): inside(own_imports(p)) for p in files() if inside([module_of(p)])}
+    TopologicalSorter(arrows).prepare()
+    pairs = [(a, b) for a in arrows for b in arrows[a] if room_of(a) == room_of(b) == "script"]
+    assert len(pairs) > 50
+    assert [(a, b) for a, b in pairs if level(b) > level(a)] == []
+    assert [p for p in pairs if {m.split(".")[1] for m in p} == {"shared", "joined"}] == []
 
 
 def test_rooms_form_no_circle() -> None:

@@ -28,67 +28,69 @@ PATCHES = {
         Patch(
             "Python's import system",
             "notices torch and trainers",
-            "ddp.startup.thinwire_startup:find_spec ddp.startup.thinwire_startup:install "
-            "ddp.startup.sitecustomize:",
+            "script.startup.thinwire_startup:find_spec script.startup.thinwire_startup:install "
+            "script.startup.sitecustomize:",
         ),
         Patch(
             "`DistributedDataParallel`'s methods",
             "run rounds",
-            "ddp.prefix:in_torch ddp.wrapper:replace_torchs",
+            "script.libraries.torch:take_over_ddp script.wrapper:replace_torchs",
         ),
         Patch(
             "`Trainer.__init__`, the class of Lightning's strategy",
             "add the plug-in",
-            "ddp.prefix:_after_init trainers.lightning:plug_into",
-        ),
-        Patch(
-            "`torch.autograd.backward`, for three passes",
-            "notices a script without DDP",
-            "ddp.takeover:watch",
+            "script.libraries.torch:after_init trainers.lightning:plug_into",
         ),
     ],
     "`thinwire run`, or the drop-in wrapper": [
         Patch(
             "`Optimizer.state_dict`, `load_state_dict`",
             "carry the rounds' state",
-            "ddp.loads:watch ddp.rounds:_without_inner",
+            "script.libraries.torch:keep_loaded_states script.shared.state:_without_inner",
         ),
-        Patch("`GradScaler.step`", "finds the optimizer", "ddp.script:before_scaler_step"),
+        Patch("`GradScaler.step`", "finds the optimizer", "script.libraries.torch:follower"),
+        Patch(
+            "`torch.autograd.backward`",
+            "notices training, also without DDP or an optimizer",
+            "script.libraries.torch:_watch_backward",
+        ),
         Patch(
             "`distributed_c10d._update_default_pg`",
             "runs the last round",
             "internals.torch:before_destroy",
         ),
-        Patch("`sys.excepthook`", "reports a lost rank in one line", "ddp.lost:shorten_losses"),
+        Patch("`sys.exit`", "notices a failure", "base.ending:watch_exit"),
+        Patch("`sys.excepthook`", "reports a lost rank in one line", "script.lost:shorten_losses"),
     ],
     "`--join`, `--listen`": [
         Patch(
-            "`DataLoader` and its iterator; Accelerate's `prepare_data_loader`",
+            "`DataLoader`, its iterator and its fetcher; Accelerate's `prepare_data_loader`",
             "divide the data",
-            "machines.data:install machines.data:follow_accelerator internals.torch:filter_loaders",
+            "internals.torch:watch_loaders script.libraries.torch:_divide_loaders "
+            "script.libraries.accelerate:install",
         ),
         Patch(
-            "`__init__` of `Optimizer` and DDP, `torch.autograd.backward`",
-            "notice training",
-            "machines.prefix:install machines.prefix:_after_init",
+            "`__init__` of `Optimizer` and DDP; `Module.eval`, `train`",
+            "notice training and evaluations",
+            "script.libraries.torch:join_machines",
         ),
-        Patch("`sys.exit`", "notices a failure", "base.ending:watch_exit"),
-        Patch("`Module.eval`", "shows the agreed model", "machines.script:_watch_modules"),
         Patch(
-            "DDP's `_pre_forward`, `_post_forward` and `join_hook`; `Join.__enter__`, `__exit__`",
+            "DDP's `_pre_forward`, `_post_forward` and `join_hook`",
             "let a rank evaluate alone, or run out of inputs",
-            "internals.torch:around_ddp_forward machines.ddp:__init__ machines.ddp:_block_begins "
-            "machines.ddp:_copy_the_rest machines.ddp:_in_forward",
+            "internals.torch:around_ddp_forward script.libraries.torch:_patch_ddp "
+            "script.joined.ddp:post_hook script.joined.ddp:in_forward",
         ),
         Patch(
-            "the trainer's `training_step`; Lightning's `setup_data`",
-            "tell training from evaluation",
-            "machines.trainers:on_train_begin machines.trainers:_count_whole",
+            "the trainer's `training_step`, `log` and loaders; Lightning's `setup_data`",
+            "tell training from evaluation, and log bytes",
+            "script.libraries.transformers:on_train_begin script.libraries.transformers:_plug_into "
+            "script.libraries.lightning:_patch_loops",
         ),
         Patch(
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",
             "run rounds, and save the agreed model",
-            "internals.deepspeed:around machines.zero:take_step machines.stand_in:_measured",
+            "internals.deepspeed:around script.libraries.deepspeed.engine:take_step "
+            "script.libraries.deepspeed.stand_in:_measured",
         ),
     ],
     "any rounds": [
@@ -143,17 +145,19 @@ PATCHES = {
             "trainers.wrapper:_silence trainers.site_ddp:put_inside trainers.attach:_wrapped_later",
         ),
         Patch(
-            "`Join.__enter__`, `__exit__`", "allow uneven inputs", "trainers.wrapper:_watch_blocks"
+            "`Join.__enter__`, `__exit__`",
+            "allow uneven inputs",
+            "trainers.site_join:_watch_blocks",
         ),
         Patch(
             "the optimizer's flags for `GradScaler`",
             "count steps that overflow",
-            "internals.torch:set_handles_scaling trainers.attach:_unscale",
+            "internals.torch:set_handles_scaling trainers.hooked:_unscale",
         ),
         Patch(
             "a wrapping optimizer's `step`, `train`, `eval`",
             "include its step in the local step",
-            "trainers.attach:_follow_wrappers",
+            "trainers.hooked:_follow_wrappers",
         ),
     ],
     "Hugging Face": [

@@ -77,9 +77,8 @@ class Rollouts:
 
     @property
     def is_first(self) -> bool:
-        """Whether the program still trains on its first rollout."""
-        turns = [line.turns for line in self._lines.values() if line.feeds]
-        return set(turns) == {1}
+        """Whether the program still trains on a rollout from before its first step."""
+        return {line.step for line in self._lines.values() if line.feeds} == {0}
 
     def makes_data(self, inputs: Any, train_mode: bool) -> bool:
         """Returns whether a call without gradients, with these arguments, makes training data."""

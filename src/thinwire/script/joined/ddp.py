@@ -1,4 +1,4 @@
-"""torch's own DDP inside a machine: one rank may evaluate alone, or run out of inputs."""
+"""Inside a machine DDP is torch's own. One rank may evaluate alone, or run out of inputs."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -60,8 +60,9 @@ class DataChecks:
         self._named: set[str] = set()
         self._means: list[Tensor] = []
         self._place: list[int] = []
-        # For each other machine: the bits compared and the equal ones; then whole sketches.
+        # For each other machine: the bits compared and the equal ones, of this sketch and of all.
         self._bits: dict[int, tuple[int, int]] = {}
+        self._all_bits: dict[int, Counter[str]] = defaultdict(Counter)
         self._alike: dict[int, list[bool]] = {}
         self._earlier: Mapping[int, Note] = {}
         self._in_a_row: Counter[tuple[str, int]] = Counter()
@@ -199,7 +200,9 @@ class DataChecks:
         ):
             return
         compared, equal = self._bits.get(rank, (0, 0))
-        compared, equal = compared + bits, equal + bits - (own ^ other).bit_count()
+        differ = (own ^ other).bit_count()
+        compared, equal = compared + bits, equal + bits - differ
+        self._all_bits[rank].update(compared=bits, equal=bits - differ)
         self._bits[rank] = compared, equal
         if compared >= SKETCH - SAMPLES:
             del self._bits[rank]
@@ -291,8 +294,9 @@ class DataChecks:
     def training_ends(self, is_last: bool) -> None:
         """Names what only the end shows; `is_last` if no other optimizer has rounds."""
         self.check_schedule(None)
-        for rank, alike in self._alike.items():
-            if alike == [True, True]:  # The run was too short for a third sketch.
+        for rank, bits in self._all_bits.items():
+            # A run that was too short for three sketches needs a closer match.
+            if bits["equal"] >= 0.9 * bits["compared"] >= 40:
                 self._name_twins(rank)
         tally, roles = self._tally, [*self._data.lines.values()]
         if not (is_last and tally.trained and is_first_rank()):

@@ -113,6 +113,7 @@ class LoaderPass(Iterator[Any]):
         # Without collation or workers, a stream may fill the same buffer for each batch.
         copies = self.role.is_stream and loader.batch_size is None and not loader.num_workers
         self._reader, self._drop_last = SourceReader(source, copies), drops_last(loader)
+        self._is_stateful = hasattr(loader, "state_dict")
         self._classes = checksum_of(repr(getattr(loader.dataset, "classes", "")))
         with data.outermost(), suppress(TypeError, NotImplementedError):
             self._whole = 0
@@ -187,7 +188,7 @@ class LoaderPass(Iterator[Any]):
             return
         self._has_begun, reader, role = True, self._reader, self.role
         reader.draws = PrivateDraws(self._seeds) if self._expected else None
-        if not role.is_stream:
+        if not role.is_stream and (self._expected or self._is_stateful):
             reader.begin(self._seeds if self._expected else None, of_iterator)
         if self._expected and not self._sure and role.shuffles and _ascends(reader.saved["head"]):
             # Predictions must keep their order, also those of a sampler that is not known.
