@@ -46,6 +46,41 @@ def sound(me):
         score(model)
 
 
+def logs_its_length_in_the_loop(me):
+    """As the MNIST example of PyTorch does, whose loader is in order."""
+    made, loader, told = started(me), DataLoader(range(320), 8), set()
+    seen = epochs(*made, loader, 2, lambda: told.add(len(loader)))
+    assert (told, len(seen)) == ({20}, 320)
+
+
+def takes_a_mean_after_its_validation(me):
+    (model, optimizer), loader = started(me), DataLoader(range(320), 8, shuffle=True)
+    for _ in range(3):
+        total = len(epochs(model, optimizer, loader))
+        score(model)
+        assert total / len(loader) == 8
+
+
+def skips_a_step_alone(me):
+    (model, optimizer), loader, seen = started(me), DataLoader(range(320), 8, shuffle=True), []
+    for epoch in range(2):
+        for number, rows in enumerate(loader):
+            seen += rows.tolist() * epoch
+            if (me.rank, epoch, number) != (1, 0, 5):
+                step(model, optimizer, rows)
+    return seen
+
+
+def permutes_after_each_score(me):
+    (model, optimizer), seen = started(me), []
+    for _ in range(3):
+        seen.append((order := torch.randperm(128)).tolist())
+        for rows in order.split(8):
+            step(model, optimizer, rows)
+        score(model)
+    return seen
+
+
 def other_sizes(me):
     epochs(*started(me), DataLoader(range(320 + 8 * me.rank), 8, shuffle=True))
 
@@ -176,10 +211,23 @@ def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str)
     assert "--own-data" in line
 
 
-@pytest.mark.parametrize("script", [sound, equal_first_rollout])
+@pytest.mark.parametrize(
+    "script",
+    [sound, equal_first_rollout, logs_its_length_in_the_loop, takes_a_mean_after_its_validation],
+)
 def test_a_sound_script_gets_no_warning(tmp_path, script) -> None:
     (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=script)
     assert "--own-data" not in "".join(run.logs)
+
+
+def test_a_step_that_one_machine_skips_leaves_later_epochs_whole(tmp_path) -> None:
+    first, second = Run("bucket", 2, tmp_path).values(to_its_end, script=skips_a_step_alone)
+    assert sorted(first + second) == list(range(320))
+
+
+def test_a_script_without_a_loader_draws_its_own_batches_after_a_score(tmp_path) -> None:
+    first, second = Run("bucket", 2, tmp_path).values(to_its_end, script=permutes_after_each_score)
+    assert [a == b for a, b in zip(first, second, strict=True)] == [True, False, False]
 
 
 def test_the_log_says_what_was_divided_and_what_came_of_it(tmp_path) -> None:

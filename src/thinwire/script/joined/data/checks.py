@@ -69,7 +69,7 @@ class DataChecks:
         # The round and the epoch of the last evaluation, and how many in a row have had that round.
         self._scored, self._stale = (-1, 0), 0
         self._rates: list[float] = []
-        self._watches_schedulers = False
+        self._watches_schedulers = self._in_step = False
         rounds.on_score.append(self._model_is_scored)
 
     def _warn(self, kind: str, text: str, *values: object) -> None:
@@ -81,7 +81,9 @@ class DataChecks:
 
     def trains_on(self, inputs: Tensor) -> None:
         """Notes the input of a training pass, if no loader is known to divide it."""
-        if self._data.compares_batches and not is_capturing():
+        # Only a step's first pass: a second one may have the same input.
+        is_first, self._in_step = not self._in_step, True
+        if is_first and self._data.compares_batches and not is_capturing():
             rows = inputs[:SAMPLES]
             if sum(map(len, self._means)) < SKETCH + SAMPLES:
                 # A sample's mean survives most augmentations, and costs no wait for the card.
@@ -90,6 +92,7 @@ class DataChecks:
 
     def step_ends(self) -> None:
         """Notes where the data is, while the pass that has given it is sure to exist."""
+        self._in_step = False
         if (latest := self._data.latest()) is not None and self._rounds.runner.until_meeting == 1:
             self._place = [*latest.place()] if latest.is_divided else []
         if self._data.lines and not self._watches_schedulers and self._rounds.taken > 2:
@@ -256,7 +259,9 @@ class DataChecks:
         is_stale = before[0] == self._scored[0] and rounds.worker.ahead
         self._stale = (self._stale + 1) * is_stale
         # Scripts decide by the score of an epoch; within one, a single repeat is harmless.
-        matters = data.divides or data.activity.has_loader
+        # Without a loader, the first rollouts of a script look like evaluations.
+        is_clear = rounds.taken > 2 * IN_A_ROW and not data.activity.has_rollouts
+        matters = data.activity.has_loader or (data.divides and is_clear)
         if matters and self._stale >= (1 if before[1] != data.epochs else 2):
             self._warn(
                 "stale",

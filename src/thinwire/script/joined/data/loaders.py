@@ -59,7 +59,6 @@ class DataPlace(NamedTuple):
 class OpenPass(Protocol):
     """What is asked of a `LoaderPass` from outside."""
 
-    @property
     def verdict(self) -> bool | None: ...
 
     @property
@@ -165,7 +164,7 @@ class MachineData:
         if self.divides and not self.is_nested:
             role = self.roles.of(loader)
             begun = self.open[role]() if role in self.open else None
-            if self.roles.divides_length(role, None if begun is None else begun.verdict):
+            if self.roles.divides_length(role, None if begun is None else begun.verdict()):
                 batches = self.split(role).length(batches, drops_last(loader))
         return max(0, batches - skips)
 

@@ -142,12 +142,15 @@ class LoaderPass(Iterator[Any]):
         """Whether this pass is shortened if it trains."""
         return self._data.divides and not self.role.stays_whole
 
-    @property
     def verdict(self) -> bool | None:
-        """Whether this pass trains; None if it has ended, or if that is not known yet."""
-        if self._has_ended or not (self.trains or (self._fetches > 2 and not self._expected)):
+        """Returns whether this pass trains; None if it has ended, or if that is not known yet."""
+        if self._has_ended:
             return None
-        return self.trains
+        if not self.trains and self._has_trained():
+            self._confirm()
+        if self.trains or self._sure:
+            return True
+        return False if self._fetches > 2 and not self._expected else None
 
     @functools.cached_property
     def _seeds(self) -> Seeds:

@@ -118,7 +118,7 @@ class LoaderRoles:
         in_order = isinstance(samplers[-1], SequentialSampler | range | list)
         role = LoaderRole(
             line=line_of(stack),
-            size=length_hint(getattr(samplers[-1], "indices", loader.dataset)),
+            size=length_hint(getattr(samplers[-1], "indices", ())) or length_hint(loader.dataset),
             batch=next((size for size in sizes if type(size) is int), 0),
             repeats=int(getattr(samplers[-1], "repeat_count", 1)),  # TRL's, for rollouts.
             shuffles=not is_stream and bool(getattr(samplers[-1], "shuffle", not in_order)),
