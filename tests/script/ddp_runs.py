@@ -44,6 +44,8 @@ def two_ranks(script: str, folder: Path, way: str) -> list[dict[str, Any]]:
     engine = BESIDE_NCCL if way == "line" else {}
     done = command(*prefix, *TORCHRUN, HERE / script, folder, way, **engine)
     assert done.returncode == 0, done.stderr[-4000:]
+    # A plug-in's rounds are not the follower's, and must not be taken for steps by hand.
+    assert script == "idioms.py" or "without torch.optim" not in done.stderr
     return [torch.load(folder / f"end-{rank}.pt") for rank in range(2)]
 
 

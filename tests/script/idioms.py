@@ -221,6 +221,19 @@ def two_optimizers():
 
 
 @idiom
+def an_optimizer_of_layers_that_thaw_later():
+    model = DDP(net(norm=False), find_unused_parameters=True)
+    both = [adam(model.module[3]), adam(model.module[0])]
+    for step in range(24):
+        model.module[0].requires_grad_(step >= 8)
+        model.zero_grad()
+        loss_of(model, batch(step)).backward()
+        for optimizer in both:
+            optimizer.step()
+    return {"saved": saved(model), "rounds": rounds(model)}
+
+
+@idiom
 def two_wrappers_and_a_table():
     torch.manual_seed(dist.get_rank())
     low, top, table = nn.Linear(4, 4), nn.Linear(4, 1), nn.Embedding(10 + rank(), 4)
@@ -358,6 +371,9 @@ def no_optimizer():
             loss_of(model.train(), batch(2 * step + part)).backward()
         for p in model.parameters():
             p.data.sub_(p.grad, alpha=0.03)
+        if 4 <= step < 12:  # One of these steps ends a round.
+            saved(model) if rank() == 0 else None
+            dist.barrier()
         if step == 20:
             scores = score(model.eval()), score_of(model.state_dict(), False)
     return {"saved": saved(model), "scores": scores, "fall": score(model.eval()) / first}

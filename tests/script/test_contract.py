@@ -140,6 +140,13 @@ def test_every_step_counts_on_every_rank(ran, way: str, idiom: str, rounds: int)
     assert torch.equal(first["saved"], second["saved"])
 
 
+@with_rounds
+def test_an_optimizer_gets_rounds_when_its_layers_begin_to_train(ran, way: str) -> None:
+    first, second = ran(way, "an_optimizer_of_layers_that_thaw_later")
+    assert first["rounds"] == [3, 2]
+    assert torch.equal(first["saved"], second["saved"])
+
+
 @all_ways
 def test_only_what_is_wrapped_is_shared(ran, way: str) -> None:
     assert [rank["own"] for rank in ran(way, "two_wrappers_and_a_table")] == [(0, 0), (1, 1)]

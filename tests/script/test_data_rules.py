@@ -12,7 +12,6 @@ from tests.groups.ways import Run
 from tests.script.data_scripts import EPOCHS, EVALUATION, TRAINING, Parts, script
 
 pytestmark = pytest.mark.network
-PATIENCE = 25
 
 
 def drawn_parts(seed: int) -> Parts:
@@ -41,7 +40,7 @@ def drawn_parts(seed: int) -> Parts:
 
 def ran(folder, parts: Parts, joins: bool):
     folder.mkdir()
-    run, logs = Run("bucket", len(parts.batches) if joins else 1, folder, patience=PATIENCE), ""
+    run, logs = Run("bucket", len(parts.batches) if joins else 1, folder), ""
     for _ in range(2 if parts.stops_at else 1):
         found = run.values(script, parts=parts, joins=joins)
         logs += "".join(run.logs)

@@ -132,7 +132,12 @@ class ScriptFollower:
             gc.collect()  # The old rounds hold copies of the model, and refer to themselves.
 
     def _first_step(self, optimizer: Optimizer) -> None:
-        held = set(map(id, params_of(optimizer)))
+        params = params_of(optimizer)
+        if optimizer not in LOADED and not any(
+            p.requires_grad or p.grad is not None for p in params
+        ):
+            return  # Its layers are frozen, and may train later.
+        held = set(map(id, params))
         older = [r for r in self.rounds if any(id(p) in held for _, p in r.worker.named)]
         # One optimizer may step another, as ZeroRedundancyOptimizer does. And the optimizers inside
         # a container get the rounds, when it steps them.
