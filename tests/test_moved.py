@@ -28,6 +28,7 @@ def test_an_old_module_warns_and_has_the_names_of_todays(old: str) -> None:
     name = f"thinwire.{old}"
     homes = [import_module(home) for home in today(name)]
     package, _, leaf = name.rpartition(".")
+    sys.modules.pop(name, None)  # Another test may have imported it.
     with pytest.warns(DeprecationWarning, match=f"{name} is now {homes[0].__name__}") as seen:
         module = __import__(name, fromlist=["_"])
     del sys.modules[name], vars(sys.modules[package])[leaf]

@@ -14,10 +14,11 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
+from tests.groups import machine_jobs
 from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import Me, net
 from tests.programs import other_engine
-from tests.script import join_jobs, machine_jobs
+from tests.script import join_jobs
 from thinwire.algorithm import evening
 from thinwire.base import host
 from thinwire.exchange.updates import Codec

@@ -13,6 +13,7 @@ import torch
 
 import thinwire as tw
 from tests import forked
+from tests.groups import ways
 from tests.released.programs import (
     SIGNTOPK,
     Run,
@@ -23,7 +24,7 @@ from tests.released.programs import (
     key_for,
     net,
 )
-from tests.script import join_jobs, ways
+from tests.script import join_jobs
 from thinwire.base.store import open_store
 from thinwire.bucket import layout
 from thinwire.bucket.reader import newest_model
