@@ -242,7 +242,7 @@ def test_a_stream_that_resumes_too_early_is_named(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     for is_resumed in (False, True):
         run.values(resumes_by_a_count)
-        assert ("at an earlier place" in run.logs[0]) == is_resumed
+        assert ("at an earlier position" in run.logs[0]) == is_resumed
 
 
 def undivided(me, shuffles):

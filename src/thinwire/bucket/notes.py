@@ -38,7 +38,7 @@ class Note:
         times: the `Times` of its pacer.
         wish: the H, lateness and hurry that its pacer has chosen, if these are new.
         block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
-        data: its `DataPlace`, if a loader is divided.
+        data: its `DataPosition`, if a loader is divided.
         trained: the samples that such loaders have given it since its last note.
         sketch: without such a loader, bits that are equal for equal samples, behind a first 1.
         hashes: a number that depends on PYTHONHASHSEED.

@@ -55,10 +55,10 @@ def _all_come(
         return True
     in_step.collective_begins()
     patience = max(patience, 3 * in_step.period * stays)
-    came, began, joins = store.add(f"{key}/came", 1), time.monotonic(), True
+    came, began, takes_part = store.add(f"{key}/came", 1), time.monotonic(), True
     while came < N:
-        if joins and in_step.join_awaited():
-            began, joins = time.monotonic(), stays
+        if takes_part and in_step.take_part_if_awaited():
+            began, takes_part = time.monotonic(), stays
         if (waited := time.monotonic() - began) > patience or store.check([key]):
             return False
         time.sleep(min(1.0, GLANCE + waited / 8))

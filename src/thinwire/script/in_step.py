@@ -38,18 +38,18 @@ class InStep:
     Args:
         group: the wrapper's process group.
         name: tells the wrapper from all others in the store.
-        join: given the number of an optimizer and of a round, takes part in that round unless this
-            rank has begun it; returns whether it did.
+        take_part: given the number of an optimizer and of a round, takes part in that round unless
+            this rank has begun it; returns whether it did.
 
     Attributes:
         period: the longest time so far from one of this rank's rounds to the next, in seconds.
         collectives: those that the script has begun on this rank.
-        in_site: like `join_awaited`, for the ranks of this site; one for each optimizer.
+        in_site: like `take_part_if_awaited`, for the ranks of this site; one for each optimizer.
     """
 
-    def __init__(self, group: Any, name: str, join: Callable[[int, int], bool]) -> None:
-        self.group, self._key, self._join = group, f"thinwire/awaited/{name}", join
-        self.collectives, self._joins = 0, False
+    def __init__(self, group: Any, name: str, take_part: Callable[[int, int], bool]) -> None:
+        self.group, self._key, self._take_part = group, f"thinwire/awaited/{name}", take_part
+        self.collectives, self._takes_part = 0, False
         self.period = 0.0
         self.in_site: list[Callable[[], bool]] = []
         self._began: float | None = None
@@ -61,7 +61,7 @@ class InStep:
 
     def post(self, optimizer: int, round: int) -> None:
         """Posts that this rank waits for a round; it waits for no answer."""
-        if not self._joins and is_known(self.group):
+        if not self._takes_part and is_known(self.group):
             # If the rank with the store has ended, the round itself fails and says so.
             with suppress(RuntimeError):
                 posted = json.dumps([optimizer, round, self.collectives])
@@ -71,9 +71,9 @@ class InStep:
         """Counts a collective of the script, or its end."""
         self.collectives += 1
 
-    def join_awaited(self) -> bool:
+    def take_part_if_awaited(self) -> bool:
         """Takes part in a round in which others wait for this rank; False if there is none."""
-        if not waits_of_this_process().unequal and any(join() for join in self.in_site):
+        if not waits_of_this_process().unequal and any(catch_up() for catch_up in self.in_site):
             return True
         try:
             posted = store_of(self.group).compare_set(self._key, NEVER, NEVER).decode()
@@ -83,11 +83,11 @@ class InStep:
         if posted == NEVER or waits_of_this_process().unequal:
             return False
         optimizer, round, collectives = json.loads(posted)
-        self._joins = True
+        self._takes_part = True
         try:
-            return collectives < self.collectives and self._join(optimizer, round)
+            return collectives < self.collectives and self._take_part(optimizer, round)
         finally:
-            self._joins = False
+            self._takes_part = False
 
 
 class Peers(NamedTuple):
@@ -155,7 +155,7 @@ def wait_for(work: Any, function: str, wrappers: list[InStep]) -> None:
         with waiting(f"in torch.distributed.{function}"):
             while not work.is_completed():
                 if (now := time.monotonic()) >= read:
-                    if any(each.join_awaited() for each in wrappers):
+                    if any(each.take_part_if_awaited() for each in wrappers):
                         break
                     # Ever less often, since each read crosses the line.
                     read = now + (now - began) / 8

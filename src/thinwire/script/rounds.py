@@ -161,7 +161,7 @@ class ScriptRounds(HookedRounds):
             self._site_steps = steps
 
             def catch_up() -> bool:
-                return not self.is_stepping and steps.join_awaited()
+                return not self.is_stepping and steps.take_part_if_awaited()
 
             in_step.in_site.append(catch_up)
             self.on_detach.callback(in_step.in_site.remove, catch_up)

@@ -94,7 +94,7 @@ class SiteSteps:
             "them skips cannot be found. Let all of them take every step"
         )
 
-    def join_awaited(self) -> bool:
+    def take_part_if_awaited(self) -> bool:
         """Catches up if another rank must meet this one before it can come to this collective."""
         own = self._in_step.collectives
         if any(each.meetings > self._meetings and each.collectives < own for each in self._read()):

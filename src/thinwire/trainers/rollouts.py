@@ -57,7 +57,7 @@ class _Line:
     def compare(self, hashes: Tensor) -> None:
         """Notes if most of these inputs are new."""
         if self.earlier is not None and not self.new:
-            self.new = _share(hashes[:, None], self.earlier) < 0.5
+            self.new = _fraction_known(hashes[:, None], self.earlier) < 0.5
 
 
 class Rollouts:
@@ -109,7 +109,9 @@ class Rollouts:
         for line in lines:
             seen = torch.cat([each.to(line.now[0].device) for each in line.now])
             line.compare(seen)
-            line.feeds = line.feeds or (trained is not None and _share(trained, seen) >= 0.5)
+            line.feeds = line.feeds or (
+                trained is not None and _fraction_known(trained, seen) >= 0.5
+            )
             self.have_trained |= line.feeds
             seen = seen if line.earlier is None else torch.cat([line.earlier.to(seen.device), seen])
             line.now, line.rows, line.earlier = [], 0, seen if line.turns < JUDGED else None
@@ -161,6 +163,6 @@ def _hashes(inputs: Any) -> Tensor | None:
     return sums[:, 1:] if tokens and rows.shape[1] > 1 else sums[:, -1:]
 
 
-def _share(rows: Tensor, known: Tensor) -> float:
-    """Returns the share of rows that hold one of the known hashes."""
+def _fraction_known(rows: Tensor, known: Tensor) -> float:
+    """Returns the fraction of rows that hold one of the known hashes."""
     return float(torch.isin(rows, known.to(rows.device)).any(1).float().mean())

@@ -33,7 +33,7 @@ from thinwire.script.manual_steps import ManualSteps
 from thinwire.script.rounds import ScriptRounds, StateKeeper, switched
 from thinwire.trainers.rollouts import tensors_in
 
-OPTIMIZER, RUN, IN_DATA = "optimizer_of_script", "run_of_script", "place_in_data"
+OPTIMIZER, RUN, IN_DATA = "optimizer_of_script", "run_of_script", "position_in_data"
 """The keys that a checkpoint gains, beside `STEPS`."""
 SELDOM = 64
 """Weights that a script replaces again within so many steps are a part of its training."""
@@ -133,7 +133,7 @@ class StateInStore(StateKeeper):
         """Returns the optimizer's state with the script's step, its epoch and the run's name."""
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
         later = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
-        in_data = [*self._data.saved_place()]
+        in_data = [*self._data.saved_position()]
         own = {STEPS: self._rounds.taken, RUN: self.origin, IN_DATA: in_data, **later}
         return {**state, KEY: own} if self._rounds.taken else state
 

@@ -24,7 +24,7 @@ from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
-from thinwire.script.joined.data.activity import SavedPlace
+from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.checks import Tally
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import MachineWrappers, name_in_store
@@ -92,10 +92,10 @@ class JoinedWorld(World):
             if late:  # The models of an earlier fold say nothing of what the script does now.
                 self._activity.models.clear()
 
-    def _loaded(self) -> SavedPlace | None:
-        """Returns the place in the data of a checkpoint that no step has followed."""
+    def _loaded(self) -> SavedPosition | None:
+        """Returns the position in the data of a checkpoint that no step has followed."""
         states = [{STEPS: steps_taken(each), **LOADED.get(each, {})} for each in self._new]
-        return max((SavedPlace(*s.get(IN_DATA, ())) for s in states if s[STEPS]), default=None)
+        return max((SavedPosition(*s.get(IN_DATA, ())) for s in states if s[STEPS]), default=None)
 
     def _stepped(self, rounds: ScriptRounds) -> None:
         self._new.clear()
@@ -120,7 +120,7 @@ class JoinedWorld(World):
     def mode_is_train(self, module: nn.Module) -> None:
         """Ends an evaluation amid training, if the script calls `train()` of a whole model."""
         if not module.training and module in self._activity.models:
-            amid = any(each.saved_place() for each in self._data.open_passes())
+            amid = any(each.saved_position() for each in self._data.open_passes())
             if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
                 self._activity.trains_again()
 

@@ -28,7 +28,7 @@ class Counts(NamedTuple):
     fetches: int = 0
 
 
-class SavedPlace(NamedTuple):
+class SavedPosition(NamedTuple):
     """What a checkpoint keeps of the data.
 
     Args:
@@ -56,17 +56,17 @@ class Activity:
         has_new_optimizer: whether no step has followed the newest optimizer, or the start.
         has_loader: whether some loader has trained.
         has_rollouts: whether the script has trained on what its model has made.
-        loaded: returns the place in a checkpoint that no step has followed; None without one.
+        loaded: returns the position in a checkpoint that no step has followed; None without one.
     """
 
     def __init__(self, generators: Generators | None) -> None:
         self.generators, self.counts = generators, Counts()
         self.models: WeakSet[nn.Module] = WeakSet()
         self.has_new_optimizer, self.has_loader, self.has_rollouts = True, False, False
-        self.loaded: Callable[[], SavedPlace | None] = lambda: None
+        self.loaded: Callable[[], SavedPosition | None] = lambda: None
         self._has_parted = self._steps_in_eval_mode = False
         self._epochs = self._last_steps = 0
-        self._step, self._resumed = (0, 0), SavedPlace()
+        self._step, self._resumed = (0, 0), SavedPosition()
         self._seeds: Seeds = []
         self._uses: dict[object, int] = {}
 

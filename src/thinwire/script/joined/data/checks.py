@@ -22,7 +22,7 @@ from thinwire.base.heap import objects_of
 from thinwire.base.log import LOG
 from thinwire.bucket.notes import Note
 from thinwire.internals.torch import is_capturing
-from thinwire.script.joined.data.loaders import DataPlace, MachineData
+from thinwire.script.joined.data.loaders import DataPosition, MachineData
 from thinwire.script.joined.data.roles import WAY_OUT, is_first_rank
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.hooked import innermost
@@ -59,7 +59,7 @@ class DataChecks:
         self._data, self._tally, self._rounds = data, tally, rounds
         self._named: set[str] = set()
         self._means: list[Tensor] = []
-        self._place: list[int] = []
+        self._position: list[int] = []
         # For each other machine: the bits compared and the equal ones, of this sketch and of all.
         self._bits: dict[int, tuple[int, int]] = {}
         self._all_bits: dict[int, Counter[str]] = defaultdict(Counter)
@@ -94,7 +94,7 @@ class DataChecks:
         """Notes where the data is, while the pass that has given it is sure to exist."""
         self._in_step = False
         if (latest := self._data.latest()) is not None and self._rounds.runner.until_meeting == 1:
-            self._place = [*latest.place()] if latest.is_divided else []
+            self._position = [*latest.position()] if latest.is_divided else []
         if self._data.lines and not self._watches_schedulers and self._rounds.taken > 2:
             self._watches_schedulers = True
             for each in objects_of(LRScheduler, self._rounds.inner):
@@ -108,14 +108,19 @@ class DataChecks:
         """Returns this machine's note with what it says of its data."""
         means, self._means, bits = self._means, [], ""
         if not self._rounds.evaluation.rollouts.is_first:  # That one is drawn before training.
-            # Against the step before, so that a fixed place in the batch says nothing.
+            # Against the step before, so that a fixed position in the batch says nothing.
             pairs = [(a, b) for a, b in pairwise(means) if a.shape == b.shape]
             above = torch.cat([a > b for a, b in pairs]).tolist() if pairs else []
             bits = "".join(str(int(bit)) for bit in above[:SKETCH])
         self._rates += [rate for rate in note.rates[:1] if rate is not None]
-        trained, self._data.trained, place, self._place = self._data.trained, 0, self._place, []
+        trained, self._data.trained, position, self._position = (
+            self._data.trained,
+            0,
+            self._position,
+            [],
+        )
         sketch, hashes = int(f"1{bits}", 2) if bits else 0, hash("thinwire") % 997 + 1
-        return replace(note, data=place, trained=trained, sketch=sketch, hashes=hashes)
+        return replace(note, data=position, trained=trained, sketch=sketch, hashes=hashes)
 
     # The notes of all machines.
 
@@ -138,8 +143,8 @@ class DataChecks:
                     machine, rank,
                 )  # fmt: skip
             if own.data and other.data:
-                places = DataPlace(*own.data), DataPlace(*other.data)
-                self._compare_places(rank, *places, own.step == other.step)
+                positions = DataPosition(*own.data), DataPosition(*other.data)
+                self._compare_positions(rank, *positions, own.step == other.step)
             self._compare_sketches(rank, own.sketch, other.sketch)
             self._compare_rates(rank, own, other)
         self._earlier = notes
@@ -149,8 +154,8 @@ class DataChecks:
         self._in_a_row[kind, rank] = (self._in_a_row[kind, rank] + 1) * holds
         return self._in_a_row[kind, rank] > 1
 
-    def _compare_places(
-        self, rank: int, own: DataPlace, other: DataPlace, at_one_step: bool
+    def _compare_positions(
+        self, rank: int, own: DataPosition, other: DataPosition, at_one_step: bool
     ) -> None:
         machine, shapes = self._data.machine, self._data.shapes()
         in_step = own.steps == other.steps >= 0
@@ -178,7 +183,7 @@ class DataChecks:
                 "the ratio %d:%d. So their parts overlap: start a new run, with equal batches",
                 machine, own.batch, rank, other.batch, *planned,
             )  # fmt: skip
-        elif self._lasts("place", rank, in_step and abs(own.group - other.group) > 1):
+        elif self._lasts("position", rank, in_step and abs(own.group - other.group) > 1):
             self._warn(
                 "order",
                 "%d steps into an epoch, machine %d has read %.2g times as far in the data as "
@@ -189,7 +194,7 @@ class DataChecks:
             self._warn(
                 "order",
                 "the machines read their data in different orders, so their parts overlap: at the "
-                "same place, machine %d has a sample with checksum %x, and machine %d one with %x. "
+                "same step, machine %d has a sample with checksum %x, and machine %d one with %x. "
                 "Seed the sampler or the stream alike on both, and give both as many workers",
                 machine, own.head, rank, other.head,
             )  # fmt: skip

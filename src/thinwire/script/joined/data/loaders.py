@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.utils.data import get_worker_info
 
 from thinwire.base.log import LOG
-from thinwire.script.joined.data.activity import Activity, SavedPlace
+from thinwire.script.joined.data.activity import Activity, SavedPosition
 from thinwire.script.joined.data.generators import Generators
 from thinwire.script.joined.data.roles import (
     WAY_OUT,
@@ -34,7 +34,7 @@ class MachineShape(NamedTuple):
     accumulates: int = 1
 
 
-class DataPlace(NamedTuple):
+class DataPosition(NamedTuple):
     """Where a machine is in its training data, as the machines compare it.
 
     Args:
@@ -64,9 +64,9 @@ class OpenPass(Protocol):
     @property
     def is_divided(self) -> bool: ...
 
-    def place(self) -> DataPlace: ...
+    def position(self) -> DataPosition: ...
 
-    def saved_place(self) -> SavedPlace | None: ...
+    def saved_position(self) -> SavedPosition | None: ...
 
 
 class MachineData:
@@ -172,14 +172,14 @@ class MachineData:
         """Returns the last pass of each loader, if the script still holds it."""
         return [each for weak in self.open.values() if (each := weak()) is not None]
 
-    def saved_place(self) -> SavedPlace:
+    def saved_position(self) -> SavedPosition:
         """Returns what a checkpoint keeps of the data."""
-        places = filter(None, (each.saved_place() for each in self.open_passes()))
-        place, generators = (
-            min(places, default=SavedPlace(self.activity.epochs)),
-            self.activity.generators,
+        positions = filter(None, (each.saved_position() for each in self.open_passes()))
+        position = min(positions, default=SavedPosition(self.activity.epochs))
+        generators = self.activity.generators
+        return position._replace(
+            seed=torch.initial_seed() * bool(generators and generators.are_own)
         )
-        return place._replace(seed=torch.initial_seed() * bool(generators and generators.are_own))
 
     def name_division(self, role: LoaderRole, whole: int, drop_last: bool) -> None:
         """Logs that a loader of so many batches is divided, once for each line of the script."""

@@ -1,4 +1,4 @@
-"""One pass over a loader: what it is expected to be, what it turns out to be, and its place."""
+"""One pass over a loader: what it is expected to be, what it turns out to be, and its position."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from weakref import ref
 import torch
 
 from thinwire.internals.torch import cloned, is_restoring_loader
-from thinwire.script.joined.data.activity import SavedPlace
+from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.generators import ON_HOST, PrivateDraws, Seeds, mixed
-from thinwire.script.joined.data.loaders import DataPlace, MachineData, drops_last, readers_of
+from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, readers_of
 from thinwire.script.joined.data.roles import WAY_OUT, stack_of_script
 from thinwire.script.joined.data.split import Dealer, rotated
 
@@ -38,7 +38,7 @@ class SourceReader:
         copies: whether to copy each batch before it reads the next.
 
     Attributes:
-        draws: those generators; None leaves the global ones in place.
+        draws: those generators; None leaves the global ones as they are.
         saved: how the source began, from which a `StatefulDataLoader` repeats it.
     """
 
@@ -228,7 +228,7 @@ class LoaderPass(Iterator[Any]):
             self._guess()  # Its iterator may have been made ahead of the loop.
         if self.role.is_stream and not self._fetches and is_restoring_loader():
             self._begin()
-            with self._reader.drawing():  # It reads up to its saved place, the end of a group.
+            with self._reader.drawing():  # It reads up to its saved position, the end of a group.
                 return take()
         if data.is_nested:  # Its iterator was made outside, but another loader's dataset reads it.
             self._dealer.expect_none()
@@ -338,11 +338,11 @@ class LoaderPass(Iterator[Any]):
 
     def _look_for_repeat(self) -> None:
         """Warns if a stream that was resumed comes to batches that have trained already."""
-        head, fetches = (self._resumed or SavedPlace())[1:3]
+        head, fetches = (self._resumed or SavedPosition())[1:3]
         if head and self._fetches <= fetches and checksum_of(self._dealer.last.head) == head:
             self._data.roles.warn(
                 self.role,
-                "has resumed its stream at an earlier place than it had reached, so samples train "
+                "has resumed its stream at an earlier position than before, so samples train "
                 "twice. All machines read the whole stream: count the samples of all of them, or "
                 f"save the stream's own state. {WAY_OUT}",
             )
@@ -372,14 +372,14 @@ class LoaderPass(Iterator[Any]):
             if self._fetches:
                 self._end(is_complete=False)
 
-    # Its place in the data.
+    # Its position in the data.
 
-    def place(self) -> DataPlace:
+    def position(self) -> DataPosition:
         """Returns where the script is in this pass."""
         role, last, split = self.role, self._dealer.last, self._data.split(self.role)
         # Batches of a stream look different if they have other sizes.
         is_alike = not role.is_stream or len(set(self._data.shapes())) == 1
-        return DataPlace(
+        return DataPosition(
             role.size * is_alike,
             self._classes,
             role.batch,
@@ -389,22 +389,22 @@ class LoaderPass(Iterator[Any]):
             checksum_of(last.head, 64 if role.is_stream else 1) * (is_alike and last.number >= 0),
         )
 
-    def saved_place(self) -> SavedPlace | None:
+    def saved_position(self) -> SavedPosition | None:
         """Returns what a checkpoint keeps of this pass; None unless it trains, and has more."""
         is_over = self._has_ended or self._fetches + self._skips == self._length
         if is_over or not self.trains:
             return None
         head = checksum_of(self._dealer.last.head) if self.role.is_stream else 0
-        return SavedPlace(self.began, head, self._fetches)
+        return SavedPosition(self.began, head, self._fetches)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns its place, for a `StatefulDataLoader`."""
+        """Returns its position, for a `StatefulDataLoader`."""
         self._begin()
         trains = self.trains or self._dealer.trains or self._sure
         return {"began": self._reader.saved, "yielded": self._issued, "trains": trains}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continues from a saved place, also from one that was saved without thinwire."""
+        """Continues from a saved position, also from one that was saved without thinwire."""
         if "began" not in state:
             self._begin(state)
             return

@@ -64,8 +64,8 @@ class LoaderRole:
         stays_whole: whether it trains undivided, since the script has had its whole length.
         last_whole: if its last pass has not trained: the steps before its end, and its callers.
         trained_in: the script's functions that were running when it trained.
-        passes: for each place that has read it, whether that has trained.
-        lengths: for each place that has asked for its length, whether a pass that trains followed.
+        passes: for each `Stack` that has read it, whether that has trained.
+        lengths: for each `Stack` that has asked for its length, whether training followed.
         unchecked: the answers that no pass has followed yet, and the steps before each.
         single: where and when a pass has last ended after one batch, as `next(iter(...))` does.
     """
@@ -101,7 +101,7 @@ class LoaderRoles:
     def __init__(self, activity: Activity) -> None:
         self._activity, self.declaring, self.length_was_used = activity, 0, False
         self._roles: WeakKeyDictionary[Any, LoaderRole] = WeakKeyDictionary()
-        # The last few loaders of each place, for scripts that make theirs anew in each epoch.
+        # The last few loaders of each `Stack`, for scripts that make theirs anew in each epoch.
         self._made: dict[tuple[Stack, bool], list[LoaderRole]] = {}
         self._warned: set[tuple[str, str]] = set()
 

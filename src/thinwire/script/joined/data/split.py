@@ -169,8 +169,8 @@ class Dealer(Iterator[Any]):
         if not self.trains:  # If it never does, each batch must have come once.
             others = sorted({*range(len(group))} - {*own})
             self._others += ((Dealt(first + n, False), group[n]) for n in others)
-        for place, n in enumerate(own):
-            is_padding = n in own[:place]
+        for index, n in enumerate(own):
+            is_padding = n in own[:index]
             dealt = Dealt(-1 if is_padding else first + n, True, group[0])
             self._ready.append((dealt, group[n]))
         return bool(group)

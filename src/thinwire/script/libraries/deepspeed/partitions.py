@@ -72,16 +72,16 @@ class Rows:
             return
         rank = self._mesh.get_local_rank()
         sent = [_overlap(source, has[rank], other) for other in wants]
-        places = [_overlap(target, wants[rank], other) for other in has]
-        places[rank].copy_(sent[rank])
+        views = [_overlap(target, wants[rank], other) for other in has]
+        views[rank].copy_(sent[rank])
         if has == wants:
             return
-        sent[rank], places[rank] = source[:0], target[:0]
-        sizes, out = list(map(len, places)), torch.cat(sent).to(self._device)
+        sent[rank], views[rank] = source[:0], target[:0]
+        sizes, out = list(map(len, views)), torch.cat(sent).to(self._device)
         received = out.new_empty(sum(sizes))
         dist.all_to_all_single(received, out, sizes, list(map(len, sent)), self._mesh.get_group())
-        for place, values in zip(places, received.split_with_sizes(sizes), strict=True):
-            place.copy_(values)
+        for view, values in zip(views, received.split_with_sizes(sizes), strict=True):
+            view.copy_(values)
 
 
 class Partitions:
