@@ -387,6 +387,7 @@ def equal_batches():
         optimizer.zero_grad()
         loss_of(model, step).backward()
         optimizer.step()
+    saved(model)  # Waits for a late round, whose warning would else come in the next idiom.
 
 
 @idiom

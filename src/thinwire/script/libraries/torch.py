@@ -89,6 +89,15 @@ def follower() -> ScriptFollower:
 
 
 @functools.cache
+def _eagerly() -> Call:
+    """Returns a function that makes a call which `torch.compile` leaves alone.
+
+    After a graph break the compiler traces what a patch calls, although `is_compiling` is false.
+    """
+    return never_compiled(lambda call, *args: call(*args))
+
+
+@functools.cache
 def keep_loaded_states() -> None:
     """Makes all optimizers keep the rounds' state that they load, and save it again meanwhile."""
 
@@ -116,9 +125,9 @@ def _watch_backward() -> None:
         takeover.backward_begins(torch.distributed)
         if not (joins or follower.cache_info().currsize):
             return run(tensors, *args, **kwargs)
-        follower().backward_begins(tensors)
+        _eagerly()(follower().backward_begins, tensors)
         result = run(tensors, *args, **kwargs)
-        follower().backward_ended()
+        _eagerly()(follower().backward_ended)
         return result
 
 
@@ -166,14 +175,14 @@ def join_machines() -> None:
     def evaluates(to_eval: Call, module: nn.Module) -> Any:
         result = to_eval(module)
         if not torch.compiler.is_compiling() and follower.cache_info().currsize:
-            _world().mode_is_eval(module, sys._getframe(2))
+            _eagerly()(_world().mode_is_eval, module, sys._getframe(2))
         return result
 
     # And this is the first sign of its end, in a script that draws its batches itself.
     @patch(nn.Module, "train")
     def trains(to_mode: Call, module: nn.Module, mode: bool = True) -> Any:
         if not torch.compiler.is_compiling() and mode and follower.cache_info().currsize:
-            _world().mode_is_train(module)
+            _eagerly()(_world().mode_is_train, module)
         return to_mode(module, mode)
 
 
