@@ -404,7 +404,20 @@ def may_compile() -> bool:
 
 def never_compiled(function: F) -> F:
     """Returns a function that `torch.compile` leaves alone, with all that it calls."""
-    return cast(F, torch.compiler.disable(function)) if may_compile() else function  # type: ignore[no-untyped-call]
+    disable: Callable[[F], F] = torch.compiler.disable  # type: ignore[assignment, unused-ignore]
+    if may_compile():
+        return disable(function)
+    disabled: list[F] = []
+
+    # `disable` would import the compiler. A script may import it later: with its optimizer, which
+    # it makes after its DDP line.
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if not disabled and COMPILER in sys.modules:
+            disabled.append(disable(function))
+        return (disabled[0] if disabled else function)(*args, **kwargs)
+
+    return cast(F, call)
 
 
 def eagerly() -> AbstractContextManager[Any]:
