@@ -34,10 +34,11 @@ def test_shards_on_the_host_join_export_and_follow_beside_an_engine_for_cards(tm
 
 def test_each_machines_cards_draw_their_own_numbers_from_the_scripts_seeds(tmp_path) -> None:
     first, second, third = Run("bucket", 3, tmp_path).values(jobs.seeds_its_card)
-    assert first == [second[0], 100, 100, 5]
-    assert len({100, 101, second[1], third[1]}) == 4
-    assert (second[2], third[2]) == (second[1], third[1])
-    assert second[3] == third[3] != 5
+    assert first[0] == second[0]
+    assert len({100, 101, first[1], second[1], third[1]}) == 5
+    assert (first[2], second[2], third[2]) == (first[1], second[1], third[1])
+    assert second[3] == third[3]
+    assert len({5, first[3], second[3]}) == 3
 
 
 def test_a_rank_that_has_ended_takes_part_in_a_late_round_and_in_the_last(tmp_path) -> None:

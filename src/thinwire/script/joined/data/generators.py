@@ -120,8 +120,9 @@ class Generators:
             if each.content() == common:
                 # Nobody has drawn from it. So ranks stay in step if one has evaluated alone.
                 each.set(own)
-            elif self._machine or (content and not seeded):  # Machine 0 keeps the script's seeds.
-                # From its state, so that ranks which drew alike still do, and others do not.
+            else:
+                # From its state, so that ranks which drew alike still do, and others do not. On
+                # machine 0, too: else it would not notice that the script sets the same seed again.
                 each.seed(mixed(self._machine, each.content(), b"" if seeded else content))
         self._switched(own=True)
 
