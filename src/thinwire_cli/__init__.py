@@ -29,6 +29,7 @@ from thinwire_cli.key import key
 from thinwire_cli.research import simulate, topology, train
 from thinwire_cli.run import PARSING, run
 from thinwire_cli.signals import Interrupted, interruptible
+from thinwire_cli.status import status, stop
 
 FAILED = 2
 
@@ -55,6 +56,8 @@ def options(
 
 
 app.command(context_settings=PARSING)(run)
+app.command()(status)
+app.command()(stop)
 app.command()(demo.demo)
 app.command()(doctor.doctor)
 app.command()(plan.plan)
@@ -81,11 +84,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         with interruptible():
             sys.exit(command.main(args, prog_name="thinwire", standalone_mode=False))
-    except Interrupted as stop:
-        _print_error("; ".join(stop.notes))
+    except Interrupted as signalled:
+        _print_error("; ".join(signalled.notes))
         # With torch loaded, Python's last garbage collections would take most of a second.
         atexit.register(gc.freeze)
-        sys.exit(stop.code)
+        sys.exit(signalled.code)
     except ThinwireError as error:
         _print_error(str(error))
     except Exception as error:

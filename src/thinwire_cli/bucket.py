@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from thinwire.errors import ConfigError
+from thinwire.port.address import SCHEME
 from thinwire_cli.output import document, echo, size, write_json
+from thinwire_cli.place import place_of
+from thinwire_cli.status import open_run, overview
 
 
 def bucket_status(
@@ -24,7 +29,7 @@ def bucket_status(
     from thinwire.bucket.reader import latest_phase, progress
     from thinwire.port import open_place
 
-    run = progress(store := latest_phase(lambda place: open_place(place, key=key), where))
+    run = progress(store := latest_phase(lambda place: open_place(place, key=key), place_of(where)))
     own, N = run.settings["settings"], int(run.settings["settings"]["N"])
     tensors = sum(t[3] == "parameter" for t in run.settings["tensors"])
     typer.echo(f"{store}: {run.round} rounds done; the newest stored state is of round {run.state}")
@@ -43,6 +48,11 @@ def bucket_status(
         restarts = run.lives[rank] - 1
         again = f", started again {restarts} time{'s' * (restarts > 1)}" if restarts else ""
         typer.echo(f"rank {rank}: {state}; in {took} of the last {len(run.listed)} rounds{again}")
+    if run.settings.get("notes"):  # Only the records of joined machines show who is alive.
+        with suppress(ConfigError):
+            if (now := overview(open_run(where, key))).records:
+                for line in now.lines():
+                    echo(line)
 
 
 def examine_bucket(where: str, json: Path | None) -> int:
@@ -50,7 +60,9 @@ def examine_bucket(where: str, json: Path | None) -> int:
     from thinwire.base.store import open_store
     from thinwire.bucket.examine import examine
 
-    found = examine(store := open_store(where), time.perf_counter)
+    if (place := place_of(where)).startswith(SCHEME):
+        raise ConfigError(f"{place} is a listener, and no bucket; `thinwire status` tries it")
+    found = examine(store := open_store(place), time.perf_counter)
     if json is not None:
         write_json(json, document("doctor", None, [{"bucket": {"where": str(store), **found}}]))
     echo(f"store: {store}")

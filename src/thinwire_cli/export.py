@@ -9,13 +9,18 @@ import typer
 
 from thinwire.base.location import locate
 from thinwire.errors import ConfigError
+from thinwire_cli.place import place_of
 
 KINDS = ("safetensors", "dcp")
 
 
 def export(
     snapshots: Annotated[
-        str, typer.Argument(help="Folder or URL of tw.Snapshots or tw.Bucket, or a hub's --state.")
+        str,
+        typer.Argument(
+            help="Folder or URL of a joined run, tw.Snapshots or tw.Bucket; a listener's "
+            "HOST:PORT; or a hub's --state."
+        ),
     ],
     folder: Annotated[Path, typer.Argument(help="Folder into which the model is written.")],
     step: Annotated[
@@ -42,11 +47,12 @@ def export(
 
     if kind not in KINDS:
         raise ConfigError(f"--as {kind}: choose {' or '.join(KINDS)}")
-    if isinstance(place := locate(snapshots), Path) and not place.is_dir():
+    if isinstance(place := locate(where := place_of(snapshots)), Path) and not place.is_dir():
         raise ConfigError(f"{snapshots} is not a folder; give the folder of the run's Snapshots")
-    from thinwire.base.store import open_store
     from thinwire.bucket.reader import latest_phase, newest_model, settings_in
     from thinwire.hub.reader import hub_model, is_hub_state
+    from thinwire.port import open_place
+    from thinwire.port.address import SCHEME
     from thinwire.snapshots.export import export as write
     from thinwire.snapshots.export import write_model
 
@@ -57,14 +63,14 @@ def export(
         write_model(folder, trained, kind, {"updates": updates})  # type: ignore[arg-type]
         echo(f"{folder}: the trained parameters of the hub {snapshots} after {updates} updates")
         return
-    if settings_in(open_store(snapshots, key=key)) is not None:
+    store = latest_phase(lambda inside: open_place(inside, key=key), where)
+    if where.startswith(SCHEME) or settings_in(store) is not None:
         if step is not None:
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")
-        store = latest_phase(lambda where: open_store(where, key=key), str(snapshots))
         round, model = newest_model(store)
         write_model(folder, model, kind, {"round": round})  # type: ignore[arg-type]
         echo(f"{folder}: the model of {store} after {round} rounds")
         return
     first = write(snapshots, folder, step, kind)  # type: ignore[arg-type]
-    where = folder / "model.safetensors" if (folder / "model.safetensors").exists() else folder
-    echo(f"{where}: the model of {first.N} workers after step {first.step}")
+    file = folder / "model.safetensors" if (folder / "model.safetensors").exists() else folder
+    echo(f"{file}: the model of {first.N} workers after step {first.step}")

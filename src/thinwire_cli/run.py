@@ -119,7 +119,8 @@ def run(
 
     DDP wrappers in the command's processes train with rounds, and the
     trainers of Hugging Face and Lightning get their plug-in. Exit code,
-    signals and output are the command's own.
+    signals and output are the command's own. But a joined machine exits with 0
+    only if the run is done, or after `thinwire stop`: a loop can keep it going.
     """
     given = _once([*map(_named_value, values or ()), *([] if H is None else [("H", _steps(H))])])
     settings = {name: given.pop(name) for name in SETTINGS if name in given}
@@ -133,7 +134,8 @@ def run(
     if own_data or (join, listen, machine) != (None, None, None):
         from thinwire_cli.join.options import check, joining_of
 
-        check(joining := joining_of(join, listen, machine, own_data, command), command, chosen)
+        joining = joining_of(join, listen, machine, own_data, command, key is not None)
+        check(joining, command, chosen)
     elif file:
         read_key_file(file)
     # The check imports torch, which takes seconds.

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from thinwire.base.host import Bytes
+from thinwire.errors import TransportError
 
 R = TypeVar("R")
 SHORTEST, LONGEST = 0.02, 5.0
@@ -18,6 +19,10 @@ LAG = 10.0
 """Seconds after which an object that should be there counts as missing."""
 REMINDER = 60.0
 """Seconds between two warnings of one wait."""
+
+
+class Stopped(TransportError):
+    """Is raised in a coroutine, in place of an answer, once its machine was told to stop."""
 
 
 @dataclass(frozen=True)
@@ -74,6 +79,14 @@ class Pause:
 
 StoreOp = Create | Get | Names | Remove | Probe | Bind | Pause
 StoreCoroutine = Generator[StoreOp, Any, R]
+
+
+def unless_stopped(coroutine: StoreCoroutine[R]) -> StoreCoroutine[R | None]:
+    """Returns the result of a coroutine; None if the machine stops before it has one."""
+    try:
+        return (yield from coroutine)
+    except Stopped:
+        return None
 
 
 def get(name: str) -> StoreCoroutine[bytes | None]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
-from threading import main_thread
-from typing import Any, TypeVar
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from threading import Thread, main_thread
+from typing import Any, Protocol, TypeVar
 
 from thinwire.base.backoff import doubling
 from thinwire.base.store import Store, lasts
@@ -19,6 +20,7 @@ from thinwire.bucket.calls import (
     Pause,
     Probe,
     Remove,
+    Stopped,
     StoreCoroutine,
     StoreOp,
 )
@@ -37,6 +39,21 @@ RENEWAL = 5.0
 """Seconds for which a call that the store refuses is tried again, with renewed credentials."""
 MISTAKES = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
 """Errors that mean a mistake, not a store that is away."""
+LAST_SECOND = 1.0
+"""Seconds that a coroutine may still take once its machine was told to stop."""
+GLANCE = 0.1
+"""Seconds between two questions to the launcher."""
+STOPPED = "this machine was told to stop while it waited for the run"
+
+
+class Signals(Protocol):
+    """What a driver asks the launcher of its machine."""
+
+    def is_stopping(self) -> bool:
+        """Returns whether the machine was told to stop."""
+
+    def news(self) -> object:
+        """Returns a value that changes when a pause should end."""
 
 
 def followed(N: int) -> Follow:
@@ -54,6 +71,7 @@ class Driver:
         patience: seconds for which a call that fails is tried again.
 
     Attributes:
+        launcher: if set, a signal to stop ends every wait with `Stopped`.
         settled: whether the worker has joined. Until then a store that refuses is not asked again.
         failed: whether the last call has ended with an error.
         outages: how often the store has answered again after it had failed.
@@ -63,6 +81,7 @@ class Driver:
         self.store, self.patience = store, patience
         self.settled = self.failed = self._reached = self._keeps_all = False
         self.outages = 0
+        self.launcher: Signals | None = None
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="thinwire-bucket")
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
@@ -72,23 +91,73 @@ class Driver:
             ConfigError: the store refuses a call, or cannot be reached at the first one.
             TransportError: it has failed for `patience` seconds.
         """
-        answer: Any = None
+        last = math.inf
+
+        def must_end() -> bool:
+            nonlocal last
+            if self.launcher is not None and self.launcher.is_stopping():
+                last = min(last, time.monotonic() + LAST_SECOND)
+            return time.monotonic() > last
+
         try:
+            ask = next(coroutine)
             while True:
-                answer = self._answer(coroutine.send(answer))
+                try:
+                    answer = self._answer_unless(must_end, ask)
+                except Stopped as stopped:
+                    ask = coroutine.throw(stopped)
+                else:
+                    ask = coroutine.send(answer)
         except StopIteration as stop:
             result: R = stop.value
             return result
         finally:
             coroutine.close()
 
+    def _answer_unless(self, must_end: Callable[[], bool], ask: StoreOp) -> Any:
+        """Returns the answer to a request; raises `Stopped` as soon as the wait for it must end."""
+        if self.launcher is None or ask == Pause(0):
+            return self._answer(ask)
+        if must_end():
+            raise Stopped(STOPPED)
+        if isinstance(ask, Pause):
+            end, news = time.monotonic() + ask.seconds, self.launcher.news()
+            while (left := end - time.monotonic()) > 0 and not self._pause(min(left, GLANCE)):
+                if must_end() or self.launcher.news() != news:
+                    break
+            return time.monotonic()
+        answer: Future[Any] = Future()
+
+        def call() -> None:
+            try:
+                answer.set_result(self._answer(ask))
+            except BaseException as error:
+                answer.set_exception(error)
+
+        try:
+            # No client can be interrupted amid a transfer, so the call is left behind in a thread.
+            Thread(target=call, name="thinwire-store", daemon=True).start()
+        except RuntimeError:  # Python is shutting down.
+            call()
+        while not wait([answer], GLANCE).done:
+            if must_end():
+                raise Stopped(STOPPED)
+        return answer.result()
+
+    def _pause(self, seconds: float) -> bool:
+        """Waits; returns True sooner if the store tells of a new object."""
+        changes = self.store.changes
+        if changes is None:
+            time.sleep(seconds)
+        elif seconds and changes.wait(seconds):
+            changes.clear()
+            return True
+        return False
+
     def _answer(self, ask: StoreOp) -> Any:
         store = self.store
         if isinstance(ask, Pause):
-            if store.changes is None:
-                time.sleep(ask.seconds)
-            elif ask.seconds and store.changes.wait(ask.seconds):
-                store.changes.clear()
+            self._pause(ask.seconds)
             return time.monotonic()
         if isinstance(ask, Bind):
             return store.bind(ask.run, ask.but)
@@ -158,6 +227,8 @@ class Driver:
             except Exception as error:
                 # The error itself is not passed on: its text may hold a password.
                 why, now, lasting = self.store.explain(error), time.monotonic(), lasts(error)
+            if self.launcher is not None and self.launcher.is_stopping():
+                raise Stopped(STOPPED)
             refused = (now if refused is None else refused) if lasting else None
             if not (self._reached or self.store.restarts) or (
                 refused is not None and now - refused >= RENEWAL * self.settled

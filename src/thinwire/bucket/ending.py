@@ -19,7 +19,7 @@ from thinwire.base import host
 from thinwire.base.backoff import doubling
 from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoroutine, get
 from thinwire.bucket.layout import RoundList
-from thinwire.bucket.presence import roll_of
+from thinwire.bucket.presence import Expected, roll_of
 from thinwire.bucket.whole_model import WholeModel
 from thinwire.errors import FrameError
 from thinwire.exchange.consensus import digest
@@ -47,7 +47,7 @@ class Ending:
         self._ended: tuple[int, str] | None = None
 
     def with_loaded(
-        self, whole: WholeModel, last: RoundList | None, N: int
+        self, whole: WholeModel, last: RoundList | None, N: int, coming: Expected
     ) -> StoreCoroutine[None]:
         """Puts the mean of the workers that end now into the model, or warns that it cannot."""
         round, own = whole.worker.round, whole.model()
@@ -55,7 +55,7 @@ class Ending:
         if self._ended == (round, checksum):
             return
         expected = set(last.ranks if last else range(N))
-        folder, sums = yield from self._meet(round, checksum, expected, last)
+        folder, sums = yield from self._meet(round, checksum, expected, last, coming)
         apart = expected - sums.keys()
         if sums.get(self._rank) != checksum:
             # It came too late for the list.
@@ -89,7 +89,12 @@ class Ending:
             )
 
     def _meet(
-        self, round: int, checksum: str, expected: set[int], last: RoundList | None
+        self,
+        round: int,
+        checksum: str,
+        expected: set[int],
+        last: RoundList | None,
+        coming: Expected,
     ) -> StoreCoroutine[tuple[str, Sums]]:
         """Returns the folder of this end, and the checksums of the workers on its list."""
         turn = 0
@@ -102,7 +107,7 @@ class Ending:
         while not listed:
             roll = yield from roll_of(round, last)
             # A worker that has posted an update trains on, or ends without loaded weights.
-            awaited = (expected | roll.here) - roll.left - roll.posted
+            awaited = coming((expected | roll.here) - roll.left, roll, 0.0) - roll.posted
             silent = sorted((expected | roll.here) - sums.keys())
             got = yield Get(tuple(f"{folder}/{rank}" for rank in silent))
             sums |= {

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from thinwire.base.command import key_of_run
 from thinwire.base.store import EncryptedStore
-from thinwire.bucket.calls import StoreCoroutine
+from thinwire.bucket.calls import StoreCoroutine, unless_stopped
 from thinwire.bucket.driver import Driver, followed
 from thinwire.bucket.lists import USUAL_WAIT
+from thinwire.bucket.presence import Emptied
 from thinwire.bucket.protocol import USUAL_PATIENCE, ListedRounds
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto
@@ -114,6 +116,9 @@ class Bucket(ListedRounds):
         yield from super().rounds(round)
         if self._driver.outages > outages:
             round.mark_disturbed()
+            if self.refills:  # The last call of the round may have reached a new listener.
+                with suppress(Emptied):
+                    yield from unless_stopped(self._check_store(round.worker))
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""

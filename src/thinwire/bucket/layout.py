@@ -14,9 +14,10 @@
     frozen/tensors        frozen parameters and large buffers, as they were at the start
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
 
-A run begins in format 6 under `thinwire run --join`. Its objects end with a note (notes.py), and
-`machines/` says which machines run, and with which ranks and batches. In format 5 notes say nothing
-of the data, and `machines/` nothing of batches; format 4 is that without pieces.
+A run begins in format 7 under `thinwire run --join`. Its objects end with a note (notes.py), and
+`machines/` has each machine's record, and its ranks and batches. Format 6 has heartbeats in place
+of records. In format 5 notes say nothing of the data, and `machines/` nothing of batches; format 4
+is that without pieces.
 A run whose first worker has several ranks begins in format 5. From that format on, updates may be
 in parts, one of each rank, and large objects in pieces.
 Any other run begins in format 3 if its model has running statistics, such as BatchNorm's, and else
@@ -40,7 +41,7 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 6
+FORMAT = 7
 WITH_PARTS = 5
 WITH_NOTES = 4
 WITHOUT_NOTES = 3

@@ -32,7 +32,7 @@ from thinwire.bucket.calls import (
 )
 from thinwire.bucket.layout import RoundList, frame_name, frame_sum, numbers
 from thinwire.bucket.notes import Ended, concluded, frames_in, has_ended, notes_in, read_note
-from thinwire.bucket.presence import Life, Roll, roll_of
+from thinwire.bucket.presence import Expected, Life, Roll, roll_of
 from thinwire.bucket.site import WholeWorker
 from thinwire.bucket.states import States, Stored
 from thinwire.errors import ConfigError, FrameError, TransportError
@@ -131,7 +131,7 @@ class Lists:
         return bool((yield Create(frame_name(round, self._terms.rank), frame)))
 
     def decide(
-        self, worker: Worker, have: Frames, took: float, extra: float
+        self, worker: Worker, have: Frames, took: float, extra: float, expected: Expected
     ) -> StoreCoroutine[Decided]:
         """Waits for the list of the worker's round, or makes it.
 
@@ -140,10 +140,12 @@ class Lists:
             have: its own frame, if the store has taken it.
             took: seconds that its local steps take.
             extra: seconds that it waits for the others beyond `wait`.
+            expected: leaves out workers that are known not to come.
 
         Raises:
             TransportError: only rank 0 may make the list, and has not for `patience` seconds.
             Ended: the run of machines has finished without this one.
+            Emptied: the store has lost the run, and this worker's frame.
         """
         terms, round, began = self._terms, worker.round, (yield Pause(0))
         known = yield from self._known(round)
@@ -153,10 +155,12 @@ class Lists:
         remind = extra + (terms.wait or USUAL_WAIT) / 2
         while True:
             waited = (yield Pause(0)) - began
+            yield from self._life.check_listener()
             if waited >= look:
                 # To list a folder costs as much as a dozen reads.
                 roll, look = (yield from roll_of(round, self.last)), _next_look(waited)
-            silent = sorted({*((known | roll.here) - roll.left), terms.rank} - have.keys())
+            coming = expected((known | roll.here) - roll.left, roll, waited)
+            silent = sorted({*coming, terms.rank} - have.keys())
             wanted = sorted({*silent, *roll.posted} - have.keys())
             text, *got = yield Get((f"lists/{round}", *(frame_name(round, r) for r in wanted)))
             have |= self._whole(round, dict(zip(wanted, got, strict=True)))
@@ -164,7 +168,8 @@ class Lists:
                 return (yield from self._collect(worker, self._parsed(text, round), have))
             silent = [rank for rank in silent if rank not in have and rank not in roll.posted]
             complete = None if silent else waited if complete is None else complete
-            turn = GRACE * sum(rank < terms.rank for rank in have)
+            before = {rank for rank in have if rank < terms.rank}
+            turn = GRACE * len(before & expected(before, roll, waited))
             due = waited >= limit or (complete is not None and waited - complete >= turn)
             if due and roll.left and (notes := notes_in(have, terms.run, round)):
                 H = H_at(self._site.H, round)
@@ -178,7 +183,8 @@ class Lists:
             if closes:
                 roll = yield from roll_of(round, self.last)
                 # With wait=None a worker that has just returned is waited for, too.
-                if waited >= limit or not roll.here - roll.posted - have.keys():
+                returned = roll.here & expected(roll.here, roll, waited)
+                if waited >= limit or not returned - roll.posted - have.keys():
                     return (yield from self._close(worker, have, roll, took))
             if due and not have and waited >= self.lag:
                 raise ConfigError(
@@ -248,6 +254,7 @@ class Lists:
         terms, round, began = self._terms, worker.round, (yield Pause(0))
         pauses, warned = doubling(SHORTEST, min(LONGEST, self.lag / 10)), False
         while True:
+            yield from self._life.check_listener()
             listed = listed or (yield from self.read(round))
             if listed is None:
                 fault = f"lists/{round} is missing or damaged"

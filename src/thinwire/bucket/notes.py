@@ -42,6 +42,8 @@ class Note:
         trained: the samples that such loaders have given it since its last note.
         sketch: without such a loader, bits that are equal for equal samples, behind a first 1.
         hashes: a number that depends on PYTHONHASHSEED.
+        life: names this start of the machine, as its record does.
+        stop: whether `thinwire stop` was called, which makes this round the last.
     """
 
     samples: int = 0
@@ -55,6 +57,8 @@ class Note:
     trained: int = 0
     sketch: int = 0
     hashes: int = 0
+    life: int = 0
+    stop: bool = False
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""
@@ -167,7 +171,9 @@ class Notes:
             Also whether a machine is behind or away ("apart"), whether this one had an "other
             start" than the run, the run's "origin", and the "next" phase, for which others left.
             "blocks" has the `Note.block` of each other machine that has one, and "finished" the
-            rank and the last step of each that has left while this one goes further.
+            rank and the last step of each that has left while this one goes further. "away" has
+            the machines that have stopped. "stopping" says that this one was told to, and "halted"
+            that it has had the last round of `thinwire stop`.
         on_notes: functions that get the notes of each round in which this machine takes part.
     """
 
@@ -199,10 +205,12 @@ class Notes:
             )  # fmt: skip
 
 
-def name_changes(last: RoundList | None, listed: RoundList, own: int, round: int) -> None:
-    """Logs which other machines have dropped out of a round, or have come into it."""
+def name_changes(
+    last: RoundList | None, listed: RoundList, own: int, round: int, excused: set[int]
+) -> None:
+    """Logs which other machines have come into a round, or have dropped out without a reason."""
     before = set(last.ranks if last else listed.ranks)
-    for rank in sorted(before - {*listed.ranks, *listed.left, own}):
+    for rank in sorted(before - {*listed.ranks, *listed.left, *excused, own}):
         LOG.warning(
             "round %d: machine %d has sent nothing in time, and the others train on. If it has "
             "stopped, the same command brings it back", round, rank,

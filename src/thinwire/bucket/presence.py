@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from thinwire.base.backoff import doubling
@@ -26,6 +27,10 @@ STARTED = b"started; reads updates in parts"
 """What the object of a life holds. Releases that cannot read such updates write "started"."""
 
 
+class Emptied(Exception):
+    """A new listener with an empty folder has replaced the one that kept the run."""
+
+
 class Life:
     """This process's claim to a rank of a run. Of two processes with one rank the later one has it.
 
@@ -33,9 +38,11 @@ class Life:
         rank: the worker's.
         place: the store, for errors.
         run: the run that the worker has joined.
+        refills: whether the worker fills a store that is empty, and does not wait for its run.
     """
 
-    def __init__(self, rank: int, place: str, run: Run) -> None:
+    def __init__(self, rank: int, place: str, run: Run, refills: bool = False) -> None:
+        self._refills = refills
         self._folder, self._rank, self._place, self._run = f"lives/{rank}", rank, place, run
         self._own = (0, os.urandom(4).hex())
 
@@ -62,6 +69,7 @@ class Life:
         Raises:
             ConfigError: a later process has this rank, or the place now holds another run.
             TransportError: the run has been gone for `patience` seconds.
+            Emptied: the worker `refills`, and must now do so.
         """
         began, warned, pauses = (yield Pause(0)), None, doubling(SHORTEST, LONGEST)
         while self._own not in self._not_replaced((yield Names(self._folder))):
@@ -71,10 +79,10 @@ class Life:
                     f"{self._place} now holds another run than the one that this worker has "
                     "joined. Start the worker again to join it, and give each run its own folder"
                 )
+            if self._refills:
+                raise Emptied
             if run is not None or (yield from self._has_lists()):
-                # Old objects have expired.
-                yield write_settings(self._run)
-                yield self._claim()
+                yield from self.put_back()  # Old objects have expired.
                 return True
             now = yield Pause(next(pauses))
             if now - began > patience:
@@ -89,6 +97,16 @@ class Life:
                     "to %g s", self._rank, self._place, patience,
                 )  # fmt: skip
         return warned is not None
+
+    def check_listener(self) -> StoreCoroutine[None]:
+        """Like `check`, where that costs no request: for a worker that has joined, and refills."""
+        if self._refills and self._own[0]:
+            yield from self.check(0.0)
+
+    def put_back(self) -> StoreCoroutine[None]:
+        """Stores the run's settings and this claim again."""
+        yield write_settings(self._run)
+        yield self._claim()
 
     def _has_lists(self) -> StoreCoroutine[bool]:
         """Returns whether the store still has a list of this run."""
@@ -141,6 +159,10 @@ class Roll:
     def mark(self, round: int, rank: int, word: str) -> Create:
         """Returns the call that marks a rank as "here" or "left", in place of its earlier marks."""
         return Create(f"rounds/{round}/{rank}.{self.marks.get(rank, 0) + 1}.{word}", word.encode())
+
+
+Expected = Callable[[set[int], Roll, float], set[int]]
+"""Returns whom to wait for, given the ranks that have taken part, a roll, and the time waited."""
 
 
 def roll_of(round: int, last: RoundList | None) -> StoreCoroutine[Roll]:

@@ -18,6 +18,7 @@ import logging
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from statistics import median_low
@@ -35,8 +36,10 @@ from thinwire.bucket.calls import (
     Names,
     Pause,
     Probe,
+    Stopped,
     StoreCoroutine,
     get,
+    unless_stopped,
 )
 from thinwire.bucket.ending import Ending
 from thinwire.bucket.layout import RoundList, fingerprint, frame_name, numbers
@@ -59,7 +62,7 @@ from thinwire.bucket.opening import (
     run_or_nothing,
     write_settings,
 )
-from thinwire.bucket.presence import Life, arrive, reads_parts, roll_of
+from thinwire.bucket.presence import Emptied, Life, Roll, arrive, reads_parts, roll_of
 from thinwire.bucket.site import WholeWorker
 from thinwire.bucket.states import States, Stored, clean_up
 from thinwire.bucket.statistics import PostedStatistics
@@ -101,9 +104,10 @@ class ListedRounds(Group):
         word: what the log calls a worker.
         notes: set for the machines of `thinwire run --join`.
         founder: the machine with whose model their run begins.
+        refills: whether this worker stores the run again if the store is found empty.
     """
 
-    word, founder = "rank", 0
+    word, founder, refills = "rank", 0, False
     notes: Notes | None = None
 
     def __init__(
@@ -142,6 +146,14 @@ class ListedRounds(Group):
     def fingerprint(self) -> int:
         """The number that the frames of this run carry; 0 before the worker has joined."""
         return self._terms.run
+
+    def expected(self, ranks: set[int], roll: Roll, waited: float) -> set[int]:
+        """Returns whom a round waits for; see `presence.Expected`."""
+        return ranks
+
+    def excused(self) -> set[int]:
+        """Returns the workers whose absence the log has explained already."""
+        return set()
 
     # What `LocalSGD` asks for.
 
@@ -190,17 +202,18 @@ class ListedRounds(Group):
         if written := any(worker.run_coroutine(site.collect(written))):
             if self.N > 1:
                 worker.run_coroutine(site.together(partial(check_finite, worker.named)))
-                self._lead(lambda: self._ending.with_loaded(site.whole, self._lists.last, self.N))
+                given = site.whole, self._lists.last, self.N, self.expected
+                self._lead(lambda: unless_stopped(self._ending.with_loaded(*given)))
             site.whole.broadcast_model()
         elif self.N > 1:
-            self._lead(lambda: self._ending.without_loaded(worker.round))
+            self._lead(lambda: unless_stopped(self._ending.without_loaded(worker.round)))
         return super().keep_written(worker, written)
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
         # Without its other ranks, which may have ended.
         if worker.site.rank == 0:
-            self.drive(self.leaving(worker))
+            self.drive(unless_stopped(self.leaving(worker)))
 
     def resume(self, worker: Worker, state: RoundState, saved: dict[str, Any]) -> RoundState:
         """Returns the run's state, with the saved residual if nothing of it was sent since."""
@@ -246,7 +259,7 @@ class ListedRounds(Group):
         run = yield from self._open(own, run)
         terms, created = self._terms, run["name"] == own["name"]
         self._statistics = PostedStatistics(worker, self.rank, terms.run)
-        self._life = Life(self.rank, terms.place, run)
+        self._life = Life(self.rank, terms.place, run, self.refills)
         self._states = States(self._site.whole, run, self._statistics)
         self._lists = Lists(terms, self._life, self._states, self._site)
         wait = self.wait or USUAL_WAIT
@@ -272,7 +285,8 @@ class ListedRounds(Group):
         other = own["start"] != run["start"] and not (self.notes and self.notes.own.step > 1)
         LOG.log(
             logging.WARNING if rested and other else logging.INFO,
-            "%s continues the run in %s at round %d%s", self.name, terms.place, worker.round,
+            "%s %s the run in %s at round %d%s", self.name,
+            "continues" if worker.round else "joins", terms.place, worker.round,
             ". That run began with other weights, and its model replaces this program's; for a "
             "new run, give another folder" * (other and worker.round > 0),
         )  # fmt: skip
@@ -293,21 +307,24 @@ class ListedRounds(Group):
         self._statistics.begin(round)
         before = self._lists.last
         while not counted:
-            lost = yield from self._life.check(self._terms.patience)
-            if missed := (yield from self._catch_up(round, careful=lost)):
-                LOG.warning(
-                    "%s: %d round%s ran without this worker; its update counts in the "
-                    "next one", self.name, missed, "s" * (missed > 1),
-                )  # fmt: skip
-            if lost and not numbers((yield Names("state"))):
-                yield from self._states.store(worker)
             try:
+                lost = yield from self._check_store(worker)
+                if missed := (yield from self._catch_up(round, careful=lost)):
+                    LOG.warning(
+                        "%s: %d round%s ran without this worker; its update counts in the "
+                        "next one", self.name, missed, "s" * (missed > 1),
+                    )  # fmt: skip
+                if lost and not (self.refills or numbers((yield Names("state")))):
+                    yield from self._states.store(worker)
                 if self.notes is not None and self.notes.news.get("ended"):
                     raise Ended
                 counted = yield from self._run(round, None, late=worker.round > began)
-            except Ended:
-                assert self.notes is not None
-                self.notes.news = {**self.notes.news, "ended": True}
+            except Emptied:
+                round.mark_disturbed()
+            except (Ended, Stopped) as why:
+                if isinstance(why, Ended) and self.notes is not None:
+                    self.notes.news = {**self.notes.news, "ended": True}
+                round.mark_disturbed()
                 self._site.give_up_round()
                 return
         last = self._lists.last
@@ -318,6 +335,10 @@ class ListedRounds(Group):
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         """Tells the others not to wait for this worker any more."""
+        # Its other ranks may have ended, so only a worker without any can store its model now.
+        if self.refills and worker.site.size == 1:
+            with suppress(ConfigError, Emptied):
+                yield from self._check_store(worker)
         if (yield from self._life.is_over()):
             return
         yield from self._states.store_buffers(worker, leaves=True)
@@ -325,6 +346,35 @@ class ListedRounds(Group):
         yield roll.mark(worker.round, self.rank, "left")
         if self.N > 1:
             yield from self._ending.without_loaded(worker.round)
+
+    def _check_store(self, worker: Worker) -> StoreCoroutine[bool]:
+        """Returns once the store holds this run, with whether it has lost objects meanwhile."""
+        try:
+            return (yield from self._life.check(self._terms.patience))
+        except Emptied:
+            yield from self._refill(worker)
+            return True
+
+    def _refill(self, worker: Worker) -> StoreCoroutine[None]:
+        """Stores the run as this worker knows it.
+
+        Several workers may do so, each at its own round. Those that are behind then find a later
+        state, as after any lost list. If they have got past this worker's round already, with
+        other updates, their model holds.
+        """
+        LOG.warning(
+            "%s: the listener has lost the run, so this machine stores it again, as of round %d",
+            self.name, worker.round,
+        )  # fmt: skip
+        yield from self._life.put_back()
+        if (last := self._lists.last) is not None:
+            yield Create(f"lists/{worker.round - 1}", last.to_bytes())
+            stored = yield from self._lists.read(worker.round - 1)
+            if stored is not None and stored.digest != last.digest:
+                if self._site.round is not None:
+                    yield from self._take((yield from self._first_state(worker, created=False)))
+                return
+        yield from self._states.store_once(worker)
 
     # The start of a run.
 
@@ -387,6 +437,7 @@ class ListedRounds(Group):
         if stored is None:
             return
         self._site.take(stored.round, stored.state.history, stored.state)
+        self._lists.last = None  # The machine may be stopped before it has read the right one.
         self._follow((yield from self._lists.read(stored.round - 1)) if stored.round else None)
 
     def _follow(self, listed: RoundList | None) -> None:
@@ -426,7 +477,7 @@ class ListedRounds(Group):
             posted = yield from self._post(worker.round, own)
             have, took = {self.rank: own} if posted else {}, median_low(self._steps_took)
             extra = self._others_need(worker, took) if late else 0.0
-            decided = yield from self._lists.decide(worker, have, took, extra)
+            decided = yield from self._lists.decide(worker, have, took, extra, self.expected)
         listed, frames = decided.listed, decided.frames
         if decided.later is None:
             self._compare(worker.round, listed)
@@ -521,7 +572,7 @@ class ListedRounds(Group):
             self.notes.compare(notes, worker.round - 1, listed.left)
             steps = [note.step for note in notes.values()]
             self.notes.news["apart"] = steps != steps[:1] * self.N
-            name_changes(self._lists.last, listed, self.rank, worker.round - 1)
+            name_changes(self._lists.last, listed, self.rank, worker.round - 1, self.excused())
         self._follow(listed)
         self.note_workers(worker, len(listed.ranks))
         if posted and self._first is not None:
@@ -539,6 +590,7 @@ class ListedRounds(Group):
         """Warns after 1, 10, 100, ... rounds in a row without any of the expected workers."""
         last = self._lists.last
         away = sorted(set(range(self.N)) - {self.rank, *last.left}) if last else []
+        away = sorted({*away} - self.excused()) if away else []
         self._alone = self._alone + 1 if away and last and last.ranks == [self.rank] else 0
         named = self.notes is not None and self._alone == 1 and round > 0  # By `name_changes`.
         if str(self._alone).rstrip("0") == "1" and not named:

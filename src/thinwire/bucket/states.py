@@ -125,6 +125,12 @@ class States:
             yield from self._create(FROZEN, (saved,), "frozen/pieces")
         return True
 
+    def store_once(self, worker: Worker) -> StoreCoroutine[None]:
+        """Like `store`, unless a state is at least as new, or another worker has begun this one."""
+        has_newer = any(number >= worker.round for number in numbers((yield Names("state"))))
+        if not has_newer and (yield write_settings(self._run, f"settings/{worker.round}")):
+            yield from self.store(worker)
+
     def _create(self, name: str, data: Sequence[Bytes], folder: str) -> StoreCoroutine[bool]:
         host.make_room()  # For an object store the data are joined.
         if self._run.get("format", 1) > WITH_NOTES:

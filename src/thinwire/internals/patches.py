@@ -60,7 +60,11 @@ PATCHES = {
             "internals.torch:before_destroy",
         ),
         Patch("`sys.exit`", "notices a failure", "base.ending:watch_exit"),
-        Patch("`sys.excepthook`", "reports a lost rank in one line", "script.lost:shorten_losses"),
+        Patch(
+            "`sys.excepthook`",
+            "reports a lost rank, and our errors, in one line",
+            "script.lost:shorten_losses",
+        ),
     ],
     "`--join`, `--listen`": [
         Patch(
@@ -85,6 +89,11 @@ PATCHES = {
             "tell training from evaluation, and log bytes",
             "script.libraries.transformers:on_train_begin script.libraries.transformers:_plug_into "
             "script.libraries.lightning:_patch_loops",
+        ),
+        Patch(
+            "the script's handlers of signals to stop",
+            "tell a preempted machine from a finished one",
+            "script.joined.reporter:_note_signals",
         ),
         Patch(
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",

@@ -5,6 +5,8 @@ from __future__ import annotations
 import atexit
 import dis
 import functools
+import inspect
+import sys
 import threading
 from collections.abc import Callable
 from importlib import import_module
@@ -15,6 +17,18 @@ from typing import Any
 def variables_of(frame: FrameType) -> list[Any]:
     """Returns the values of a running function's variables."""
     return list(frame.f_locals.values())
+
+
+def names_of(frame: FrameType) -> dict[str, Any]:
+    """Returns the variables that a running function sees, by name."""
+    own = frame.f_locals
+    names = {**frame.f_globals, **own}
+    # Before Python 3.13 the frame keeps this copy, and so a batch or an output that the script has
+    # dropped. A debugger, or a script that has called `locals()`, still needs it.
+    is_copy = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if is_copy and sys.gettrace() is None and sys.getrefcount(own) <= 3:
+        own.clear()
+    return names
 
 
 def when_main_thread_ends(call: Callable[[], None]) -> None:

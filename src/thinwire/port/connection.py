@@ -14,7 +14,7 @@ import grpc
 
 from thinwire.base.encryption import SharedKey
 from thinwire.base.forks import left_to_parent
-from thinwire.base.network import is_loopback
+from thinwire.base.network import is_loopback, is_own
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError, FrameError
 from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, prove
@@ -83,8 +83,7 @@ class Connection:
         self._unread: dict[str, _Answer] = {}
         self._ended: str | None = None
         self._lock, self._process = threading.RLock(), os.getpid()
-        # On a proxy's machine, loopback is the proxy itself.
-        near = address.host == "localhost" or is_loopback(address.host.strip("[]"))
+        near = _is_this_machine(address.host.strip("[]"))
         options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not near)))
         target = f"dns:///{address.target}"
         self._channels = [
@@ -224,6 +223,14 @@ class Connection:
                 if len(self._unread) > self._ahead:
                     del self._unread[next(iter(self._unread))]
             self._changes.set()
+
+
+def _is_this_machine(host: str) -> bool:
+    """Returns whether a proxy must be left out: it may not reach this machine, or means itself."""
+    if host == "localhost" or is_loopback(host):
+        return True
+    # Only then, since a name costs a lookup.
+    return any(name.lower().endswith("_proxy") for name in os.environ) and is_own(host)
 
 
 def _reason(failed: grpc.Call) -> str:

@@ -34,6 +34,7 @@ class Unsent:
         lacked: what `lacks` returned when the model was last read.
         since: local steps since then.
         closed: whether a round has run since then.
+        is_stopping: whether the program was told to stop, and so is expected to lose steps.
         process: the one that made the optimizer; a forked child does not count.
     """
 
@@ -47,6 +48,7 @@ class Unsent:
     lacked: tuple[int, int] = (0, 0)
     since: int = 0
     closed: bool = False
+    is_stopping: Callable[[], bool] = bool
     process: int = field(default_factory=os.getpid)
 
     def stepped(self) -> None:
@@ -92,7 +94,7 @@ class Unsent:
     def ended(self) -> None:
         """Warns, when the optimizer is gone, that local steps are lost with it."""
         failed = hasattr(sys, "last_value") or sys.exc_info()[0] is not None
-        if failed or os.getpid() != self.process:
+        if failed or os.getpid() != self.process or self.is_stopping():
             return
         if self.steps and not self.saved:
             LOG.warning(

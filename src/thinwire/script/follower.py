@@ -68,8 +68,11 @@ class World(ABC):
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Gives an optimizer its rounds, by `follower.start_rounds`."""
 
-    def backward_begins(self) -> None:  # noqa: B027
-        """Is called before each backward pass of the script."""
+    def backward_begins(self, losses: Any) -> None:  # noqa: B027
+        """Is called before each backward pass of the script, with its first argument."""
+
+    def scaler_steps(self, scaler: Any) -> None:  # noqa: B027
+        """Is called before a `GradScaler` steps an optimizer, or leaves that step out."""
 
     @abstractmethod
     def before_step(self, rounds: ScriptRounds) -> bool:
@@ -198,7 +201,7 @@ class ScriptFollower:
             ConfigError: its optimizer steps copies of the weights.
         """
         self.passes += 1
-        self.world.backward_begins()
+        self.world.backward_begins(losses)
         # Beside rounds it looks only if a pass has had no step, as when another model trains.
         if not all(rounds.is_stepping and rounds.inner in self._manual for rounds in self.rounds):
             return

@@ -1,20 +1,27 @@
-"""Ends a script that has lost a rank with one line: a traceback would point at the wrong place."""
+"""Ends a script with one line, where a traceback would point at the wrong place.
+
+That is so if it has lost a rank, and for any error of thinwire in a script that never named it.
+"""
 
 from __future__ import annotations
 
 import functools
 import inspect
+import linecache
+import re
 import sys
+import traceback
 from types import TracebackType
 from typing import Any
 
 from thinwire.base.command import command_options
 from thinwire.base.ending import is_lost_rank
-from thinwire.errors import AFTER_LOSS, ConfigError, TransportError
+from thinwire.errors import AFTER_LOSS, ThinwireError, TransportError
 from thinwire.transport.lanes import reason_of
 
 ONLY_PRINT = ("sys", "torch", "exceptiongroup", "typer", "apport_python_hook")
 """Packages whose hook a script has without asking for it."""
+_IMPORT = re.compile(r"\s*(import|from)\b.*\bthinwire\b")
 
 
 @functools.cache
@@ -25,11 +32,11 @@ def shorten_losses() -> None:
         return
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if isinstance(error, ConfigError) and command_options().get("join"):
-            # The script has never called thinwire, so its lines explain nothing.
-            sys.stderr.write(f"thinwire: {error}\n")
-        elif not is_lost_rank(error):
-            usual(kind, error, trace)
+        if not is_lost_rank(error):
+            if isinstance(error, ThinwireError) and command_options() and not _names_us(trace):
+                sys.stderr.write(f"thinwire: {error}\n")
+            else:
+                usual(kind, error, trace)
         elif isinstance(error, TransportError):
             sys.stderr.write(f"thinwire: {kind.__name__}: {error}\n")
         else:
@@ -39,6 +46,18 @@ def shorten_losses() -> None:
             )
 
     sys.excepthook = hook
+
+
+def _names_us(trace: TracebackType | None) -> bool:
+    """Returns whether one of the script's files in a traceback has imported thinwire."""
+    if command_options().get("join"):
+        return False  # A script that uses thinwire itself is refused there.
+    return any(
+        _IMPORT.match(line)
+        for frame, _ in traceback.walk_tb(trace)
+        if frame.f_globals.get("__name__", "").partition(".")[0] != "thinwire"
+        for line in linecache.getlines(frame.f_code.co_filename)
+    )
 
 
 def _is_of_script(hook: Any) -> bool:

@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
+from thinwire.script.joined.launcher import NOTIFIED, STOPPING, Launcher
 from thinwire_cli.join import keeper
 
 _KEEPER = "import os, runpy; runpy.run_path(os.environ.pop('_KEEPER'), run_name='__main__')"
@@ -21,40 +22,68 @@ look like one to the whole group, and never reach the command."""
 
 def cannot_run(command: list[str], why: str | None) -> ConfigError:
     """Returns the error for a command that does not start."""
-    hint = f"; write `python {command[0]}`" if command[0].endswith(".py") else ""
-    return ConfigError(f"cannot run {brief(command[0])}: {why}{hint}")
+    name, equals, _ = command[0].partition("=")  # The value of a variable may be a token.
+    hint = f"; write `python {name}`" if name.endswith(".py") else ""
+    hint = "; set variables before `thinwire run`" if equals else hint
+    return ConfigError(f"cannot run {brief(name + equals)}: {why}{hint}")
 
 
-def run_child(command: list[str], environment: Mapping[str, str]) -> tuple[int, bool]:
-    """Returns the command's exit code, below zero for a signal, and whether it was signalled.
+class Child:
+    """One start of the command. Any thread may signal it.
 
-    Raises:
-        ConfigError: it cannot be started.
+    Args:
+        launcher: the folder that it shares with this process.
+
+    Attributes:
+        stopped_by: the last signal to stop that this process has got; else 0.
     """
-    (own, theirs), came = socket.socketpair(), []
 
-    def pass_on(number: int, _: object) -> None:
-        came.append(number)
+    def __init__(self, launcher: Launcher) -> None:
+        self._launcher, self.stopped_by = launcher, 0
+        self._own, self._theirs = socket.socketpair()
+
+    def signal(self, number: int) -> None:
+        """Passes a signal on."""
+        is_stop = signal.Signals(number).name in keeper.STOPS
+        self._launcher.mark(STOPPING if is_stop else NOTIFIED, str(int(number)))
         with suppress(OSError):
-            own.send(bytes([number]))
+            self._own.send(bytes([number]))
 
-    with own, ExitStack() as handlers:
-        for number in (signal.Signals[name] for name in keeper.PASSED_ON):
-            # Under nohup the command ignores it, too.
-            if signal.getsignal(number) != signal.SIG_IGN:
-                handlers.callback(signal.signal, number, signal.signal(number, pass_on))
-        with theirs:
-            theirs.set_inheritable(True)
-            between = subprocess.Popen(
-                [sys.executable, "-I", "-S", "-c", _KEEPER, str(theirs.fileno()), *command],
-                env={**environment, "_KEEPER": keeper.__file__},
-                close_fds=False,
-            )
-        # If the keeper is killed, the command dies with it.
-        told = str(between.wait() or own.recv(1024).decode())
-    if not told.lstrip("-").isdecimal():
-        raise cannot_run(command, told)
-    return int(told), bool(came)
+    def kill(self) -> None:
+        """Ends all its processes at once."""
+        with suppress(OSError):
+            self._own.send(bytes([signal.SIGKILL]))
+
+    def run(self, command: list[str], environment: Mapping[str, str]) -> int:
+        """Returns the command's exit code, below zero for a signal.
+
+        Raises:
+            ConfigError: it cannot be started.
+        """
+
+        def pass_on(number: int, _: object) -> None:
+            if signal.Signals(number).name in keeper.STOPS:
+                self.stopped_by = number
+            self.signal(number)
+
+        with self._own, ExitStack() as handlers:
+            for number in (signal.Signals[name] for name in keeper.PASSED_ON):
+                # Under nohup the command ignores it, too.
+                if signal.getsignal(number) != signal.SIG_IGN:
+                    handlers.callback(signal.signal, number, signal.signal(number, pass_on))
+            with self._theirs as theirs:
+                theirs.set_inheritable(True)
+                own = {"_KEEPER": keeper.__file__, "_KEEPER_FOLDER": str(self._launcher.folder)}
+                between = subprocess.Popen(
+                    [sys.executable, "-I", "-S", "-c", _KEEPER, str(theirs.fileno()), *command],
+                    env={**environment, **own},
+                    close_fds=False,
+                )
+            # If the keeper is killed, the command dies with it.
+            told = str(between.wait() or self._own.recv(1024).decode())
+        if not told.lstrip("-").isdecimal():
+            raise cannot_run(command, told)
+        return int(told)
 
 
 def exit_like(code: int) -> NoReturn:

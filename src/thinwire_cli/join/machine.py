@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import os
+import secrets
 import shlex
+import signal
 import socket
+import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -14,31 +16,33 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.base.log import LOG, show_log
-from thinwire.base.store import EncryptedStore
-from thinwire.port import loading_grpc, open_place
-from thinwire.port.address import Address
+from thinwire.base.text import one_line
+from thinwire.errors import ConfigError
+from thinwire.port import open_place
+from thinwire.port.address import SCHEME, Address
+from thinwire.script.joined.launcher import Launcher, State
+from thinwire_cli.join import roster as names
 from thinwire_cli.join import slurm
-from thinwire_cli.join.child import run_child
+from thinwire_cli.join.command import checksum, error_in, without_secrets
+from thinwire_cli.join.keeper import STOPS
 from thinwire_cli.join.options import ANY_HOST, Joining
-from thinwire_cli.join.roster import Roster
+from thinwire_cli.join.record import BY_REQUEST, TEXT, Record
+from thinwire_cli.join.roster import NEW_RUN, RECORDS, Roster
+from thinwire_cli.join.serving import Server
+from thinwire_cli.join.watcher import SILENT, Watcher
 from thinwire_cli.signals import Interrupted
 
-GONE = 60.0
-"""Seconds without a heartbeat after which a listener stops serving a machine. They are enough for
-that one to notice a dead connection, and to open another."""
-AFTER_A_SIGNAL = 20.0
-"""Seconds for which a listener that was told to stop serves on: if all machines were told, the
-others need it for their last round."""
+AFTER_A_SIGNAL = 1.0
+"""Seconds for which a machine that was told to stop tries to leave its last record."""
+Variables = Callable[[dict[str, Any]], dict[str, str]]
 
 
 def run_machine(
-    joining: Joining,
-    command: list[str],
-    key: Path | None,
-    shared: list[str],
-    variables: Callable[[dict[str, Any]], dict[str, str]],
+    joining: Joining, command: list[str], key: Path | None, shared: list[str], variables: Variables
 ) -> int:
-    """Runs the command as one machine of a run, and returns its exit code.
+    """Runs the command as one machine of a run, and returns the exit code for a loop around it.
+
+    That is 0 if the run is done or was stopped on request, and never 0 after a signal.
 
     Args:
         joining: the run, and this machine's number.
@@ -51,39 +55,199 @@ def run_machine(
         ConfigError: this machine cannot take part; the others notice nothing.
     """
     show_log()
-    # srun needs its job's variables, and sets those of its tasks itself.
-    environment = dict(os.environ) if Path(command[0]).name == "srun" else slurm.alone(os.environ)
-    store, where, listen = open_place(joining.where, key=key), joining.where, joining.listen
-    roster, machine, N = Roster(store, joining), joining.machine, joining.machines
+    store, listen = open_place(joining.where, key=key), joining.listen
+    roster, machine = Roster(store, joining.machines), joining.machine
     with ExitStack() as serving:
+        server = None
         if listen is not None:
-            with loading_grpc():
-                from thinwire.port.listener import Listener
-        # Before the port opens, so that no other machine creates the run with a wrong N.
-        seed = roster.open()
-        if listen is not None:
-            assert isinstance(store, EncryptedStore)
-            serving.callback(Listener(Path(where), listen, store.key).close)
-            where = str(replace(listen, host=ANY_HOST.get(listen.host, listen.host)))
-        with roster.entered():
-            LOG.info("this is machine %d of %d, and the run is kept in %s", machine, N, store)
-            if listen is not None and N > 1:
-                _invite(joining, listen, [*shared, *command])
-            given = {"where": where, "machine": machine, "machines": N, "seed": seed}
-            environment |= variables({**given, "own_data": joining.own_data})
-            environment |= {"THINWIRE_MACHINE": str(machine), "THINWIRE_MACHINES": str(N)}
-            # Else each machine would order a set of strings, such as its classes, in its own way.
-            environment.setdefault("PYTHONHASHSEED", str(seed))
-            code, signalled = run_child(command, environment)
-            if code == 0 and not signalled:
-                roster.mark_ended()
-        if listen is not None:
-            with suppress(Interrupted):
-                _serve_on(roster, AFTER_A_SIGNAL if signalled else math.inf)
+            assert key is not None
+            roster.find()  # A wrong key or size is refused before the port opens.
+            server = Server(Path(joining.where), listen, key.resolve(), machine)
+            server.open()
+            serving.callback(server.close)
+            if roster.ask_callers(machine):
+                LOG.warning(
+                    "another machine still trains a run, and has stored it in this empty folder. "
+                    "This machine continues that run. For a new run, stop all machines first"
+                )
+        start = _Start(joining, roster, command, variables)
+        try:
+            while (code := start.run(lambda: _greet(joining, roster, shared))) is None:
+                LOG.warning(
+                    "another machine has brought the run that it trains, so the command starts "
+                    "again and continues that run. For a new run, stop all machines first"
+                )
+        except ConfigError:
+            if server is not None:
+                _serve_on(server, failed=True, was_signalled=False)
+            raise
+        if server is not None:
+            _serve_on(server, code != 0, start.was_signalled)
     return code
 
 
-def _invite(joining: Joining, listen: Address, words: list[str]) -> None:
+class _Start:
+    """Starts the command once, unless the run needs no more of it.
+
+    Attributes:
+        was_signalled: whether this process was told to stop.
+    """
+
+    def __init__(
+        self, joining: Joining, roster: Roster, command: list[str], variables: Variables
+    ) -> None:
+        self._joining, self._roster, self._command = joining, roster, command
+        self._variables, self.was_signalled = variables, False
+
+    def run(self, greet: Callable[[], None]) -> int | None:
+        """Returns the exit code; None if the command must start again, in another run."""
+        joining, roster, machine = self._joining, self._roster, self._joining.machine
+        if joining.may_be_host and roster.find() is None:
+            LOG.warning(
+                "waiting for machine 0 to make the folder %s. If you mean a listener, give its "
+                "port, too: --join HOST:PORT", roster.store,
+            )  # fmt: skip
+        seed = roster.open(machine, joining.creates)
+        roster.call(roster.look)
+        self._check_way()
+        number, done = roster.admit(machine), roster.call(roster.finisher)
+        last = roster.seen[machine].record if machine in roster.seen else Record()
+        command = checksum(self._command, seed)
+        has_changed = last.command not in (0, command)
+        record = Record(
+            error=last.error, run=seed, start=number, life=1 + secrets.randbits(30),
+            by_port=joining.by_port, command=last.command, reached=last.reached,
+        )  # fmt: skip
+        if done is not None:
+            text = f"the run in {roster.store} has ended; `thinwire export` writes its model"
+            if has_changed and last.state == "finished":
+                raise ConfigError(f"{text}. {NEW_RUN}")
+            LOG.warning("%s. %s", text, NEW_RUN)
+            if last.state != "finished" and roster.seen:
+                why = f"machine {done} has finished the run"
+                self._leave(replace(last, **self._own(record), state="finished", reason=why))
+            return 0
+        if roster.stop and not self._continues(last):
+            LOG.warning("`thinwire stop` has stopped this run. Run this again to continue it")
+            self._leave(replace(last, **self._own(record), state="stopped", reason=BY_REQUEST))
+            return 0
+        with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
+            launcher = Launcher(Path(folder))
+            # Each look at an object store costs money.
+            is_far = "://" in joining.where and not joining.where.startswith(SCHEME)
+            watcher = Watcher(roster, machine, record, launcher, names.BEAT / (1 if is_far else 5))
+            watcher.command = command
+            given = {"seed": seed, "life": record.life, "launcher": folder, "changed": has_changed}
+            return self._watched(watcher, launcher, self._environment(given), greet)
+
+    @staticmethod
+    def _own(record: Record) -> dict[str, Any]:
+        return {"run": record.run, "start": record.start, "holds": [], "time": time.time()}
+
+    def _leave(self, record: Record) -> None:
+        roster, version = self._roster, (record.start, 0, 0)
+        roster.call(
+            lambda: roster.write(RECORDS, self._joining.machine, version, record.to_bytes())
+        )
+
+    def _check_way(self) -> None:
+        """Raises a ConfigError if others use the folder without its listener, or the reverse."""
+        roster, by_port = self._roster, self._joining.by_port
+        others = [m for m, seen in roster.seen.items() if seen.record.by_port != by_port]
+        if roster.alive(others, names.DEAD):
+            # A listener does not tell its clients what others write into its folder.
+            raise ConfigError(
+                f"the other machines use {roster.store} {'without' if by_port else 'through'} "
+                "a listener: give this one the same --join as theirs"
+            )
+
+    def _continues(self, last: Record) -> bool:
+        """Returns whether this start continues a stopped run; else a loop has brought it back."""
+        roster = self._roster
+        if last.reason == BY_REQUEST or not roster.seen:
+            roster.call(roster.continue_run)
+        # The user may be starting all machines again just now.
+        end = time.monotonic() + names.DEAD
+        while roster.stop and time.monotonic() < end:
+            time.sleep(names.BEAT / 4)
+            roster.call(roster.look)
+        return not roster.stop
+
+    def _environment(self, given: dict[str, Any]) -> dict[str, str]:
+        joining, where = self._joining, self._joining.where
+        if (listen := joining.listen) is not None:
+            where = str(replace(listen, host=ANY_HOST.get(listen.host, listen.host)))
+        # srun needs its job's variables, and sets those of its tasks itself.
+        is_srun = Path(self._command[0]).name == "srun"
+        environment = dict(os.environ) if is_srun else slurm.alone(os.environ)
+        machine, N = joining.machine, joining.machines
+        own = {"where": where, "machine": machine, "machines": N, "own_data": joining.own_data}
+        environment |= self._variables(own | given)
+        environment |= {"THINWIRE_MACHINE": str(machine), "THINWIRE_MACHINES": str(N)}
+        # Else each machine would order a set of strings, such as its classes, in its own way.
+        environment.setdefault("PYTHONHASHSEED", str(given["seed"]))
+        return environment
+
+    def _watched(
+        self,
+        watcher: Watcher,
+        launcher: Launcher,
+        environment: dict[str, str],
+        greet: Callable[[], None],
+    ) -> int | None:
+        watcher.start()
+        try:
+            greet()
+            code = watcher.child.run(self._command, environment)
+        except Interrupted as stop:
+            name = signal.Signals(stop.code - 128).name
+            watcher.end("stopped", f"by {name}", AFTER_A_SIGNAL)
+            raise
+        except ConfigError:
+            watcher.end("failed", "its command cannot be started", names.DEAD)
+            raise
+        self.was_signalled = bool(watcher.child.stopped_by)
+        if watcher.is_outdated and not self.was_signalled:
+            watcher.end("stopped", "", 0.0)
+            return None
+        state, reason, code = self._verdict(watcher, launcher, code)
+        # A listener that replaces a lost one must learn that the run is done.
+        patience = SILENT if state == "finished" else names.DEAD
+        if not watcher.end(state, reason, AFTER_A_SIGNAL if self.was_signalled else patience):
+            LOG.warning("this machine has %s, but could not tell %s", state, self._roster.store)
+        if state == "stopped":
+            LOG.info("this machine was stopped %s. The same command continues the run", reason)
+        return code
+
+    def _verdict(self, watcher: Watcher, launcher: Launcher, code: int) -> tuple[State, str, int]:
+        """Returns the machine's last state, its reason, and the exit code."""
+        stops = [signal.Signals[name] for name in STOPS]
+        if watcher.ended_for not in ("", BY_REQUEST):
+            return "finished", watcher.ended_for, 0
+        if launcher.is_stopping() or (launcher.was_signalled() and code == 0):
+            if (reason := watcher.why_it_stops()) == BY_REQUEST:
+                return "stopped", reason, 0
+            return "stopped", reason, code or 128 + (watcher.child.stopped_by or signal.SIGTERM)
+        if -code in stops:
+            return "stopped", f"by {signal.Signals(-code).name}", code
+        if code == 0:
+            return "finished", "", 0
+        how = f"exit code {code}"
+        with suppress(ValueError):
+            how = f"killed by {signal.Signals(-code).name}"
+        if error := without_secrets(error_in(launcher.folder), self._command, os.environ):
+            how = f"{one_line(error, TEXT - 40)} ({how})"
+        return "failed", how, code
+
+
+def _greet(joining: Joining, roster: Roster, shared: list[str]) -> None:
+    machine, N, listen = joining.machine, joining.machines, joining.listen
+    LOG.info("this is machine %d of %d, and the run is kept in %s", machine, N, roster.store)
+    if listen is not None and N > 1:
+        _invite(joining, listen, shared)
+
+
+def _invite(joining: Joining, listen: Address, shared: list[str]) -> None:
     host = socket.gethostname() if listen.host in ANY_HOST else listen.host
     other = f"{int(joining.machine == 0)}/{joining.machines}"
     own = [
@@ -94,20 +258,23 @@ def _invite(joining: Joining, listen: Address, words: list[str]) -> None:
         *["--own-data"] * joining.own_data,
     ]
     LOG.info(
-        "listening on %s. Copy the key file to each other machine, and run this there, with its "
-        "own number and the address at which it reaches this port:\n  thinwire run %s",
-        listen.target, shlex.join([*own, *words]),
+        "listening on %s. Copy the key file to each other machine. Put this before its command, "
+        "with its own number and the address at which it reaches this port:\n  thinwire run %s",
+        listen.target, shlex.join([*own, *shared]),
     )  # fmt: skip
 
 
-def _serve_on(roster: Roster, longest: float) -> None:
-    """Returns when no other machine is alive, or after so many seconds."""
-    if others := roster.others():
-        LOG.info(
-            "the command has ended, and the port stays open for machines %s%s. Ctrl-C closes it; "
-            "they then wait until you run this command again",
-            others, f", for up to {longest:g} s" * math.isfinite(longest),
-        )  # fmt: skip
-    end = time.monotonic() + longest
-    while roster.others_alive(min(GONE, end - time.monotonic())):
-        pass
+def _serve_on(server: Server, failed: bool, was_signalled: bool) -> None:
+    """Keeps the port open after the command has ended."""
+    with suppress(Interrupted, OSError):
+        server.find_run()
+        if not (failed or was_signalled) and (others := server.running()):
+            LOG.info(
+                "the command has ended, and the port stays open for machines %s. Ctrl-C closes "
+                "it; they then wait until you run this command again", others,
+            )  # fmt: skip
+            server.serve_while(server.running)
+        if server.running() or server.is_stopped():
+            time.sleep(names.BEAT / 3)  # So that they read this machine's last record.
+        if not was_signalled:
+            server.hand_over()

@@ -10,11 +10,12 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from thinwire.base.location import locate, shown
+from thinwire.base.location import shown
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
-from thinwire.port.address import HOST_AND_PORT, SCHEME, Address
+from thinwire.port.address import SCHEME, Address
 from thinwire_cli.join import slurm
+from thinwire_cli.place import may_be_host, place_of
 
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
 """The hosts that mean all addresses of this machine, each with one of those."""
@@ -35,6 +36,7 @@ class Joining:
         machine: its number.
         machines: how many the run has.
         own_data: whether each machine has data of its own.
+        may_be_host: whether `where` was typed as a bare name, which may be a host's.
     """
 
     where: str
@@ -42,26 +44,43 @@ class Joining:
     machine: int
     machines: int
     own_data: bool
+    may_be_host: bool = False
 
     @property
     def by_port(self) -> bool:
         """Whether its command reaches the run through a listener."""
         return self.listen is not None or self.where.startswith(SCHEME)
 
+    @property
+    def creates(self) -> bool | None:
+        """Whether this machine creates the run if there is none; None if any machine may."""
+        if self.by_port or self.may_be_host:
+            return self.listen is not None
+        return None
+
 
 def joining_of(
-    join: str | None, listen: str | None, machine: str | None, own_data: bool, command: list[str]
+    join: str | None,
+    listen: str | None,
+    machine: str | None,
+    own_data: bool,
+    command: list[str],
+    has_key: bool = False,
 ) -> Joining:
     """Returns what the options of these names mean; raises a ConfigError if they are wrong."""
     if join == "" or (join is None and listen is None):
         raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen HOST:PORT")
+    if (join or "").startswith("memory://"):
+        raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
     if machine is None and Path(command[0]).name == "srun":
         raise ConfigError(f"each machine needs its own `thinwire run`: {slurm.WAY}")
     number, N = _numbers(slurm.machine_of(os.environ) if machine is None else machine)
     if listen is None:
-        return Joining(_place(str(join)), None, number, N, own_data)
+        # With a key, this may be a listener's name without its port. Machine 0 would listen.
+        is_bare = has_key and number > 0 and may_be_host(str(join))
+        return Joining(place_of(str(join)), None, number, N, own_data, is_bare)
     address = Address.of(listen)
-    where = _place(join or f"thinwire-run-{address.port}")
+    where = place_of(join or f"thinwire-run-{address.port}")
     if address.folder or "://" in where:
         raise ConfigError(
             f"--listen {brief(listen)} with the run in {shown(where)}: give --listen HOST:PORT, "
@@ -83,14 +102,6 @@ def _numbers(machine: str | None) -> tuple[int, int]:
             "number, counted from 0, and the number of machines, as in --machine 0/2"
         )
     return int(found[1]), int(found[2])
-
-
-def _place(join: str) -> str:
-    if HOST_AND_PORT.fullmatch(join) or join.startswith(SCHEME):
-        return str(Address.of(join))
-    if join.startswith("memory://"):
-        raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
-    return str(locate(join))
 
 
 def check(joining: Joining, command: list[str], chosen: Mapping[str, Any]) -> None:

@@ -1,204 +1,340 @@
-"""Which machines of a run are alive, and whether this one may start.
+"""A run's records in its store: who may start, who is alive, and whether the run is done.
 
-    machines/run                      the number of machines and a random seed; created once
-    machines/tried/2                  machine 2 has tried whether objects are created once only
-    machines/starts/2/3               machine 2 was admitted for the third time
-    machines/beats/2.port.9f1c04aa.7  the seventh heartbeat of that process, which uses a listener
-    machines/ended/2                  its command has trained, and has exited with 0
+    machines/run                the number of machines and a random seed, which names the run
+    machines/tried/2            machine 2 has called
+    machines/starts/2/3         machine 2 was admitted for the third time
+    machines/records/2.3.17.1   the 17th record of that start; its news have changed once
+    machines/records/stop       `thinwire stop` was called
+    machines/history/2.3.17     its steps and losses over time
 
-A machine is alive while new heartbeats appear, so no clocks are compared.
+No store can replace an object safely, so each record is a new one, and older ones are removed. One
+listing then shows who is alive and whose news have changed, and no clocks are compared.
+
+Up to format 6 a run has no records, and `machines/ended/2` says that machine 2 has finished.
 """
 
 from __future__ import annotations
 
 import json
-import os
+import re
 import secrets
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from itertools import count
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from thinwire.base.log import LOG
 from thinwire.base.store import EncryptedStore, Store, lasts
 from thinwire.errors import ConfigError
-from thinwire_cli.join.options import Joining
+from thinwire_cli.join.record import ENDED, Point, Record, finisher, read_history
 
 R = TypeVar("R")
 BEAT = 2.0
-"""Seconds between two heartbeats."""
+"""Seconds between two records of a machine."""
 DEAD = 8.0
-"""Seconds without a heartbeat after which a machine's number is free."""
+"""Seconds without a new record after which a machine's number is free."""
 PATIENCE = 300.0
 """Seconds for which a machine waits at its start for a listener, or for machine 0."""
-RUN, BEATS, ENDED = "machines/run", "machines/beats", "machines/ended"
+ASKS = 3.0
+"""Seconds for which a listener with an empty folder waits for a machine that has the run."""
+RUN, RECORDS, HISTORY = "machines/run", "machines/records", "machines/history"
+TRIED, STOP = "machines/tried", "stop"
 TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
 NEW_RUN = "For a new run, remove its folder, or name another with --join"
+_NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
+
+
+@dataclass
+class Seen:
+    """The newest record of a machine, as one reader has seen it.
+
+    Args:
+        record: its content; step and loss may be older than its name.
+        version: start, beat and count of changes in its name.
+        at: the reader's `watched` when that name was new; None if it was there at the first look.
+    """
+
+    record: Record
+    version: tuple[int, int, int]
+    at: float | None
 
 
 class Roster:
-    """One machine's entry among those of a run."""
+    """The records of a run, for one reader.
 
-    def __init__(self, store: Store, joining: Joining) -> None:
-        self._store, self._machine, self._N = store, joining.machine, joining.machines
-        self._way = "port" if joining.by_port else "direct"
-        self._name, self._reached = f"{self._machine}.{self._way}.{os.urandom(4).hex()}", False
+    Args:
+        store: where the run is kept.
+        machines: how many it must have; None takes the run's number.
 
-    def open(self) -> int:
-        """Returns the run's seed, after creating the run if the place has none.
+    Attributes:
+        seed: the run's, once `open` or `find` has returned.
+        seen: by machine.
+        names: those of all records at the last look.
+        stop: whether `thinwire stop` was called.
+        has_strangers: whether the last look has found a record of another run.
+        watched: seconds for which it has been looking, without those in which the store was away.
+    """
+
+    def __init__(self, store: Store, machines: int | None = None) -> None:
+        self.store, self.N, self.seed = store, machines or 0, 0
+        self.seen: dict[int, Seen] = {}
+        self.names: set[str] = set()
+        self.stop = self.has_strangers = self._reached = False
+        self.watched, self._looked = 0.0, 0.0
+
+    # The run.
+
+    def open(self, machine: int, creates: bool | None) -> int:
+        """Returns the run's seed, once the place has a run.
+
+        Args:
+            machine: this one.
+            creates: whether it creates the run; None if all may, as far as the store allows.
 
         Raises:
             ConfigError: the place cannot be reached, or its run has another key or size.
         """
-        store, began = self._store, time.monotonic()
-        if (seed := self._call(self._seed)) is None and self._call(self._holds_another_run):
+        store, began = self.store, time.monotonic()
+        if (seed := self.find()) is None and self.call(self._holds_another_run):
             raise ConfigError(f"{store} holds a run that did not begin with --join. {NEW_RUN}")
-        exclusive = self._call(lambda: store.probe(f"machines/tried/{self._machine}"))
-        if seed is None and (exclusive or self._machine == 0):
-            own = json.dumps({"machines": self._N, "seed": secrets.randbits(31)}).encode()
-            self._call(lambda: store.create(RUN, own))
-        elif seed is None:
-            LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
-        while (seed := self._call(self._seed)) is None:
+        if creates is None:
+            creates = self.call(lambda: store.probe(f"{TRIED}/{machine}")) or machine == 0
+            if seed is None and not creates:
+                LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
+        elif seed is None and store.restarts:
+            self.call(lambda: store.create(f"{TRIED}/{machine}", b""))
+        if seed is None and creates:
+            own = json.dumps({"machines": self.N, "seed": secrets.randbits(31)}).encode()
+            self.call(lambda: store.create(RUN, own))
+        while (seed := self.find()) is None:
             if time.monotonic() - began > PATIENCE:
                 raise ConfigError(f"no run has appeared in {store}: start machine 0 first")
-            time.sleep(BEAT)
+            time.sleep(BEAT / 8)
+        if seed != self.seed:
+            self.seed, self.seen = seed, {}
         return seed
 
+    def ask_callers(self, machine: int) -> bool:
+        """Returns whether a caller brings a run to an empty listener, which may replace another."""
+        if self.find() is not None:
+            return False
+        end, others = time.monotonic() + ASKS, {str(m) for m in range(self.N) if m != machine}
+        while self.find() is None:
+            if time.monotonic() > end or others <= {*self.call(lambda: self.store.names(TRIED))}:
+                return False
+            time.sleep(BEAT / 20)
+        return True
+
     def _holds_another_run(self) -> bool:
-        if TRAINED not in self._store.names(""):
+        if TRAINED not in self.store.names(""):
             return False
         # In a store that lets old objects expire, `RUN` may be gone while the run goes on.
-        return not self._store.names("machines")
+        return not self.store.names("machines")
 
-    def _seed(self) -> int | None:
-        store = self._store
-        if "run" not in store.names("machines"):
-            return None
+    def find(self, patience: float | None = None) -> int | None:
+        """Returns the seed of the run in the store; None if there is none."""
+        return self.call(self.stored_seed, patience)
+
+    def stored_seed(self) -> int | None:
+        """Like `find`, but with a single try."""
+        store = self.store
         try:
-            run = json.loads(store.get(RUN) or b"")
-            N, seed = run["machines"], int(run["seed"])
+            if "run" not in store.names("machines") or (text := store.get(RUN)) is None:
+                return None if store.restarts else self._seed_of_records()
         except ConfigError:
-            assert isinstance(store, EncryptedStore)
+            if not isinstance(store, EncryptedStore) or store.restarts:
+                raise
             raise ConfigError(
                 f"the run in {store} began with another key than {store.key.name}, or with none: "
                 f"give all machines the same --key. {NEW_RUN}"
             ) from None
-        except (ValueError, LookupError, TypeError):
+        try:
+            run = json.loads(text)
+            N, seed = int(run["machines"]), int(run["seed"])
+        except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+            N = seed = 0
+        if not 0 < N < 1 << 16:
             raise ConfigError(
                 f"{store}: {RUN} is encrypted or damaged; give the run's --key. {NEW_RUN}"
-            ) from None
-        if N != self._N:
+            )
+        if (self.N or N) != N:
             raise ConfigError(
-                f"--machine {self._machine}/{self._N}, but the run in {store} has {N} machines: "
+                f"--machine gives {self.N} machines, but the run in {store} has {N} machines: "
                 f"give --machine I/{N}. {NEW_RUN}"
             )
+        self.N = N
         return seed
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
-        """Holds this machine's number for the body of a `with` statement.
+    def _seed_of_records(self) -> int | None:
+        """Returns the seed that the records name: in some stores old objects expire."""
+        newest = _newest(self.store.names(RECORDS), self.N or 1 << 16)
+        for _, name in newest.values():
+            if (record := Record.read(self.store.get(f"{RECORDS}/{name}"))) is not None:
+                self.N = self.N or 1 + max(newest)
+                return record.run
+        return None
 
-        Raises:
-            ConfigError: the number is taken, or the run has ended.
-        """
-        store, starts = self._store, f"machines/starts/{self._machine}"
-        taken = ConfigError(
-            f"machine {self._machine} of the run in {store} is running already: give this one "
-            "another number with --machine, or stop that one"
-        )
-        before = [int(n) for n in self._call(lambda: store.names(starts)) if n.isdecimal()]
-        if self._any_alive(lambda machine, _: machine == self._machine, DEAD):
-            raise taken
-        if self._any_alive(lambda _, way: way != self._way, DEAD):
-            # A listener does not tell its clients what others write into its folder.
-            raise ConfigError(
-                f"the other machines use {store} {'without' if self._way == 'port' else 'through'} "
-                "a listener: give this one the same --join as theirs"
-            )
-        if self._call(lambda: store.names(ENDED)) and not self.others_alive(DEAD):
-            raise ConfigError(
-                f"the run in {store} has ended; `thinwire export` writes its model. {NEW_RUN}"
-            )
-        stale = self._beats(lambda machine, _: machine == self._machine)
-        with self._beating():
-            # Of two that start at once, neither has seen a heartbeat of the other.
-            if not self._call(lambda: store.create(f"{starts}/{max(before, default=0) + 1}", b"")):
-                raise taken
-            with suppress(Exception):
-                store.remove(f"{BEATS}/{name}" for name in stale)
-            yield
+    # Reading.
 
-    def mark_ended(self) -> None:
-        """Notes that this machine's command has ended well, if the run has trained."""
-        store = self._store
+    def look(self, whole: bool = False) -> None:
+        """Reads the records whose news have changed; with `whole`, all new ones."""
+        names, is_first = self.store.names(RECORDS), not self._looked
+        now = time.monotonic()
+        self.watched += 0.0 if is_first else min(now - self._looked, 2 * BEAT)
+        self._looked, self.names, self.has_strangers = now, {*names}, False
+        for machine, (version, name) in _newest(names, self.N).items():
+            old = self.seen.get(machine)
+            is_new = old is None or old.version != version
+            if old is not None and not whole and old.version[::2] == version[::2]:
+                record: Record | None = old.record
+            else:
+                record = Record.read(self._get(f"{RECORDS}/{name}"))
+            if record is not None and record.run != self.seed:
+                self.has_strangers = True
+            elif record is not None:
+                at = self.watched if is_new or old is None else old.at
+                self.seen[machine] = Seen(record, version, None if is_first else at)
+        self.stop = STOP in names and self._get(f"{RECORDS}/{STOP}") == self._request()
+
+    def _get(self, name: str) -> bytes | None:
         try:
-            if TRAINED in self._call(lambda: store.names(""), DEAD):
-                self._call(lambda: store.create(f"{ENDED}/{self._machine}", b""), DEAD)
-        except ConfigError as error:
-            LOG.warning("the command has ended, but the run has no note of it: %s", error)
+            return self.store.get(name)
+        except ConfigError:
+            return None  # Somebody without the key has written it.
 
-    def others(self) -> list[int]:
-        """Returns the other machines that have started and not left; some may be dead."""
-        beats = self._beats(lambda machine, _: machine != self._machine)
-        return sorted({int(name.partition(".")[0]) for name in beats})
+    def silent_for(self, machine: int) -> float:
+        """Returns the seconds for which this reader has seen no new record of a machine."""
+        return self.watched - (self.seen[machine].at or 0.0)
 
-    def others_alive(self, seconds: float) -> bool:
-        """Returns whether another machine shows a heartbeat within so many seconds."""
-        return self._any_alive(lambda machine, _: machine != self._machine, seconds)
-
-    def _any_alive(self, counts: Callable[[int, str], bool], seconds: float) -> bool:
-        now = first = self._beats(counts)
-        # Looks are counted, not seconds: while the store is away, nobody can show a heartbeat.
-        for _ in range(round(4 * seconds / BEAT)):
-            if not now or now - first:
-                break
-            time.sleep(BEAT / 4)
-            now = self._beats(counts)
-        return bool(now - first)
-
-    def _beats(self, counts: Callable[[int, str], bool]) -> set[str]:
-        parts = (name.split(".") for name in self._call(lambda: self._store.names(BEATS)))
+    def records(self, silence: float) -> dict[int, Record]:
+        """Returns all records; a machine that should write, and has not for so long, is silent."""
         return {
-            ".".join(p) for p in parts if p[3:] and p[0].isdecimal() and counts(int(p[0]), p[1])
+            m: replace(seen.record, state="silent")
+            if seen.record.state not in ENDED and self.silent_for(m) > silence
+            else seen.record
+            for m, seen in sorted(self.seen.items())
         }
 
-    @contextmanager
-    def _beating(self) -> Iterator[None]:
-        store, stop = self._store, threading.Event()
-        names = (f"{BEATS}/{self._name}.{n}" for n in count())
-        written = [next(names)]
+    def alive(self, machines: Iterable[int], seconds: float, every: bool = False) -> list[int]:
+        """Watches for up to so many seconds, and returns those machines that write a record.
 
-        def beat() -> None:
-            name = next(names)
-            while not stop.wait(BEAT):
-                try:
-                    store.create(name, b"")
-                except Exception:
-                    store.renew()  # The command uses the same store, and reports its failures.
-                    continue
-                written.append(name)
-                name = next(names)
-                # Two stay: a listing may miss both a new name and one that is being removed.
-                with suppress(Exception):
-                    store.remove([written.pop(0)] if written[2:] else [])
-            with suppress(Exception):
-                store.remove([*written, name])
+        It returns at the first of them, or with `every` when all have.
+        """
+        machines, began = list(machines), self.watched
+        while True:
+            seen = {
+                m: s for m in machines if (s := self.seen.get(m)) and s.record.state not in ENDED
+            }
+            alive = [m for m, each in seen.items() if each.at is not None and each.at > began]
+            if len(alive) >= (len(seen) if every else min(1, len(seen))):
+                return alive
+            if self.watched - began >= seconds:
+                return alive
+            time.sleep(BEAT / 8)
+            self.call(self.look)
 
-        self._call(lambda: store.create(written[0], b""))
-        (thread := threading.Thread(target=beat, daemon=True)).start()
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join(DEAD)
+    def finisher(self) -> int | None:
+        """Returns a machine that has finished the run; None if the run is not done."""
+        records = {machine: seen.record for machine, seen in self.seen.items()}
+        if not records:
+            ended = (int(name) for name in self.store.names("machines/ended") if name.isdecimal())
+            return min(ended, default=None)
+        if not any(record.state == "finished" for record in records.values()):
+            return None
+        self.look(whole=True)
+        records = {machine: seen.record for machine, seen in self.seen.items()}
+        return finisher(records, TRAINED in self.store.names(""))
 
-    def _call(self, call: Callable[[], R], patience: float | None = None) -> R:
+    def histories(self, machines: Iterable[int]) -> dict[int, list[Point]]:
+        """Returns the history of each of these machines."""
+        found: dict[int, list[Point]] = {machine: [] for machine in machines}
+        for _ in range(2):  # Its writer may have replaced one meanwhile.
+            for machine, (_, name) in _newest(self.store.names(HISTORY), self.N).items():
+                if found.get(machine) == []:
+                    found[machine] = read_history(self._get(f"{HISTORY}/{name}"))
+        return found
+
+    # Writing.
+
+    def admit(self, machine: int) -> int:
+        """Takes a machine's number, and returns how often it has been started with this time.
+
+        Raises:
+            ConfigError: another launcher has it.
+        """
+        store, starts = self.store, f"machines/starts/{machine}"
+        taken = ConfigError(
+            f"machine {machine} of the run in {store} is running already: give this one "
+            "another number with --machine, or stop that one"
+        )
+        before = [int(n) for n in self.call(lambda: store.names(starts)) if n.isdecimal()]
+        self.call(self.look)
+        if self.alive([machine], DEAD):
+            raise taken
+        start = 1 + max([0, *before, *(v[0] for v, _ in _all(self.names, machine))])
+        # Of two that start at once, neither has seen a record of the other.
+        if not self.call(lambda: store.create(f"{starts}/{start}", b"")):
+            raise taken
+        with suppress(Exception):
+            store.remove(f"{starts}/{number}" for number in sorted(before)[:-2])
+        return start
+
+    def write(self, folder: str, machine: int, version: tuple[int, ...], data: bytes) -> str:
+        """Stores a machine's record or history, and removes older ones; returns its name."""
+        name = ".".join(map(str, (machine, *version)))
+        self.store.create(f"{folder}/{name}", data)
+        there = self.names if folder == RECORDS else self.store.names(folder)
+        older = sorted(each for each in _all(there, machine) if each[0] < version)
+        # One stays: a listing may miss both a new name and one that is being removed.
+        with suppress(Exception):
+            self.store.remove(f"{folder}/{old}" for _, old in older[:-1])
+        return name
+
+    def ask_to_stop(self) -> None:
+        """Tells all machines to end after a last round."""
+        self.store.remove([f"{RECORDS}/{STOP}"])
+        self.store.create(f"{RECORDS}/{STOP}", self._request())
+
+    def continue_run(self) -> None:
+        """Takes back the request to stop."""
+        self.store.remove([f"{RECORDS}/{STOP}"])
+        self.stop = False
+
+    def _request(self) -> bytes:
+        return f"stop run {self.seed}".encode()
+
+    # A listener that has lost the run.
+
+    def copy_into(self, copy: dict[str, bytes]) -> None:
+        """Adds the small objects that a new machine needs to find its place in the run."""
+        store = self.store
+        phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
+        inside = [
+            f"{folder}/{n}" for folder in ("machines/ranks", *phases) for n in store.names(folder)
+        ]
+        for name in (*inside, RUN):
+            if name not in copy and (data := self._get(name)):
+                copy[name] = data
+
+    def refill(self, copy: dict[str, bytes]) -> bool:
+        """Puts this run in the place of none, or of one that has not trained; returns if it has."""
+        store = self.store
+        names = (name for _, name in _newest(store.names(RECORDS), 1 << 16).values())
+        records = filter(None, (Record.read(self._get(f"{RECORDS}/{name}")) for name in names))
+        if any(r.run != self.seed and (r.reached or r.holds) for r in records):
+            return False
+        # The run's name comes last: other launchers start their commands again when they see it.
+        for name in sorted(copy, key=lambda name: name == RUN):
+            if self._get(name) != copy[name]:
+                store.remove([name])
+                store.create(name, copy[name])
+        return True
+
+    def call(self, call: Callable[[], R], patience: float | None = None) -> R:
         """Calls the store, again if it may only be away; raises a ConfigError if that fails."""
-        store, began, warned = self._store, time.monotonic(), False
+        store, began, warned = self.store, time.monotonic(), False
         patience = PATIENCE if patience is None else patience
         while True:
             try:
@@ -211,7 +347,7 @@ class Roster:
                 why, lasting = store.explain(error), lasts(error)
             if lasting or not (store.restarts or self._reached):
                 raise ConfigError(f"{store} cannot be used: {why}. Check its name and your rights")
-            if warned and time.monotonic() - began >= patience:
+            if (warned or not patience) and time.monotonic() - began >= patience:
                 advice = "the address, that the listener still runs, and that its port is open"
                 raise ConfigError(
                     f"{store} cannot be reached ({why}). Check "
@@ -220,5 +356,21 @@ class Roster:
             if not warned:
                 LOG.warning("%s does not answer (%s); waiting up to %g s", store, why, patience)
             warned = True
-            time.sleep(BEAT / 2)
+            time.sleep(BEAT / 4)
             store.renew()
+
+
+Named = tuple[tuple[int, int, int], str]
+
+
+def _parsed(names: Iterable[str]) -> Iterable[tuple[int, Named]]:
+    for found in filter(None, map(_NAME.fullmatch, names)):
+        yield int(found[1]), ((int(found[2]), int(found[3]), int(found[4] or 0)), found[0])
+
+
+def _all(names: Iterable[str], machine: int) -> list[Named]:
+    return [named for number, named in _parsed(names) if number == machine]
+
+
+def _newest(names: Iterable[str], N: int) -> dict[int, Named]:
+    return {machine: named for machine, named in sorted(_parsed(names)) if machine < N}

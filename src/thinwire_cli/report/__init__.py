@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -15,8 +16,10 @@ from thinwire.errors import ConfigError
 from thinwire.runs.run import finite
 from thinwire.version import __version__
 from thinwire_cli.output import size
-from thinwire_cli.report.figures import COLOURS, GRID, INK, panels, style, svg
+from thinwire_cli.place import Key, place_of
+from thinwire_cli.report.figures import panels, svg
 from thinwire_cli.report.mean import mean
+from thinwire_cli.report.page import document, notes_box, swatch
 from thinwire_cli.report.series import Series, Tasks, label_of, metrics_of, shown
 
 MOST_NAMED = 10
@@ -25,7 +28,11 @@ MOST_NAMED = 10
 
 def report(
     runs: Annotated[
-        list[Path], typer.Argument(metavar="RUN...", help="Logs (.jsonl), or folders of logs.")
+        list[str],
+        typer.Argument(
+            metavar="RUN...",
+            help="Logs (.jsonl), or folders of logs; or the PLACE of a run of joined machines.",
+        ),
     ],
     output: Annotated[
         Path,
@@ -33,11 +40,13 @@ def report(
             "--output", "-o", metavar="FILE", help="File to write: a .html page or a .png picture."
         ),
     ] = Path("report.html"),
+    key: Key = None,
 ) -> None:
     """Draw runs: quality against epochs, bytes and seconds, and a table that compares them.
 
     Runs of one method that differ only in their seed become one curve with a
-    band. The page can be read offline, without scripts, and without colours.
+    band. For a PLACE, it draws each machine's step, loss, speed and waits over
+    time. The page can be read offline, without scripts, and without colours.
     """
     from thinwire.base.files import check_writable, write_atomically
     from thinwire.runs import read_runs
@@ -48,11 +57,16 @@ def report(
         raise ConfigError(f"{output}: the name must end in .html (a page) or .png (a picture)")
     check_writable(output)
     _check_matplotlib()
-    found, notes = read_runs(runs)
+    if len(runs) == 1 and (key is not None or _is_place(runs[0])):
+        _report_machines(runs[0], key, output)
+        return
+    if key is not None:
+        raise ConfigError("--key is for the PLACE of one run; give one, or leave it out")
+    found, notes = read_runs([Path(run) for run in runs])
     for note in notes:
         echo(note, err=True)
     if not found:
-        raise ConfigError(f"nothing to draw in {', '.join(str(run) for run in runs)}")
+        raise ConfigError(f"nothing to draw in {', '.join(runs)}")
     from thinwire_cli.report.series import tasks_of, troubles
 
     tasks = tasks_of(found)
@@ -82,6 +96,31 @@ def report(
     echo(f"{output}: {len(found)} {'runs' if len(found) > 1 else 'run'}")
 
 
+def _is_place(text: str) -> bool:
+    """Returns whether an argument names a run of joined machines, and no logs."""
+    if os.path.exists(text) or text.endswith(".jsonl"):
+        return os.path.exists(os.path.join(text, "machines", "run"))
+    return "://" in place_of(text)
+
+
+def _report_machines(place: str, key: Path | None, output: Path) -> None:
+    from thinwire.base.files import write_atomically
+    from thinwire_cli.output import echo
+    from thinwire_cli.report import machines
+    from thinwire_cli.report.figures import grid
+    from thinwire_cli.status import open_run, overview
+
+    now = overview(roster := open_run(place, key))
+    histories = roster.call(lambda: roster.histories(now.records), 0)
+    if output.suffix.lower() == ".html":
+        write_atomically(output, machines.page(now, histories).encode())
+    elif figures := machines.panels(histories):
+        write_atomically(output, grid(now.headline(), figures))
+    else:
+        raise ConfigError(f"nothing to draw: no machine of {now.place} has taken a step yet")
+    echo(f"{output}: {now.headline()}")
+
+
 def _check_matplotlib() -> None:
     import importlib.util
 
@@ -89,7 +128,6 @@ def _check_matplotlib() -> None:
         raise ConfigError("the report draws with matplotlib: pip install 'thinwire[report]'")
 
 
-DARK = ("#e8e8e8", "#6cb6ee", "#ff9d5c", "#3fd0a0", "#efa6cf", "#e0c04a", "#9fd0f5", "#c79be6")
 NOTHING = "-"
 COLUMNS = {
     "busiest link": "the most bytes that one machine sent or received, start-up included",
@@ -105,34 +143,6 @@ COLUMNS = {
     "waits": "the part in which the worker waited for a round",
 }
 """What the table's columns mean."""
-MARKS = "●■▲◆▼✚✖⬟"
-
-_CSS = """
-:root { color-scheme: light dark; --paper: #ffffff; --ink: %(ink)s; --grid: %(grid)s;
-  --soft: #f3f3f3; %(light)s }
-@media (prefers-color-scheme: dark) { :root { --paper: #161616; --ink: #ececec; --grid: #474747;
-  --soft: #232323; %(dark)s } }
-* { box-sizing: border-box }
-body { margin: 0 auto; padding: 12px; max-width: 1280px; background: var(--paper);
-  color: var(--ink); font: 16px/1.45 system-ui, sans-serif }
-h1 { font-size: 1.35rem; margin: .2em 0 } h2 { font-size: 1.15rem; margin: 1.4em 0 .4em }
-p { margin: .4em 0; max-width: 46em }
-.figures { display: grid; gap: 12px; grid-template-columns: repeat(auto-fill, minmax(min(100%%, 320px), 1fr)) }
-figure { margin: 0; padding: 6px; border: 1px solid var(--grid); border-radius: 6px; max-width: 480px }
-figure svg { display: block; width: 100%%; height: auto }
-svg text { font-family: system-ui, sans-serif !important }
-.legend { list-style: none; padding: 0; margin: .4em 0 .8em; display: grid; gap: 2px 18px;
-  grid-template-columns: repeat(auto-fill, minmax(min(100%%, 290px), 1fr)) }
-.legend li { display: grid; grid-template-columns: 52px 1fr }
-.legend svg { width: 46px; height: 14px; margin-top: 5px }
-.wide { overflow-x: auto } table { border-collapse: collapse; font-size: .9rem }
-th, td { text-align: right; padding: 4px 9px; border-bottom: 1px solid var(--grid); white-space: nowrap }
-th:first-child, td:first-child { text-align: left; white-space: normal; min-width: 9em }
-li, td, p, h1, h2 { overflow-wrap: anywhere }
-.notes { background: var(--soft); border-left: 4px solid var(--ink); padding: 4px 12px }
-small { opacity: .8 }
-@media print { figure { break-inside: avoid } }
-"""  # noqa: E501
 
 
 def page(tasks: Tasks, notes: Sequence[str]) -> str:
@@ -143,17 +153,8 @@ def page(tasks: Tasks, notes: Sequence[str]) -> str:
         notes: a sentence each about what was not.
     """
     title = "; ".join(tasks)
-    parts = [
-        '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">',
-        '<meta name="viewport" content="width=device-width, initial-scale=1">',
-        '<link rel="icon" href="data:,">',
-        f"<title>{for_html(title)}: thinwire report</title>",
-        f"<style>{_css()}</style></head><body>",
-        f"<h1>{for_html(title) if len(tasks) == 1 else 'Runs of several tasks'}</h1>",
-    ]
-    if notes:
-        shown = "".join(f"<p>{for_html(note)}</p>" for note in notes)
-        parts.append(f'<div class="notes" role="note">{shown}</div>')
+    parts = [f"<h1>{for_html(title) if len(tasks) == 1 else 'Runs of several tasks'}</h1>"]
+    parts += notes_box(notes)
     number = 0
     for task, series in tasks.items():
         parts.append("<section>" if len(tasks) == 1 else f"<section><h2>{for_html(task)}</h2>")
@@ -163,31 +164,14 @@ def page(tasks: Tasks, notes: Sequence[str]) -> str:
             number += 1
             parts.append(f"<figure>{svg(panel, number)}</figure>")
         parts += ["</div>", *_table(series), *_about(series), "</section>"]
-    parts.append("</body></html>\n")
-    return "\n".join(parts)
-
-
-def _css() -> str:
-    def variables(colours: Sequence[str]) -> str:
-        return " ".join(f"--c{n}: {colour};" for n, colour in enumerate(colours))
-
-    values = {"ink": INK, "grid": GRID, "light": variables(COLOURS), "dark": variables(DARK)}
-    return _CSS % values
+    return document(title, parts)
 
 
 def _legend(s: Series) -> str:
-    _, _, line = style(s.number)
-    dashes = "" if line == "-" else " ".join(f"{1.6 * n:g}" for n in line[1])
-    n = s.number % len(COLOURS)
-    swatch = (
-        '<svg viewBox="0 0 46 14" aria-hidden="true"><path d="M1 7H45" style="stroke-width: 2; '
-        f'stroke: var(--c{n}); stroke-dasharray: {dashes or "none"}"/><text x="23" y="11.5" '
-        f'style="fill: var(--c{n}); font-size: 13px; text-anchor: middle">{MARKS[n]}</text></svg>'
-    )
     seeds = f" <small>({s.repeats})</small>" if s.repeats else ""
     trouble = f" <strong>{for_html(s.trouble)}</strong>" if s.trouble else ""
     name = f"<span><b>{s.letter}</b> {for_html(s.label)}{seeds}{trouble}</span>"
-    return f"<li>{swatch}{name}</li>"
+    return f"<li>{swatch(s.number)}{name}</li>"
 
 
 def _table(series: Sequence[Series]) -> Iterator[str]:

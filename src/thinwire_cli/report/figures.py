@@ -125,6 +125,23 @@ def _own(tag: str, number: int) -> str:
     return tag
 
 
+def grid(title: str, drawn: Sequence[Panel]) -> bytes:
+    """Returns figures as one PNG, two in a row, with the legend of the first."""
+    import matplotlib
+    from matplotlib.figure import Figure
+
+    rows, file = -(-len(drawn) // 2), io.BytesIO()
+    with matplotlib.rc_context(_RC):
+        figure = Figure(figsize=(2 * WIDTH, rows * HEIGHT + 0.6), dpi=150, layout="constrained")
+        for place, panel in enumerate(drawn):
+            panel.draw(figure.add_subplot(rows, 2, place + 1))
+        figure.suptitle(for_figure(title))
+        lines, labels = figure.axes[0].get_legend_handles_labels()
+        figure.legend(lines, labels, loc="outside lower center", ncols=6, frameon=False)
+        figure.savefig(file, format="png")
+    return file.getvalue()
+
+
 def picture(tasks: Tasks) -> bytes:
     """Returns all figures of all tasks as one PNG, legends beside their titles.
 

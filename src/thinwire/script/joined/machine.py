@@ -4,25 +4,33 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
+from dataclasses import replace
 
 import torch.distributed as dist
 
 from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
 from thinwire.base.log import LOG
-from thinwire.bucket.calls import REMINDER, SHORTEST, Create, Get, Pause, StoreCoroutine
+from thinwire.bucket.calls import REMINDER, SHORTEST, Create, Get, Names, Pause, StoreCoroutine
 from thinwire.bucket.group import Bucket
-from thinwire.bucket.layout import inside_place
+from thinwire.bucket.layout import SETTINGS, inside_place
+from thinwire.bucket.lists import USUAL_WAIT
 from thinwire.bucket.notes import Notes
+from thinwire.bucket.presence import Roll
 from thinwire.errors import ConfigError
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
 from thinwire.runtime.round import Round
+from thinwire.script.joined.attendance import Attendance, excused, founder_of, holding, just_ended
 from thinwire.script.joined.data.loaders import MachineShape
+from thinwire.script.joined.launcher import STOPPING, Launcher, own_launcher
 from thinwire.script.joined.phases import Phase
 
 AT_START = 600.0
 """Seconds for which a new run waits for all its machines."""
+FOR_A_PAUSE = 10.0
+"""Seconds for which a round waits for a machine that takes no steps, as in an evaluation."""
 EVERY = 100
 """Rounds between two stored models: the default's updates then weigh about as much as these."""
 ACROSS = (
@@ -35,8 +43,14 @@ ACROSS = (
 class MachineGroup(Bucket):
     """A bucket whose workers are the machines of `thinwire run --join`.
 
+    It adds what the launcher knows from the machines' records: whom a round need not wait for, who
+    has the model, and that this machine must stop.
+
     Args:
         phase: each optimizer of the script, and each of its phases, has a run of its own.
+
+    Attributes:
+        on_round_end: functions that are called when a round has ended, in its own thread.
     """
 
     auto_by_default = True
@@ -47,20 +61,111 @@ class MachineGroup(Bucket):
         given = command_options()["join"]
         where = inside_place(given["where"], phase.folder)
         super().__init__(where, given["machine"], given["machines"], every=EVERY)
-        self.phase, self.founder = phase, phase.founder
-        self.notes = Notes(self.rank)
+        self.phase, self.founder, self._life_of_launcher = (
+            phase,
+            phase.founder,
+            given.get("life", 0),
+        )
+        self.notes, self._launcher = Notes(self.rank), own_launcher()
+        self._driver.launcher, self.refills = self._launcher, self._driver.store.restarts
+        self._attendance = Attendance(self.rank, self.N)
+        self._waited, self._awaited = 0.0, set[int]()
+        self.on_round_end: list[Callable[[], None]] = []
+        self.notes.on_notes.append(self._attendance.take)
         if not given["own_data"]:
             self.skip_first_checksum()  # Notes compare the batches, which dropout cannot hide.
 
+    @property
+    def is_halted(self) -> bool:
+        """Whether this machine has had the last round that `thinwire stop` asks for."""
+        return bool(self.notes.news.get("halted"))
+
+    def expected(self, ranks: set[int], roll: Roll, waited: float) -> set[int]:
+        """Leaves out the machines whose records say that they will not come."""
+        if self._launcher is None:
+            return ranks
+        # Machines that evaluate at the same step need not take equally long for it.
+        is_long = waited > max(FOR_A_PAUSE, max(self._steps_took, default=0.0) / 4)
+        expected = self._attendance.expected(self._launcher.news().peers, ranks, roll, is_long)
+        self._waited, self._awaited = waited, self._awaited | ranks
+        return expected
+
+    def excused(self) -> set[int]:
+        """Returns the machines whose absence a record explains."""
+        if self._launcher is None:
+            return set()
+        # The machine that has ended the round may have read a record sooner than this one.
+        is_early = self._waited < USUAL_WAIT / 2
+        return excused(self._launcher.news().peers) | (self._awaited if is_early else set())
+
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds this machine to the run; it then holds the run's newest model."""
+        if self._launcher is not None:
+            yield from self._wait_for_model(self._launcher)
+            yield from self._choose_founder(self._launcher)
         yield from super().joining(worker)
         self._look_ahead()
 
+    def _wait_for_model(self, launcher: Launcher) -> StoreCoroutine[None]:
+        """Returns once the store has a model, or no machine has one that it lacks."""
+        began, pauses, remind = (yield Pause(0)), doubling(SHORTEST, 1.0), 5.0
+        while not (yield Names("state")):
+            if not (holders := holding(launcher.news().peers, self.phase.folder)):
+                return
+            if (yield Pause(next(pauses))) - began > remind:
+                remind += REMINDER
+                LOG.info(
+                    "%s waits for machine %d, which has the run's model, and stores it at its "
+                    "next round", self.name, holders[0],
+                )  # fmt: skip
+
+    def _choose_founder(self, launcher: Launcher) -> StoreCoroutine[None]:
+        """If there is no run yet, finds the machine with whose model it begins."""
+        began, pauses = (yield Pause(0)), doubling(SHORTEST, 1.0)
+        # Only the first phase begins from what the scripts have loaded.
+        own = None if self.phase.folder else self.notes.own.step - 1
+        while SETTINGS not in (yield Names("")):
+            is_late = (yield Pause(0)) - began > USUAL_WAIT
+            found = founder_of(launcher.news().peers, self.rank, self.founder, own, is_late)
+            if found is not None:
+                if found != self.founder and found == self.rank and own:
+                    LOG.warning(
+                        "%s begins a new run from its checkpoint of step %d: machine %d has none",
+                        self.name, own, self.founder,
+                    )  # fmt: skip
+                self.founder = found
+                return
+            yield Pause(next(pauses))
+
     def rounds(self, round: Round) -> StoreCoroutine[None]:
         """Runs a round of this machine."""
+        if self.is_halted:
+            self._site.give_up_round()
+        else:
+            yield from self._take_part(round)
+        for call in self.on_round_end:
+            call()
+
+    def _take_part(self, round: Round) -> StoreCoroutine[None]:
+        launcher, notes, self._awaited = self._launcher, self.notes, set()
+        stop = launcher is not None and launcher.news().stop
+        notes.own = replace(notes.own, life=self._life_of_launcher, stop=stop)
         yield from super().rounds(round)
         self._look_ahead()
+        if launcher is None:
+            return
+        if self._attendance.has_stopped:
+            notes.news["halted"] = True
+            launcher.mark(STOPPING)
+        last = self._lists.last
+        there = {*last.ranks, *last.left} if last else set(range(self.N))
+        notes.news["away"] = self._attendance.away(launcher.news().peers, there)
+        notes.news["stopping"] = launcher.is_stopping()
+
+    def leave(self, worker: Worker) -> None:
+        """Tells the others that this script has finished, unless a signal has ended it."""
+        if self._launcher is None or not self._launcher.was_signalled():
+            super().leave(worker)
 
     def _look_ahead(self) -> None:
         """Finds out whether machines that have left have begun the next phase."""
@@ -105,7 +210,9 @@ def _shapes(
     began, pauses, remind = (yield Pause(0)), doubling(SHORTEST, 1.0), 5.0
     while None in (stored := (yield Get(names))):
         missing = [each for each in range(N) if stored[each] is None]
-        if (waited := (yield Pause(next(pauses))) - began) > AT_START:
+        launcher = own_launcher()
+        will_come = launcher is None or {*missing} - just_ended(launcher.news().peers)
+        if (waited := (yield Pause(next(pauses))) - began) > AT_START or not will_come:
             for each in missing:
                 yield Create(names[each], text.encode())
         elif waited > remind and rank == 0:

@@ -16,12 +16,13 @@ from typing import NamedTuple
 from torch import Tensor
 
 from thinwire.base.command import command_options, key_of_run
-from thinwire.bucket.calls import Create, Names, StoreCoroutine, get
+from thinwire.bucket.calls import Create, Names, StoreCoroutine, get, unless_stopped
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import numbers
 from thinwire.bucket.protocol import USUAL_PATIENCE
 from thinwire.internals.torch import default_store
 from thinwire.port import open_place
+from thinwire.script.joined.launcher import own_launcher
 from thinwire.script.rounds import switched
 
 _ASKED = count()
@@ -61,7 +62,7 @@ class Phase(NamedTuple):
 
     def successor(self) -> Phase | None:
         """Returns the next phase, if a machine has announced it."""
-        return _driver().drive(_read(self.optimizer, self.number + 1))
+        return _driver().drive(unless_stopped(_read(self.optimizer, self.number + 1)))
 
     def fits(self, held: int) -> bool:
         """Returns whether an optimizer of so many tensors can take part; it may get more later."""
@@ -101,6 +102,7 @@ def _driver() -> Driver:
     store = open_place(command_options()["join"]["where"], key=key_of_run(None))
     driver = Driver(store, USUAL_PATIENCE)
     driver.settled = True  # The command has tried the store, so a refusal means expired keys.
+    driver.launcher = own_launcher()
     return driver
 
 

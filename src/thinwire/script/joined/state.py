@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.bucket.notes import BLOCK_ENDED, IN_BLOCK, Front, Note
@@ -26,6 +27,7 @@ from thinwire.replica.site import local
 from thinwire.script.ending import all_agree
 from thinwire.script.joined.data.checks import DataChecks, Tally
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.launcher import own_launcher
 from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.joined.phases import Phase
 from thinwire.script.loads import KEY, STEPS
@@ -97,6 +99,8 @@ class StateInStore(StateKeeper):
         rounds.runner.on_applied.append(lambda _: self._take_news())
         unsent = rounds.worker.unsent
         unsent.lacks = partial(_lacked_beyond_front, weakref.ref(self), unsent.lacks)
+        if (launcher := own_launcher()) is not None:
+            unsent.is_stopping = launcher.is_stopping
         self._take_news()
         other, self.origin = self._notes.news["other start"], self._notes.news["origin"]
         # A script without an optimizer has taken a few steps before it was found.
@@ -113,6 +117,13 @@ class StateInStore(StateKeeper):
                 "%s began with other weights than the run, and now receives the run's. A copy made "
                 "before, such as a teacher or an average, still differs between machines. Build "
                 "the model from one seed on all of them", machine.name,
+            )  # fmt: skip
+        is_from_start = not taken and not self.phase.folder and rounds.worker.site.rank == 0
+        if rounds.round and is_from_start and command_options()["join"].get("changed"):
+            LOG.warning(
+                "%s: its command has changed, and its script begins at step 0, but it continues "
+                "the old run at round %d, with that run's model. For a new run, stop all machines, "
+                "and name a new folder with --join", machine.name, rounds.round,
             )  # fmt: skip
         self.has_other_weights = bool(rounds.round or other)
         for _, p in rounds.worker.named if self.has_other_weights else ():
@@ -212,6 +223,7 @@ class StateInStore(StateKeeper):
         self.front = front = Front(*news["front"]) if news.get("front") else None
         self.next_phase = Phase(*news["next"]) if news.get("next") else None
         self._blocks = news.get("blocks")
+        self.checks.note_away(news.get("away", []))
         if not self.next_phase:
             self.checks.name_finished(dict(news.get("finished", ())))
         ends = news.get("ended") and not (self.run_has_ended or self.next_phase)
@@ -234,7 +246,8 @@ class StateInStore(StateKeeper):
             self._waits_in_block = True
             while self._waits_in_block:
                 self._rounds.sync()
-                goes_on = not (self.run_has_ended or self.next_phase)
+                stops = self._notes.news.get("stopping")
+                goes_on = not (self.run_has_ended or self.next_phase or stops)
                 self._waits_in_block = goes_on and IN_BLOCK in (self._blocks or ())
             if self.front is not None and self._blocks and not self._was_behind:
                 self._rounds.taken = self.front.step  # As under DDP, the steps of others count.

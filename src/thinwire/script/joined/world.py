@@ -28,8 +28,10 @@ from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.checks import Tally
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import MachineWrappers, name_in_store
+from thinwire.script.joined.launcher import own_launcher
 from thinwire.script.joined.machine import MachineGroup, own_ranks
 from thinwire.script.joined.phases import Phase, newest_phase
+from thinwire.script.joined.reporter import Reporter
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, StateInStore, training_in
 from thinwire.script.loads import LOADED, STEPS
 from thinwire.script.manual_steps import PATIENCE
@@ -57,6 +59,9 @@ class JoinedWorld(World):
 
     Args:
         data: this process's, which is told what the script does.
+
+    Attributes:
+        reporter: tells the launcher how far the script is; None if there is none on this host.
     """
 
     has_run_for_each_optimizer = True
@@ -64,6 +69,7 @@ class JoinedWorld(World):
     def __init__(self, data: MachineData) -> None:
         super().__init__()
         self._data, self._activity, self._tally = data, data.activity, Tally()
+        self.reporter = Reporter(launcher, data) if (launcher := own_launcher()) else None
         # The optimizers that were made since the last step.
         self._new: WeakSet[Optimizer] = WeakSet()
         self._activity.loaded = self._loaded
@@ -102,6 +108,13 @@ class JoinedWorld(World):
         self._activity.models.update(map(unwrapped_module, rounds.models))
         self._activity.has_rollouts |= self.follower.evaluation.rollouts.have_trained
         self._activity.stepped(_keeper(rounds).phase.optimizer, rounds.taken)
+        if self.reporter is not None:
+            self.reporter.stepped(_keeper(rounds).phase.optimizer, rounds.taken)
+
+    def scaler_steps(self, scaler: Any) -> None:
+        """Keeps the scaler's factor out of the loss that is reported."""
+        if self.reporter is not None:
+            self.reporter.scaler_steps(scaler)
 
     def _scored(self) -> None:
         self._activity.count("scores")
@@ -124,9 +137,11 @@ class JoinedWorld(World):
             if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
                 self._activity.trains_again()
 
-    def backward_begins(self) -> None:
-        """Warns of a script that computes gradients, and never steps a model."""
+    def backward_begins(self, losses: Any) -> None:
+        """Takes the loss; warns of a script that computes gradients, and never steps a model."""
         self._activity.backward_begins()
+        if self.reporter is not None and not self._activity.is_evaluating:
+            self.reporter.backward_begins(losses)
         if self.follower.passes == PATIENCE:
             self._warn_if_untrained(PATIENCE)
 
@@ -207,6 +222,8 @@ class JoinedWorld(World):
         has_buffers = not any(m in old.models for old in earlier for m in models)
         site, name = dist.group.WORLD if size > 1 else None, name_in_store(len(self._numbers))
         in_step = next((w.peers.in_step for w in follower.wrapped_of(optimizer)), None)
+        if self.reporter is not None:
+            self.reporter.joins(machine, taken, is_first=rank == 0)
         rounds = follower.start_rounds(
             _part_of(models, optimizer, has_buffers),
             Peers(site, name, in_step),
@@ -215,6 +232,8 @@ class JoinedWorld(World):
             site=site,
         )
         self._numbers.append(phase.optimizer)
+        if self.reporter is not None:
+            self.reporter.has_joined(machine, rounds)
         self.wrappers.attach(rounds)
         _keeper(rounds).on_step.append(partial(self._stepped, rounds))
         rounds.on_score.append(self._scored)
@@ -229,6 +248,8 @@ class JoinedWorld(World):
             if not self.follower.rounds:  # A trainer's fit has ended.
                 self._data.roles.forget_declared()
                 self._activity.evaluation_begins(ends_visibly=False)
+                if self.reporter is not None:
+                    self.reporter.training_ends()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Moves an optimizer to a later phase if one is due, and returns whether it has."""

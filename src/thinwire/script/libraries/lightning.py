@@ -10,7 +10,14 @@ import torch
 
 from thinwire.base.command import command_options
 from thinwire.internals.lightning import loops_of
-from thinwire.script.libraries.torch import Call, after_init, follower, machine_data, patch
+from thinwire.script.libraries.torch import (
+    Call,
+    after_init,
+    declare_last_step,
+    follower,
+    machine_data,
+    patch,
+)
 
 if TYPE_CHECKING:
     from thinwire.trainers.lightning.pace import Pace
@@ -63,6 +70,7 @@ class JoinedCallback:
         # Lightning counts the steps of several optimizers together, and the run those of each.
         for rounds in follower().rounds[-1:] if len(trainer.optimizers) == 1 else ():
             if self._pace is None:
+                declare_last_step(trainer.estimated_stepping_batches)
                 self._pace = Pace(trainer, StepSkipper(rounds, 0, False, False))
             elif self._pace.skipper.rounds is not rounds:
                 self._pace.skipper = StepSkipper(rounds, 0, False, False)

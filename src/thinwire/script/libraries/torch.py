@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import math
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
@@ -70,13 +71,14 @@ def follower() -> ScriptFollower:
         from thinwire.script.shared.world import SharedWorld
 
         made = SharedWorld().follower
-    step_begins = never_compiled(made.step_begins)
+    step_begins, scaler_steps = map(never_compiled, (made.step_begins, made.world.scaler_steps))
     register_optimizer_step_pre_hook(lambda optimizer, *_: step_begins(optimizer))
 
     # A scaler leaves out a first step that overflows, on one rank alone.
     @patch(torch.amp.GradScaler, "step")  # type: ignore[attr-defined, unused-ignore]
     def scaler_step(step: Call, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         step_begins(optimizer)
+        scaler_steps(scaler)
         return step(scaler, optimizer, *args, **kwargs)
 
     keep_loaded_states()
@@ -226,6 +228,12 @@ def counts_own_batches(kind: Any) -> bool:
 
 def _world() -> JoinedWorld:
     return cast("JoinedWorld", follower().world)
+
+
+def declare_last_step(step: float) -> None:
+    """Tells the launcher at which step a trainer will end, if that is a number."""
+    if (reporter := _world().reporter) is not None and 0 < step < math.inf:
+        reporter.last_step = int(step)
 
 
 def _wrapper_made(wrapper: Any) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from thinwire.base.command import command_options
-from thinwire.script.libraries.torch import after_init, follower, machine_data
+from thinwire.script.libraries.torch import after_init, declare_last_step, follower, machine_data
 
 if TYPE_CHECKING:
     from thinwire.trainers.huggingface.pace import Pace
@@ -86,6 +86,7 @@ class JoinedCallback:
         from thinwire.trainers.follow import StepSkipper
         from thinwire.trainers.huggingface.pace import Pace
 
+        declare_last_step(state.max_steps)
         for rounds in follower().rounds[-1:]:
             if self._pace is None or self._pace.skipper.rounds is not rounds:
                 self._pace = Pace(self._trainer, StepSkipper(rounds, 0, False, False))

@@ -2,9 +2,10 @@
 
 Python runs this at its start: through `sitecustomize.py` in this folder, which the command puts
 into PYTHONPATH, or through `thinwire.pth` if a launch script has replaced PYTHONPATH. It imports
-nothing that Python has not loaded by then.
+only modules that are built in, or that Python has loaded by then.
 """
 
+import atexit
 import os
 import sys
 
@@ -65,7 +66,21 @@ def _act(name: str, module: "Any") -> None:
     getattr(prefix, AWAITED[name])(module)
 
 
+def _leave_error() -> None:
+    """Tells the launcher of `--join` the error that ends this process, such as a failed import."""
+    error, options = getattr(sys, "last_value", None), os.environ.get("THINWIRE_RUN")
+    if error is None or not options:
+        return
+    try:
+        folder = __import__("json").loads(options)["join"]["launcher"]
+        with open(f"{folder}/error.{os.getpid()}", "w", encoding="utf-8", errors="replace") as file:
+            file.write(f"{type(error).__name__}: {error}"[:4096])
+    except Exception:
+        return  # There is no such launcher on this host.
+
+
 def install() -> None:
     """Starts to wait; a second call does nothing."""
     if AfterImport not in sys.meta_path:
         sys.meta_path.insert(0, AfterImport)
+        atexit.register(_leave_error)

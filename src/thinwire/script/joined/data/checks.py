@@ -40,10 +40,19 @@ TOTALS = ("T_max", "total_steps", "total_iters")
 
 @dataclass
 class Tally:
-    """The samples that all machines have trained on, and how many if none had missed a round."""
+    """Counts the samples of all machines.
+
+    Args:
+        trained: those that they have trained on.
+        expected: how many if no machine had missed a round.
+        repeated: those of steps that a machine had taken before, and took again after its return.
+        was_away: whether some machine has stopped meanwhile.
+    """
 
     trained: float = 0
     expected: float = 0
+    repeated: float = 0
+    was_away: bool = False
 
 
 class DataChecks:
@@ -65,6 +74,7 @@ class DataChecks:
         self._all_bits: dict[int, Counter[str]] = defaultdict(Counter)
         self._alike: dict[int, list[bool]] = {}
         self._earlier: Mapping[int, Note] = {}
+        self._furthest: Counter[int] = Counter()
         self._in_a_row: Counter[tuple[str, int]] = Counter()
         # The round and the epoch of the last evaluation, and how many in a row have had that round.
         self._scored, self._stale = (-1, 0), 0
@@ -130,7 +140,10 @@ class DataChecks:
         if (own := notes.get(machine)) is None:
             return
         if data.lines:
-            self._tally.trained += sum(note.trained for note in notes.values())
+            for rank, note in notes.items():
+                self._tally.trained += note.trained
+                self._tally.repeated += note.trained * (note.step <= self._furthest[rank])
+                self._furthest[rank] = max(self._furthest[rank], note.step)
             self._tally.expected += own.trained / data.split([*data.lines.values()][-1]).fraction
         for rank, other in notes.items():
             if rank == machine:
@@ -255,6 +268,20 @@ class DataChecks:
                 rank, step, self._rounds.taken,
             )  # fmt: skip
 
+    def note_away(self, away: list[int]) -> None:
+        """Takes the machines that have stopped, and says what becomes of their data."""
+        data, is_more = self._data, bool({*away} - {*self._data.away})
+        data.away = away
+        if is_more and data.lines and is_first_rank():
+            self._tally.was_away = True
+            samples = data.split([*data.lines.values()][-1]).samples
+            LOG.warning(
+                "step %d: while machine%s %s %s away, %.0f %% of each epoch's data is left out. "
+                "The other machines take those samples in later epochs, in place of their own",
+                self._rounds.taken, "s" * (len(away) > 1), ", ".join(map(str, away)),
+                "are" if away[1:] else "is", 100 * sum(samples[m] for m in away) / sum(samples),
+            )  # fmt: skip
+
     # What this machine sees by itself.
 
     def _model_is_scored(self) -> None:
@@ -316,10 +343,13 @@ class DataChecks:
             text += (
                 f", {tally.trained / roles[0].size:.3g} times the {roles[0].size:,} of the loader"
             )
-        if (missed := 1 - tally.trained / max(tally.expected, 1)) > 0.05:
+        missed = 1 - (tally.trained - tally.repeated) / max(tally.expected, 1)
+        if warns := missed > (0.005 if tally.was_away or tally.repeated else 0.05):
             text += f". Machines that were away have left out {missed:.0%} of these epochs' data"
-        LOG.log(logging.WARNING if missed > 0.05 else logging.INFO, "%s", text)
-        tally.trained = tally.expected = 0
+            if tally.repeated:
+                text += f", and have repeated {tally.repeated:,.0f} samples after their return"
+        LOG.log(logging.WARNING if warns else logging.INFO, "%s", text)
+        tally.trained = tally.expected = tally.repeated = 0
 
 
 def _schedule_ended(checks: weakref.ref[DataChecks], scheduler: Mapping[str, Any]) -> None:

@@ -66,6 +66,8 @@ class OpenPass(Protocol):
 
     def position(self) -> DataPosition: ...
 
+    def batches(self) -> tuple[int, int]: ...
+
     def saved_position(self) -> SavedPosition | None: ...
 
 
@@ -86,6 +88,8 @@ class MachineData:
         latest: a weak reference to the pass that has last given a batch to train on.
         open: a weak reference to the last pass of each loader.
         compares_batches: whether nothing is known to give the machines different batches.
+        away: the machines that had stopped by the last round.
+        turns: by its line, the `Split.turn` of each loader's last pass that has trained.
     """
 
     def __init__(
@@ -102,6 +106,8 @@ class MachineData:
         self.trained = self.epochs = 0
         self.compares_batches = self.divides
         self.lines: dict[str, LoaderRole] = {}
+        self.away: Sequence[int] = ()
+        self.turns: dict[str, int] = {}
         self.latest: Callable[[], OpenPass | None] = lambda: None
         self.open: WeakKeyDictionary[LoaderRole, Callable[[], OpenPass | None]] = (
             WeakKeyDictionary()
@@ -121,15 +127,15 @@ class MachineData:
             self._known = shapes
         return self._known
 
-    def split(self, role: LoaderRole) -> Split:
+    def split(self, role: LoaderRole, turn: int = 0) -> Split:
         """Returns this machine's part of a loader."""
         shapes = self.shapes(role)
         if role.reading == "split":
-            return Split(self.machine, [1] * len(shapes))
+            return Split(self.machine, [1] * len(shapes), turn=turn)
         own = shapes[self.machine]
         batches = own.accumulates * (own.ranks if role.reading == "dispatched" else 1)
         samples = [s.ranks * (s.batch or 1) * s.accumulates for s in shapes]
-        return Split(self.machine, samples, max(batches, role.repeats))
+        return Split(self.machine, samples, max(batches, role.repeats), turn)
 
     @property
     def is_nested(self) -> bool:

@@ -124,6 +124,8 @@ class LoaderPass(Iterator[Any]):
         # A script that resumes amid an epoch gets that epoch's order again.
         self._resumed, self.began = self._activity.loaded(), self._activity.epochs
         self._steps_before = self._activity.counts.steps
+        # The machines that are left learn of one that is away in the same round.
+        self._turn = data.turns.get(self.role.line, 0) + 1 if data.away else 0
         self._guess()
         if not self._sure:
             self._activity.evaluation_begins(ends_visibly=True)
@@ -133,7 +135,7 @@ class LoaderPass(Iterator[Any]):
         self._dealer = self._new_dealer(self._expected)
 
     def _new_dealer(self, expected: bool) -> Dealer:
-        split, role = functools.partial(self._data.split, self.role), self.role
+        split, role = functools.partial(self._data.split, self.role, self._turn), self.role
         patience = HELD if role.is_stream else math.inf
         return Dealer(self._reader, split, self._drop_last, expected and self.is_divided, patience)
 
@@ -297,7 +299,7 @@ class LoaderPass(Iterator[Any]):
                 f"batches. {WAY_OUT}",
             )
         data.roles.pass_trains(role, self._stack)
-        self.trains = True
+        self.trains, data.turns[role.line] = True, self._turn
         self._activity.epoch_begins()
         self._begin()
         # What a sampler draws from now on must be equal on all machines, too.
@@ -389,6 +391,10 @@ class LoaderPass(Iterator[Any]):
             checksum_of(last.head, 64 if role.is_stream else 1) * (is_alike and last.number >= 0),
         )
 
+    def batches(self) -> tuple[int, int]:
+        """Returns the batches that this pass has left, and those that it has in all; or zeros."""
+        return max(0, self._length - self._fetches - self._skips), self._length
+
     def saved_position(self) -> SavedPosition | None:
         """Returns what a checkpoint keeps of this pass; None unless it trains, and has more."""
         is_over = self._has_ended or self._fetches + self._skips == self._length
@@ -401,7 +407,8 @@ class LoaderPass(Iterator[Any]):
         """Returns its position, for a `StatefulDataLoader`."""
         self._begin()
         trains = self.trains or self._dealer.trains or self._sure
-        return {"began": self._reader.saved, "yielded": self._issued, "trains": trains}
+        turn = {"turn": self._turn} if self._turn else {}
+        return {"began": self._reader.saved, "yielded": self._issued, "trains": trains, **turn}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continues from a saved position, also from one that was saved without thinwire."""
@@ -409,6 +416,7 @@ class LoaderPass(Iterator[Any]):
             self._begin(state)
             return
         self._has_begun, self._expected, self._sure = True, state["trains"], state["trains"]
+        self._turn = state.get("turn", 0)
         if state["began"]:
             self._reader.repeat(state["began"])
         self._dealer = self._new_dealer(self._expected)

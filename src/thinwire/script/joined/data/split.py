@@ -27,17 +27,22 @@ class Split:
         machine: its number.
         samples: for each machine, a number in proportion to the samples of one of its steps.
         batches: how many batches this machine reads for a step.
+        turn: moves the parts of all machines through each whole group, so that over some epochs
+            each machine gets the batches of one that is away.
 
     Example:
         A step of the second machine covers twice the samples, so these do not overlap:
 
         >>> Split(0, (1, 2)).numbers(6), Split(1, (1, 2)).numbers(3)
         ([0, 1], [1, 2])
+        >>> Split(0, (1, 2), turn=1).numbers(6), Split(1, (1, 2), turn=1).numbers(3)
+        ([2, 3], [2, 0])
     """
 
     machine: int
     samples: Sequence[int]
     batches: int = 1
+    turn: int = 0
 
     @property
     def _weights(self) -> list[int]:
@@ -73,6 +78,8 @@ class Split:
             if may_drop or covered >= samples:
                 break
         first = starts[self.machine] * self.batches
+        if batches == self.period:
+            first += self.turn * self.batches * block // weights[self.machine]
         return [(first + n) % batches for n in range(steps * self.batches)]
 
     def own_of_last(self, batches: int, drop_last: bool, is_only: bool) -> list[int]:

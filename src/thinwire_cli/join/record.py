@@ -1,0 +1,196 @@
+"""One machine's record, which its launcher writes; and what follows from the records of all."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, NamedTuple, get_args
+
+from thinwire.base.text import one_line
+from thinwire.script.joined.launcher import State
+
+LIMIT, HISTORY_LIMIT = 1 << 14, 1 << 16
+"""The most bytes of a record, and of a history. Larger ones are not read."""
+TEXT = 400
+"""The most characters of a reason."""
+ENDED: tuple[State, ...] = ("stopped", "failed", "finished")
+BY_REQUEST = "by `thinwire stop`"
+"""The reason of a machine that this command has stopped."""
+RECENT, FAR = 6, 1.3
+"""A record has so many recent losses. All must be so many times another's to count as far."""
+
+
+@dataclass(frozen=True)
+class Record:
+    """What a machine is doing.
+
+    Args:
+        state: see `State`.
+        reason: why it stops, or has failed.
+        error: the reason of its last failure, also in an earlier start.
+        run: the seed of its run.
+        start: how often it was started.
+        life: a random number that names this start.
+        by_port: whether its command uses a listener.
+        command: 16 bits that depend on the command with which it has last trained; 0 for none.
+        time: when this was written, by the machine's own clock.
+        step: that of its script.
+        steps: at which the script is expected to end; 0 if that is not known.
+        reached: the furthest step of all its starts.
+        round: the run's, after its last one.
+        losses: its recent losses, each the mean of some steps, the newest last.
+        speed: steps a second, with its waits.
+        waiting: the share of the time in which it has recently waited for rounds.
+        waited: the seconds for which it has waited for rounds since this start.
+        first_step, holds, has_rounds, idle_at: see `Peer`.
+    """
+
+    state: State = "starting"
+    reason: str = ""
+    error: str = ""
+    run: int = 0
+    start: int = 0
+    life: int = 0
+    by_port: bool = False
+    command: int = 0
+    time: float = 0.0
+    step: int = 0
+    steps: int = 0
+    reached: int = 0
+    round: int = 0
+    losses: list[float] = field(default_factory=list)
+    speed: float = 0.0
+    waiting: float = 0.0
+    waited: float = 0.0
+    first_step: int = -1
+    holds: list[str] = field(default_factory=list)
+    has_rounds: bool = False
+    idle_at: int = 0
+
+    @property
+    def news(self) -> tuple[object, ...]:
+        """What the other machines must learn at once when it changes."""
+        return self.state, self.reason, self.first_step, self.holds, self.has_rounds, self.idle_at
+
+    def to_bytes(self) -> bytes:
+        """Returns what `read` takes."""
+        usual = vars(Record())
+        own = {name: value for name, value in asdict(self).items() if value != usual[name]}
+        return json.dumps(own, separators=(",", ":")).encode()
+
+    @staticmethod
+    def read(data: bytes | None) -> Record | None:
+        """Returns the record in an object; None if it is damaged or too large.
+
+        Its texts are cut, and steer no terminal. Fields of later releases are left out.
+        """
+        held, usual = _parsed(data, LIMIT), vars(Record())
+        if not isinstance(held, dict) or held.get("state", "starting") not in get_args(State):
+            return None
+        own = {f.name: held[f.name] for f in fields(Record) if f.name in held}
+        if not all(_is_like(value, usual[name]) for name, value in own.items()):
+            return None
+        if not all(map(_is_number, own.get("losses", ()))):
+            return None
+        if not all(isinstance(folder, str) for folder in own.get("holds", ())):
+            return None
+        texts = {name: one_line(own[name], TEXT) for name in ("reason", "error") if name in own}
+        own.update(texts)
+        return Record(**own)
+
+
+class Point(NamedTuple):
+    """One moment of a machine's history, with the fields of its record; `loss` may be None."""
+
+    time: float
+    start: int
+    step: int
+    loss: float | None
+    speed: float
+    waiting: float
+
+
+def read_history(data: bytes | None) -> list[Point]:
+    """Returns the points in an object; none if it is damaged or too large."""
+    rows = _parsed(data, HISTORY_LIMIT)
+    if not isinstance(rows, list):
+        return []
+    points = (Point(*row) for row in rows if isinstance(row, list) and len(row) == 6)
+    return [p for p in points if all(map(_is_number, p._replace(loss=p.loss or 0.0)))]
+
+
+def _parsed(data: bytes | None, limit: int) -> Any:
+    try:
+        return json.loads(data) if data and len(data) <= limit else None
+    except (ValueError, RecursionError):
+        return None
+
+
+def _is_number(value: object) -> bool:
+    if type(value) is int:
+        return abs(value) < 1 << 63
+    return type(value) is float and math.isfinite(value)
+
+
+def _is_like(value: object, usual: object) -> bool:
+    if type(usual) is float:
+        return _is_number(value)
+    return type(value) is type(usual) and (type(value) is not int or _is_number(value))
+
+
+def finisher(records: Mapping[int, Record], has_trained: bool) -> int | None:
+    """Returns a machine that has finished the run; None if the run is not done.
+
+    A machine with less data may finish while others go further. Steps may differ by rounding.
+
+    Args:
+        records: of all machines.
+        has_trained: whether the store has a model; a launcher may not see its script's steps.
+    """
+    furthest = max((record.reached for record in records.values()), default=0)
+    for machine, record in sorted(records.items()):
+        is_far = record.step + 1 >= 0.99 * furthest and (record.step > 0 or not furthest)
+        if record.state == "finished" and is_far and (furthest or has_trained):
+            return machine
+    return None
+
+
+def far_from_others(records: Mapping[int, Record]) -> list[int]:
+    """Returns the machines whose loss stays far from that of most others.
+
+    Of two machines, that is the one with the higher loss.
+    """
+    states = {record.state for record in records.values()}
+    state = "training" if "training" in states else "finished"
+    losses = {
+        m: r.losses for m, r in records.items() if r.state == state and r.losses[RECENT - 1 :]
+    }
+
+    def is_above(high: Sequence[float], low: Sequence[float]) -> bool:
+        return min(high) - max(low) > max((FAR - 1) * abs(max(low)), max(low) - min(low))
+
+    def is_far(machine: int) -> bool:
+        own, others = losses[machine], [each for m, each in losses.items() if m != machine]
+        above, below = (
+            sum(is_above(own, o) for o in others),
+            sum(is_above(o, own) for o in others),
+        )
+        return 2 * above > len(others) or (len(others) > 1 and below == len(others))
+
+    return [machine for machine in sorted(losses) if is_far(machine)]
+
+
+def name_far(machine: int, records: Mapping[int, Record]) -> str:
+    """Returns the sentence for a machine that `far_from_others` has found."""
+    own = records[machine]
+    others = sorted(
+        r.losses[-1]
+        for m, r in records.items()
+        if m != machine and r.state == own.state and r.losses
+    )
+    return (
+        f"the loss of machine {machine} stays far from the others': {own.losses[-1]:.4g} against "
+        f"{others[len(others) // 2]:.4g}. Check its data, its labels and its command"
+    )

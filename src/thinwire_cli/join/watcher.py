@@ -1,0 +1,267 @@
+"""The launcher's thread: keeps this machine's record true, and acts on those of the others."""
+
+from __future__ import annotations
+
+import json
+import math
+import signal
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+
+from thinwire.base.log import LOG
+from thinwire.base.units import format_seconds
+from thinwire.errors import ConfigError
+from thinwire.script.joined.launcher import STOPPING, Launcher, News, Peer, State, Status
+from thinwire_cli.join import roster as names
+from thinwire_cli.join.child import Child
+from thinwire_cli.join.meter import History, Meter
+from thinwire_cli.join.record import BY_REQUEST, ENDED, Record, far_from_others, name_far
+from thinwire_cli.join.roster import HISTORY, RECORDS, TRAINED, Roster
+
+TICK = 0.1
+"""Seconds between two looks at the script's status."""
+SILENT = 60.0
+"""Seconds without a new record after which a machine counts as gone."""
+WHOLE = 20.0
+"""Seconds after which it reads all records again, for their steps and losses."""
+FOR_LAST_ROUND, TO_SAVE = 600.0, 300.0
+"""Seconds that `thinwire stop` gives a script for its last round, and then for saving."""
+TO_CATCH_UP = 300.0
+"""A script that is behind a finished run is ended, if it needs more seconds to reach its end."""
+
+
+class Watcher:
+    """Runs beside one start of the command.
+
+    Args:
+        roster: has admitted this machine.
+        machine: its number.
+        record: its first one.
+        launcher: the folder that it shares with the command.
+        gap: seconds between two looks at the store.
+
+    Attributes:
+        child: the command.
+        command: the `checksum` of that command.
+        is_outdated: whether it has ended the command, since the store now has another run.
+        ended_for: why it has told the command to stop: `BY_REQUEST`, or because the run is done.
+    """
+
+    def __init__(
+        self, roster: Roster, machine: int, record: Record, launcher: Launcher, gap: float
+    ) -> None:
+        self._roster, self._machine, self.record = roster, machine, record
+        self._launcher, self._gap, self.child = launcher, gap, Child(launcher)
+        self.command, self.is_outdated, self.ended_for = 0, False, ""
+        self._meter, self._status = Meter(), Status()
+        self._history = History(
+            roster.call(lambda: roster.histories([machine]))[machine], names.BEAT
+        )
+        self._copy: dict[str, bytes] = {}
+        self._written: Record | None = None
+        self._name, self._beat, self._changes = "", 0, 0
+        self._looked = self._wrote = self._read_all = self._kept = -math.inf
+        self._asked = self._signalled = math.inf
+        self._has_finisher = self._is_done = False
+        self._logged: dict[int, tuple[State, str]] = {}
+        self._named: set[int] = set()
+        self._is_stranger = False
+        self._last: tuple[State, str] | None = None
+        self._thread, self._wake = (
+            threading.Thread(target=self._run, daemon=True),
+            threading.Event(),
+        )
+
+    def start(self) -> None:
+        """Writes the first record, and the command's first news."""
+        self._roster.call(self._write)
+        self._tell()
+        self._thread.start()
+
+    def end(self, state: State, reason: str, patience: float) -> bool:
+        """Writes the last record; returns whether the store has taken it within so many seconds."""
+        self._last = state, reason
+        self._wake.set()
+        self._thread.join(patience)
+        is_written, self._is_stranger = not self._thread.is_alive(), True
+        return is_written
+
+    def _run(self) -> None:
+        has_failed = False
+        while self.record.state not in ENDED or not (self._is_stranger or self._is_written):
+            self._wake.wait(TICK)
+            self._wake.clear()
+            now = time.monotonic()
+            self._measure(now)
+            self._obey_stop(now)
+            if now - self._looked < self._gap and (self._is_written or has_failed):
+                continue
+            try:
+                self._exchange(now)
+                has_failed = self._is_stranger
+            except Exception:
+                has_failed = True  # The command uses the same store, and reports its failures.
+                self._roster.store.renew()
+
+    @property
+    def _is_written(self) -> bool:
+        return self._written is not None and self._written.news == self.record.news
+
+    # This machine's record.
+
+    def _measure(self, now: float) -> None:
+        self._status = status = self._launcher.status() or self._status
+        record = self._meter.measured(self.record, status, now)
+        state: State = "training" if status.first_step >= 0 else "starting"
+        reason = ""
+        if self._launcher.is_stopping():
+            state, reason = "stopping", self.why_it_stops()
+        state, reason = self._last or (state, reason)
+        record = replace(record, state=state, reason=reason)
+        if state in ENDED:
+            record = replace(record, holds=[], idle_at=0)
+        self.record = replace(
+            record,
+            error=reason if state == "failed" else record.error,
+            command=self.command if status.taken else record.command,
+        )
+
+    def why_it_stops(self) -> str:
+        """Returns the reason of a machine that was told to stop."""
+        if self.ended_for or self._status.is_halted:
+            return self.ended_for or BY_REQUEST
+        with suppress(OSError, ValueError):
+            return f"by {signal.Signals(int((self._launcher.folder / STOPPING).read_text())).name}"
+        return BY_REQUEST if self._roster.stop else "by a signal"
+
+    def _write(self) -> None:
+        self._beat, self._changes = self._beat + 1, self._changes + (not self._is_written)
+        record, now = replace(self.record, time=round(time.time(), 1)), time.monotonic()
+        version = record.start, self._beat, self._changes
+        self._name = self._roster.write(RECORDS, self._machine, version, record.to_bytes())
+        is_last, history = record.state in ENDED, self._history
+        has_more = self._status.taken > 0 and history.add(record, is_last)
+        if (has_more and now - self._kept >= 3 * names.BEAT) or (is_last and self._status.taken):
+            data = json.dumps(history.points, separators=(",", ":")).encode()
+            self._roster.write(HISTORY, self._machine, version[:2], data)
+            self._kept = now
+        self._written, self._wrote = record, now
+
+    # The records of all.
+
+    def _exchange(self, now: float) -> None:
+        roster, self._looked = self._roster, now
+        whole = now - self._read_all > WHOLE
+        roster.look(whole)
+        if roster.has_strangers or self._name not in roster.names:
+            self._check_run()
+        if self._is_stranger:
+            return
+        has_news = not self._is_written
+        if has_news or now - self._wrote > names.BEAT - self._gap / 2:
+            self._write()
+        if self._last is not None:
+            return
+        self._tell()
+        self._log_changes(whole)
+        if (whole or has_news) and roster.store.restarts and self._status.first_step >= 0:
+            roster.copy_into(self._copy)
+        self._read_all = now if whole else self._read_all
+        self._end_if_done(whole)
+
+    def _check_run(self) -> None:
+        """Acts if the store has lost this run, or holds another."""
+        roster, has_trained = self._roster, self._status.taken > 0
+        try:
+            stored = roster.stored_seed()
+        except ConfigError:
+            stored = -1  # A run of another size.
+        if stored == roster.seed:
+            self._written = self._written if self._name in roster.names else None
+        elif has_trained and self._copy and roster.refill(self._copy):
+            LOG.warning("%s has an empty folder, so this machine gives it the run", roster.store)
+            self._written = None
+        elif has_trained:
+            self._is_stranger = stored is not None
+        elif stored is not None:
+            self.is_outdated = self._is_stranger = True
+            self.child.kill()
+        else:
+            raise ConnectionError  # Its listener has yet to name a run.
+
+    def _tell(self) -> None:
+        roster, peers = self._roster, {}
+        for machine, record in roster.records(SILENT).items():
+            is_old = roster.seen[machine].at is None and time.time() - record.time > SILENT
+            peers[machine] = Peer(
+                record.state, record.life, is_old, record.first_step, tuple(record.holds),
+                record.has_rounds, record.idle_at, record.steps,
+            )  # fmt: skip
+        peers.pop(self._machine, None)
+        self._launcher.tell(News(peers, roster.stop))
+
+    def _log_changes(self, whole: bool) -> None:
+        records = self._roster.records(SILENT)
+        for machine, record in records.items():
+            state: State = "stopped" if record.state == "stopping" else record.state
+            if record.has_rounds and state == "training":
+                self._logged.pop(machine, None)
+            is_news = machine != self._machine and self._logged.get(machine) != (
+                state,
+                record.reason,
+            )
+            if not is_news or state not in ("stopped", "failed") or record.reason == BY_REQUEST:
+                continue
+            self._logged[machine] = state, record.reason
+            where = f"at step {record.step:,}" if record.step else "before its first step"
+            what = f"has failed {where}: " if state == "failed" else f"was stopped {where}, "
+            LOG.warning(
+                "machine %d %s%s. The same command brings it back",
+                machine, what, record.reason.rstrip("."),
+            )  # fmt: skip
+        for machine in {*far_from_others(records)} - self._named if whole else ():
+            self._named.add(machine)
+            LOG.warning("%s", name_far(machine, records))
+
+    # Reasons to end the command.
+
+    def _obey_stop(self, now: float) -> None:
+        if now - self._signalled > TO_SAVE:
+            LOG.warning("the command still runs %.0f s after its SIGTERM, and is killed", TO_SAVE)
+            self._signalled = math.inf
+            self.child.kill()
+        if self.ended_for or self._last or not (self._roster.stop or self._status.is_halted):
+            return
+        if self._asked == math.inf:
+            LOG.warning("`thinwire stop` was called, so this machine ends after a last round")
+            self._asked = now
+        # A script that is in no round now has nothing that a last one would wait for.
+        has_round = self._status.holds and not (self._status.is_halted or self.record.idle_at)
+        if not has_round or self._is_done or now - self._asked > FOR_LAST_ROUND:
+            self._end_command(BY_REQUEST)
+
+    def _end_if_done(self, whole: bool) -> None:
+        """Ends a command that can add nothing to a finished run, and would cost much time."""
+        roster, own = self._roster, self.record
+        has_finished = any(seen.record.state == "finished" for seen in roster.seen.values())
+        if self.ended_for or not (has_finished and (whole or not self._has_finisher)):
+            return
+        self._has_finisher = True
+        if (finisher := roster.finisher()) is None:
+            return
+        self._is_done, last = True, roster.seen[finisher].record.step
+        left = (last - own.step) / own.speed if own.speed and own.holds else 0.0
+        if left > TO_CATCH_UP:
+            why = f"this script would need {format_seconds(left)} to reach its end"
+        elif not self._status.taken and TRAINED not in roster.store.names(""):
+            why = "the listener that had its model is lost"
+        else:
+            return
+        LOG.warning("machine %d has finished the run, and %s. So it is ended", finisher, why)
+        self._end_command(f"machine {finisher} has finished the run")
+
+    def _end_command(self, reason: str) -> None:
+        self.ended_for, self._signalled = reason, time.monotonic()
+        self.child.signal(signal.SIGTERM)

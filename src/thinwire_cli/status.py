@@ -1,0 +1,294 @@
+"""`thinwire status` and `thinwire stop`: a run of joined machines, from anywhere."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from rich.console import Console
+
+from thinwire.base.units import format_seconds
+from thinwire.errors import ConfigError
+from thinwire_cli.output import echo
+from thinwire_cli.place import Key, Place, place_of
+
+if TYPE_CHECKING:
+    from thinwire_cli.join.record import Record
+    from thinwire_cli.join.roster import Roster
+
+HEADS = ("machine", "state", "step", "loss", "steps/s", "waiting", "last seen")
+NOTHING = "-"
+
+
+def status(
+    place: Place,
+    key: Key = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Show it again every few seconds, until the run ends.")
+    ] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one line of JSON in place of the table.")
+    ] = False,
+) -> None:
+    """Show what each machine of a run is doing, and when the run will end.
+
+    It only reads, and the machines notice nothing. It takes a few seconds to
+    see which of them are alive.
+    """
+    from thinwire_cli.join.roster import BEAT
+
+    roster = open_run(place, key)
+    now = overview(roster)
+    while True:
+        if as_json:
+            typer.echo(json.dumps(now.to_json()))
+        else:
+            if watch and sys.stdout.isatty():
+                Console().clear()
+            for line in (*now.lines(), *[""] * watch):
+                echo(line)
+        if not watch or now.state in ("finished", "stopped"):
+            return
+        time.sleep(BEAT)
+        try:
+            now = overview(roster, is_first=False)
+        except ConfigError:
+            # A listener exits with the last machine.
+            if any(record.state in ("finished", "stopping") for record in now.records.values()):
+                return
+            roster.call(roster.look)
+
+
+def stop(place: Place, key: Key = None) -> None:
+    """Stop all machines of a run after a last round, and wait for them.
+
+    Each script then gets SIGTERM, so that it can save, and each `thinwire run`
+    exits with 0. The same commands continue the run.
+    """
+    from thinwire_cli.join.record import BY_REQUEST, ENDED
+    from thinwire_cli.join.roster import BEAT, DEAD
+
+    roster = open_run(place, key)
+    roster.call(roster.look, 0)
+    if roster.call(roster.finisher, 0) is not None and not roster.alive(roster.seen, DEAD):
+        echo(f"the run in {roster.store} has finished already")
+        return
+    roster.call(roster.ask_to_stop, 0)
+    echo(f"the machines of {roster.store} are told to stop after a last round")
+    ended: set[int] = set()
+    while True:
+        records = roster.records(2 * DEAD)
+        for machine in (m for m, r in records.items() if r.state in ENDED and m not in ended):
+            ended.add(machine)
+            echo(
+                f"machine {machine} has {records[machine].state} at step {records[machine].step:,}"
+            )
+        if all(record.state in (*ENDED, "silent") for record in records.values()):
+            break
+        time.sleep(BEAT / 10)
+        try:
+            roster.call(roster.look, 0)
+        except ConfigError:
+            if any(r.state in ("starting", "training") for r in records.values()):
+                roster.call(roster.look, 2 * DEAD)
+            else:
+                break  # The listener has exited with the last machine.
+    has_obeyed = {m for m, r in records.items() if r.reason == BY_REQUEST or r.state == "finished"}
+    if away := sorted(records.keys() - has_obeyed):
+        echo(f"machines {away} are away; each will exit with 0 when it is started next")
+    echo("the run is stopped, and the same commands continue it")
+
+
+def open_run(place: str, key: Path | None) -> Roster:
+    """Returns the records of the run of joined machines at a place that a user has typed.
+
+    Raises:
+        ConfigError: there is none, or it needs another key.
+    """
+    from thinwire.port import open_place
+    from thinwire_cli.join.roster import Roster
+
+    where = place_of(place)
+    if "://" not in where and not os.path.isdir(where):
+        raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
+    roster = Roster(open_place(where, key=key))
+    if (seed := roster.find(0)) is None:
+        raise ConfigError(
+            f"{roster.store} holds no run of `thinwire run --join`. For workers with tw.Bucket use "
+            "`thinwire bucket-status`, and for a hub `thinwire hub-status`"
+        )
+    roster.seed = seed
+    return roster
+
+
+@dataclass(frozen=True)
+class Overview:
+    """A run at one moment.
+
+    Args:
+        place: where it is kept.
+        machines: how many it has.
+        records: of those that were started.
+        ages: for each of these, the seconds since its last sign of life.
+        is_done: whether a machine has finished it.
+    """
+
+    place: str
+    machines: int
+    records: dict[int, Record]
+    ages: dict[int, float]
+    is_done: bool
+
+    @property
+    def state(self) -> str:
+        """What the run is doing: that of its most active machine."""
+        states = {record.state for record in self.records.values()}
+        active = next((s for s in ("training", "starting", "stopping") if s in states), None)
+        if active or self.is_done:
+            return active or "finished"
+        return next((s for s in ("silent", "failed", "stopped") if s in states), "not started")
+
+    @property
+    def front(self) -> Record | None:
+        """The record of the furthest machine, of those that train if any does."""
+        records = self.records.values()
+        return max(records, key=lambda r: (r.state == "training", r.step), default=None)
+
+    @property
+    def seconds_left(self) -> float | None:
+        """Until the furthest script ends; None if that is not known."""
+        front = self.front
+        if front is None or front.state != "training" or not (front.steps and front.speed):
+            return None
+        return 0.0 if self.is_done else max(0, front.steps - front.step) / front.speed
+
+    def headline(self) -> str:
+        """Returns the run's state, its progress and its expected end."""
+        front, text = self.front, self.state
+        if text == "silent":
+            text = "no machine shows a sign of life"
+        if front is None or not front.step:
+            return text
+        text += f", at step {front.step:,}"
+        if front.steps and not self.is_done:
+            text += f" of {front.steps:,} ({min(1.0, front.step / front.steps):.0%})"
+        text += f", round {max(record.round for record in self.records.values()):,}"
+        if (left := self.seconds_left) is not None and left < 1e9:
+            end = time.strftime("%a %H:%M" if left > 43200 else "%H:%M", _local(left))
+            text += f"; expected to end in {format_seconds(round(left))}, at {end}"
+        elif self.state == "training" and not front.steps:
+            text += "; the script does not show when it will end"
+        return text
+
+    def rows(self) -> list[tuple[str, ...]]:
+        """Returns the cells of `HEADS` for each machine."""
+        rows = []
+        for machine in range(self.machines):
+            if (record := self.records.get(machine)) is None:
+                rows.append((str(machine), "not started", *[NOTHING] * (len(HEADS) - 2)))
+                continue
+            trains = record.state == "training" and record.step > 0
+            cells = (
+                f"{record.step:,}",
+                f"{record.losses[-1]:.4g}" if record.losses else NOTHING,
+                f"{record.speed:.3g}" if trains else NOTHING,
+                f"{record.waiting:.0%}" if trains else NOTHING,
+                f"{format_seconds(round(self.ages[machine]))} ago",
+            )
+            rows.append((str(machine), record.state, *cells))
+        return rows
+
+    def remarks(self) -> Iterator[str]:
+        """Yields what the table does not show: reasons, errors, and losses that stand out."""
+        from thinwire_cli.join.record import far_from_others, name_far
+
+        for machine, record in self.records.items():
+            said = [f"{record.state} {record.reason}"] * (record.state in ("stopping", "stopped"))
+            said += ["takes no steps now, as in an evaluation"] * (
+                record.state == "training" and record.idle_at > 0
+            )
+            said += [f"started {record.start} times"] * (record.start > 1)
+            said += [f"last error: {record.error}"] * bool(record.error)
+            if said:
+                yield f"machine {machine}: {'; '.join(said)}"
+        for machine in far_from_others(self.records):
+            yield name_far(machine, self.records)
+
+    def lines(self) -> Iterator[str]:
+        """Yields the status as text."""
+        yield f"{self.place}: {self.headline()}"
+        rows = [HEADS, *self.rows()]
+        widths = [max(len(row[n]) for row in rows) for n in range(len(HEADS))]
+        for row in rows:
+            cells = zip(row, widths, strict=True)
+            yield "  ".join(c.ljust(w) if n < 2 else c.rjust(w) for n, (c, w) in enumerate(cells))
+        yield from self.remarks()
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the status as plain data; null stands for what is not known."""
+        from thinwire_cli.join.record import Record, far_from_others
+
+        front, far, machines = self.front or Record(), far_from_others(self.records), []
+        for machine in range(self.machines):
+            record = self.records.get(machine, Record())
+            trains = record.state == "training"
+            machines.append({
+                "machine": machine,
+                "state": record.state if machine in self.records else "not started",
+                "reason": record.reason or None,
+                "step": record.step,
+                "loss": record.losses[-1] if record.losses else None,
+                "loss_is_far": machine in far,
+                "steps_per_second": record.speed if trains else None,
+                "waiting": record.waiting if trains else None,
+                "seconds_waited": record.waited,
+                "seconds_since_seen": self.ages.get(machine),
+                "starts": record.start,
+                "last_error": record.error or None,
+            })  # fmt: skip
+        left = self.seconds_left
+        return {
+            "place": self.place,
+            "state": self.state,
+            "step": front.step,
+            "steps": front.steps or None,
+            "round": max((record.round for record in self.records.values()), default=0),
+            "seconds_left": None if left is None or left > 1e9 else round(left, 1),
+            "machines": machines,
+        }
+
+
+def _local(seconds_from_now: float) -> time.struct_time:
+    return time.localtime(time.time() + seconds_from_now)
+
+
+def overview(roster: Roster, is_first: bool = True) -> Overview:
+    """Returns the state of a run. The first call watches who is alive: clocks may be wrong."""
+    from dataclasses import replace
+
+    from thinwire_cli.join.record import ENDED
+    from thinwire_cli.join.roster import BEAT, DEAD
+
+    roster.call(roster.look, 0)
+    if is_first:
+        alive = roster.alive(roster.seen, 1.5 * BEAT, every=True)
+        # A slow store may hold back a record that is recent by the clock.
+        recent = (m for m, seen in roster.seen.items() if time.time() - seen.record.time < 2 * DEAD)
+        roster.alive({*recent} - {*alive}, DEAD - 1.5 * BEAT, every=True)
+    roster.call(lambda: roster.look(whole=True), 0)
+    records, ages = roster.records(DEAD), {}
+    for machine, seen in roster.seen.items():
+        ages[machine] = round(roster.silent_for(machine), 1)
+        if seen.at is None:
+            ages[machine] = round(max(ages[machine], time.time() - seen.record.time), 1)
+            if seen.record.state not in ENDED:
+                records[machine] = replace(seen.record, state="silent")
+    is_done = roster.call(roster.finisher, 0) is not None
+    return Overview(str(roster.store), roster.N, records, ages, is_done)
