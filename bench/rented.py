@@ -56,7 +56,7 @@ class Machine:
         self.process: subprocess.Popen[bytes] | None = None
         self._groups: list[int] = []
         self._away, self._empties, self._stays_away = 1.0, False, False
-        self._loop = threading.Thread(daemon=True)
+        self._loop, self._is_preempted = threading.Thread(daemon=True), False
         self.log_file.touch()
 
     def start(self, loops: bool = True) -> Machine:
@@ -82,6 +82,10 @@ class Machine:
         while self.process is not None:
             self.codes.append(self.process.wait())
             self.lives[-1][1] = time.time()
+            if self._is_preempted:  # The whole machine is gone, and with it a listener's port.
+                with suppress(ProcessLookupError):
+                    os.killpg(self.process.pid, signal.SIGKILL)
+            self._is_preempted = False
             if self.codes[-1] == 0 or self._stays_away:
                 return
             time.sleep(self._away)
@@ -96,7 +100,7 @@ class Machine:
     ) -> None:
         """Signals it; it returns after so many seconds, or with None never."""
         self._away, self._empties = away or 0.0, empties
-        self._stays_away |= away is None
+        self._stays_away, self._is_preempted = self._stays_away or away is None, True
         with suppress(ProcessLookupError):
             if self.process is not None and self.process.returncode is None:
                 (os.killpg if group else os.kill)(self.process.pid, number)

@@ -113,12 +113,14 @@ def open_run(place: str, key: Path | None) -> Roster:
         ConfigError: there is none, or it needs another key.
     """
     from thinwire.port import open_place
-    from thinwire_cli.join.roster import Roster
+    from thinwire_cli.join.roster import ASKS, Roster
 
     where = place_of(place)
     if "://" not in where and not os.path.isdir(where):
         raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
     roster = Roster(open_place(where, key=key))
+    if roster.store.restarts and roster.find(0) is None:
+        time.sleep(ASKS)  # A listener that has just started first asks its callers for a run.
     if (seed := roster.find(0)) is None:
         raise ConfigError(
             f"{roster.store} holds no run of `thinwire run --join`. For workers with tw.Bucket use "

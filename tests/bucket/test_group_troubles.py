@@ -456,3 +456,41 @@ def test_the_doctor_reports_what_a_store_allows(tmp_path, capsys, refused, code,
     assert bool(LikeS3.objects) == (refused == "DELETE")
     (found,) = json.loads((tmp_path / "found.json").read_text())["results"]
     assert found["bucket"]["ok"] == (code == 0)
+
+
+# A listener that has lost the run.
+
+
+@pytest.fixture
+def refilling(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+    """Returns two workers after 5 rounds, and a function that empties their store."""
+    monkeypatch.setattr(tw.Bucket, "refills", staticmethod(lambda: True))
+
+    def empty() -> None:
+        for folder in tmp_path.iterdir():
+            shutil.rmtree(folder) if folder.is_dir() else folder.unlink()
+
+    (first := Worker(tmp_path, 0, 2, wait=1, every=100)).train(5)
+    return first, Worker(tmp_path, 1, 2, wait=1, every=100), empty
+
+
+def test_a_worker_stores_the_run_again_also_amid_its_wait(refilling, clock, tmp_path) -> None:
+    first, _, empty = refilling
+
+    def once() -> None:
+        clock.at_pause = lambda: None
+        empty()
+
+    clock.at_pause = once
+    assert first.train(7) == exported(tmp_path) == Worker(tmp_path, 1, 2, seed=1).train(7)
+
+
+@pytest.mark.parametrize("rounds_of_second", [0, 6, 8, 9, 12])
+def test_workers_at_different_rounds_end_with_one_model(refilling, tmp_path, rounds_of_second):
+    first, second, empty = refilling
+    first.train(8)
+    empty()
+    second.train(rounds_of_second)  # From round 5, with other updates than the first has applied.
+    first.train(14)
+    assert second.train(15) == exported(tmp_path)
+    assert first.train(16) == exported(tmp_path)

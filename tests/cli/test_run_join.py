@@ -8,9 +8,11 @@ import shlex
 import signal
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -23,13 +25,15 @@ from thinwire.port import open_place
 from thinwire_cli import main
 from thinwire_cli.join import roster, slurm
 from thinwire_cli.join.options import Joining, check, joining_of
+from thinwire_cli.join.record import Record
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
 QUICK = (
     "import sys; sys.modules['torch'] = None; from thinwire_cli import main; "
-    "from thinwire_cli.join import roster; roster.BEAT, roster.DEAD = 0.1, 20; main()"
+    "from thinwire_cli.join import roster; roster.BEAT, roster.DEAD = 0.1, 20; "
+    "roster.ASKS = 0.2; main()"
 )
-"""The command with quick heartbeats, where an import of torch fails."""
+"""The command with quick records, where an import of torch fails."""
 SLURM = {
     "SLURM_NODEID": "1", "SLURM_PROCID": "1", "SLURM_NNODES": "3", "SLURM_NTASKS": "3",
     "SLURM_NODELIST": "n[0-2]", "SLURMD_NODENAME": "n1", "SLURM_JOB_ID": "7", "PMI_SIZE": "3",
@@ -43,8 +47,14 @@ class Machines(ExitStack):
         words = [sys.executable, "-c", QUICK, "run", *shlex.split(options), *command]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         started = subprocess.Popen(words, text=True, start_new_session=True, **pipes)
-        self.callback(self.enter_context(started).kill)
+        self.enter_context(started)
+        self.callback(kill_group, started.pid)
         return started
+
+
+def kill_group(group: int) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(group, signal.SIGKILL)
 
 
 @pytest.fixture(autouse=True)
@@ -58,40 +68,101 @@ def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machin
 
 
 def roster_of(machine: int, N: int = 2, key: str | None = None, at: str = "run") -> roster.Roster:
-    made = roster.Roster(open_place(at, key=key), Joining(at, None, machine, N, False))
-    made.open()
+    made = roster.Roster(open_place(at, key=key), N)
+    made.open(machine, None)
     return made
 
 
+def records(key: str | None = None, at: str = "run", N: int = 2) -> dict[int, Record]:
+    (reader := roster_of(0, N, key, at)).look()
+    return reader.records(60)
+
+
+def line_with(words: str, stream) -> str:
+    return next(line for line in stream if words in line)
+
+
 @pytest.mark.slow
-def test_the_printed_command_joins_and_the_listener_serves_until_it_ends(
+def test_the_printed_prefix_joins_and_the_listener_serves_until_the_run_ends(
     machines: Machines,
 ) -> None:
     pytest.importorskip("grpc")
     port, script = free_port(), 'echo "$THINWIRE_MACHINE/$THINWIRE_MACHINES $THINWIRE_RUN"; cat'
     options = f"--listen 127.0.0.1:{port} --key key --machine 0/2 --own-data --H 4"
     first = machines.start(options, "sh", "-c", script)
-    printed = next(line for line in first.stderr if line.startswith("  thinwire run"))
-    second = machines.start(printed.removeprefix("  thinwire run"))
+    printed = line_with("  thinwire run", first.stderr)
+    assert "echo" not in printed
+    second = machines.start(printed.removeprefix("  thinwire run"), "sh", "-c", script)
     folder, told = f"thinwire-run-{port}", [each.stdout.readline() for each in (first, second)]
     seed = json.loads(open_place(folder, key="key").get("machines/run"))["seed"]
     for machine, line in enumerate(told):
         assert (line[:3], json.loads(line[3:])["arguments"]) == (f"{machine}/2", {"H": 4})
-        assert json.loads(line[3:])["join"] == {
+        assert json.loads(line[3:])["join"].items() >= {
             "where": f"thinwire://127.0.0.1:{port}", "machine": machine, "machines": 2,
             "seed": seed, "own_data": True,
-        }  # fmt: skip
+        }.items()  # fmt: skip
     Path(folder, "run.json").touch()
     first.stdin.close()
     assert "stays open for machines [1]" in first.stderr.readline()
-    with pytest.raises(ConfigError, match="through a listener"):
-        machines.enter_context(roster_of(0, key="key", at=folder).entered())
+    direct = machines.start(f"--join {folder} --key key --machine 0/2 true")
+    assert ("through a listener" in direct.stderr.read(), direct.wait(30)) == (True, 2)
     second.stdin.close()
     assert (second.wait(30), first.wait(30)) == (0, 0)
-    assert sorted(os.listdir(f"{folder}/machines/ended")) == ["0", "1"]
-    again = machines.start(options, "true")
+    assert [record.state for record in records("key", folder).values()] == ["finished"] * 2
+    again = machines.start(options, "false")
     (line,) = again.stderr
-    assert (again.wait(30), "has ended" in line) == (2, True)
+    assert (again.wait(30), "has ended" in line) == (0, True)
+
+
+@pytest.mark.slow
+def test_a_listener_whose_command_fails_exits_and_its_port_stays(machines: Machines) -> None:
+    pytest.importorskip("grpc")
+    at = f"127.0.0.1:{free_port()}"
+    command = (
+        sys.executable,
+        "-c",
+        "input(); import sys; raise OSError(sys.argv)",
+        "--token=hf_abc123",
+    )
+    first = machines.start(f"--listen {at} --key key --machine 0/2", *command)
+    second = machines.start(f"--join {at} --key key --machine 1/2", "sh", "-c", "echo; cat")
+    second.stdout.readline()
+    first.communicate("\n", 30)  # So nothing that stays behind holds its pipes.
+    assert first.returncode == 1
+    why = "machine 0 has failed before its first step: OSError: ['-c', '***'] (exit code 1)"
+    assert why in line_with("machine 0", second.stderr)
+    assert records("key", f"thinwire://{at}")[0].state == "failed"
+    again = machines.start(f"--listen {at} --key key --machine 0/2", "sh", "-c", "echo; cat")
+    assert again.stdout.readline() == "\n"
+    record = records("key", f"thinwire://{at}")[0]
+    assert (record.state, record.start, record.error[:7]) == ("starting", 2, "OSError")
+
+
+@pytest.mark.slow
+def test_stop_ends_the_loops_of_all_machines_and_the_same_commands_continue(
+    machines: Machines, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def start(machine: int, script: str = "echo; cat") -> subprocess.Popen[str]:
+        return machines.start(f"--join ./run --key key --machine {machine}/2", "sh", "-c", script)
+
+    assert start(1, "exit 3").wait(30) == 3
+    (first := start(0)).stdout.readline()
+    make_key_file(Path("other"))
+    for key in ([], ["--key", "other"]):
+        for command in ("stop", "status", "report"):
+            with pytest.raises(SystemExit, match="2"):
+                main([command, "run", *key])
+    Path("run/machines/records/stop").write_text(f"stop run {roster_of(0, key='key').seed}")
+    time.sleep(0.5)
+    assert first.poll() is None
+    with pytest.raises(SystemExit, match=r"^$"):
+        main(["stop", "run", "--key", "key"])
+    assert first.wait(30) == 0
+    assert "machines [1] are away" in capsys.readouterr().out
+    quick = QUICK.replace("0.1, 20", "0.1, 0.3")  # It waits whether another machine continues.
+    words = ["run", "--join", "./run", "--key", "key", "--machine", "1/2", "false"]
+    assert subprocess.run([sys.executable, "-c", quick, *words], check=False).returncode == 0
+    assert [start(machine).stdout.readline() for machine in (1, 0)] == ["\n"] * 2
 
 
 def test_each_signal_reaches_the_command_once_and_ends_no_run(machines: Machines) -> None:
@@ -105,8 +176,58 @@ def test_each_signal_reaches_the_command_once_and_ends_no_run(machines: Machines
     for send, number in ((os.killpg, 2), (os.kill, 15), (os.kill, 2)):
         send(run.pid, number)
         assert run.stdout.readline() == f"{number}\n"
-    assert run.wait(30) == 0
-    assert not Path("run/machines/ended").exists()
+    assert run.wait(30) == 130  # The command has exited with 0.
+    assert (records(N=1)[0].state, records(N=1)[0].reason) == ("stopped", "by SIGINT")
+
+
+SAVES = """
+import json, os, signal, sys, time
+got, folder = [], json.loads(os.environ["THINWIRE_RUN"])["join"]["launcher"]
+
+def handler(*_):
+    got.append(open(f"{folder}/signalled.{os.getpid()}", "w").close())
+
+signal.signal(signal.SIGTERM, handler)
+if sys.argv[1:]:  # As a script that trains does, with a DataLoader's worker.
+    open(f"{folder}/trains.{os.getpid()}", "w").close()
+    if (worker := os.fork()) == 0:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        time.sleep(30)
+print(flush=True)
+while not got:
+    time.sleep(0.01)
+time.sleep(1.5)
+lives = not sys.argv[1:] or not os.waitpid(worker, os.WNOHANG)[0] and not os.kill(worker, 9)
+print("saved", len(got), lives, flush=True)
+"""
+WAITS = (
+    "import signal, subprocess, sys; signal.signal(15, lambda *_: 0); subprocess.run(sys.argv[1:])"
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("line", "send"),
+    [
+        ("{saves}; echo done", os.kill),
+        ("{saves}; echo done", os.killpg),
+        ("trap : TERM; {saves} trains | cat", os.kill),
+        ("trap 'kill $!; wait' TERM; {saves} trains & wait", os.kill),
+        ("exec {python} -c '{waits}' setsid {saves} trains", os.kill),
+    ],
+)
+def test_a_signal_to_stop_reaches_the_whole_tree_once_and_lets_it_save(
+    machines: Machines, line: str, send
+) -> None:
+    Path("saves.py").write_text(SAVES)
+    python = f"{sys.executable} -IS"
+    line = line.format(saves=f"{python} saves.py", python=python, waits=WAITS)
+    run = machines.start("--join run --machine 0/1", "sh", "-c", line)
+    run.stdout.readline()
+    send(run.pid, signal.SIGTERM)
+    assert run.wait(30) in (-15, 143)
+    os.set_blocking(run.stdout.fileno(), False)  # It has saved before the launcher exits.
+    assert run.stdout.readline() == "saved 1 True\n"
 
 
 @pytest.mark.slow
@@ -128,34 +249,67 @@ def test_no_rank_outlives_a_killed_parent_and_its_number_is_free_again(
     run = machines.start("--join run --machine 1/2", "sh", "-c", script)
     rank = Path("/proc", str(int(run.stdout.readline())))
     with pytest.raises(ConfigError, match=r"machine 1 .* is running already"):
-        machines.enter_context(roster_of(1).entered())
+        roster_of(1).admit(1)
     assert rank.exists()
     getattr(os, kill)(run.pid, signal.SIGKILL)
     until(lambda: not rank.exists())
     run.wait()
     monkeypatch.setattr(roster, "DEAD", 0.2)
-    with roster_of(1).entered():
-        monkeypatch.setattr(roster, "DEAD", 20)
-        assert roster_of(0).others() == [1]
-    assert roster_of(0).others() == []
+    assert roster_of(1).admit(1) == 2
 
 
-def test_of_several_that_start_with_one_number_one_gets_it(machines: Machines) -> None:
-    entries = [roster_of(0).entered() for _ in range(4)]
+def test_of_several_that_start_with_one_number_one_gets_it(monkeypatch) -> None:
+    rosters, together = [roster_of(0) for _ in range(4)], threading.Barrier(4)
+    monkeypatch.setattr(roster.Roster, "alive", lambda *_: [] * together.wait(30))
     with ThreadPoolExecutor(4) as threads:
-        tries = [threads.submit(machines.enter_context, entry) for entry in entries]
+        tries = [threads.submit(each.admit, 0) for each in rosters]
     assert sum(each.exception() is None for each in tries) == 1
 
 
-def test_a_run_has_ended_only_if_it_has_trained_and_no_machine_is_alive() -> None:
-    roster_of(0).mark_ended()
-    with roster_of(1).entered():
-        Path("run/run.json").touch()
-        roster_of(0).mark_ended()
-        with roster_of(0).entered():
-            pass
-    with pytest.raises(ConfigError, match="has ended"), roster_of(0).entered():
-        pass
+def test_a_run_of_an_earlier_release_that_has_ended_is_done(machines: Machines) -> None:
+    roster_of(0).store.create("machines/ended/1", b"")
+    run = machines.start("--join run --machine 0/2 false")
+    assert ("has ended" in run.stderr.read(), run.wait(30)) == (True, 0)
+
+
+def test_a_run_keeps_its_seed_in_a_store_that_lets_old_objects_expire() -> None:
+    first = roster_of(0)
+    first.write(roster.RECORDS, 0, (1, 1, 1), Record(run=first.seed).to_bytes())
+    Path("run/machines/run").unlink()
+    assert roster_of(1).seed == first.seed
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_machine_puts_its_run_in_the_place_of_one_that_has_not_trained(has_trained) -> None:
+    old, new, copy = roster_of(1, at="old"), roster_of(0), {}
+    old.store.create("machines/ranks/0", b"8 16 1")
+    old.store.create("machines/phases/0/2", b"[0, 2]")
+    old.copy_into(copy)
+    new.store.create("machines/ranks/0", b"1 16 1")
+    new.write(roster.RECORDS, 0, (1, 1, 1), Record(run=new.seed, reached=+has_trained).to_bytes())
+    old.store = new.store
+    assert old.refill(copy) != has_trained
+    assert new.find() == (new.seed if has_trained else old.seed)
+    assert new.store.get("machines/ranks/0") == (b"1 16 1" if has_trained else b"8 16 1")
+    assert new.store.get("machines/phases/0/2") == (None if has_trained else b"[0, 2]")
+
+
+def test_a_command_that_began_in_a_new_run_starts_again_in_the_one_that_lives(machines) -> None:
+    run = machines.start("--join run --machine 0/2", "sh", "-c", "echo $PYTHONHASHSEED; cat")
+    assert int(run.stdout.readline()) == roster_of(0).seed
+    holder, copy = roster_of(1, at="old"), {}
+    holder.copy_into(copy)
+    holder.store = open_place("run")
+    assert holder.refill(copy)
+    holder.write(roster.RECORDS, 1, (1, 1, 1), Record("training", run=holder.seed).to_bytes())
+    assert int(run.stdout.readline()) == holder.seed
+
+
+def test_a_bare_name_beside_a_key_may_be_a_host_and_becomes_no_folder(caplog) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["run", "--join", "gpu-box", "--key", "key", "--machine", "1/2", "true"])
+    assert "--join HOST:PORT" in caplog.text
+    assert os.listdir() == ["key"]
 
 
 def test_a_machine_that_does_not_fit_changes_nothing() -> None:
@@ -192,6 +346,7 @@ def test_a_port_that_cannot_be_reached_is_waited_for(caplog: pytest.LogCaptureFi
         ("--join run --machine 2/2", "counted from 0"),
         ("--join memory://run --machine 0/2", "one process only"),
         ("--join 127.0.0.1:70000 --machine 0/2", "from 1 to 65535"),
+        ("--join 127.0.0.1 --machine 1/2", "is no address"),
         ("--listen 127.0.0.1:7077 --machine 0/2", "needs --key"),
         ("--listen 127.0.0.1:7077 --join 127.0.0.1:7077 --machine 0/2", "only to name a folder"),
         ("--join run --machine 0/2 --ranks-per-worker 2", "--ranks-per-worker does not go"),

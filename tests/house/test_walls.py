@@ -39,7 +39,7 @@ LIVE = (
     "script.startup.thinwire_startup",
     "runtime.clock", "runtime.pacer", "runtime.progress",
     "replica.machines", "script.joined.data.generators", "script.joined.machine",
-    "script.joined.ddp",
+    "script.joined.ddp", "script.joined.reporter",
     "kernels.meanwhile", "version",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from

@@ -116,7 +116,7 @@ class Bucket(ListedRounds):
         yield from super().rounds(round)
         if self._driver.outages > outages:
             round.mark_disturbed()
-            if self.refills:  # The last call of the round may have reached a new listener.
+            if self.refills():  # The last call of the round may have reached a new listener.
                 with suppress(Emptied):
                     yield from unless_stopped(self._check_store(round.worker))
 

@@ -155,7 +155,7 @@ class Lists:
         remind = extra + (terms.wait or USUAL_WAIT) / 2
         while True:
             waited = (yield Pause(0)) - began
-            yield from self._life.check_listener()
+            yield from self._life.check_if_refills()
             if waited >= look:
                 # To list a folder costs as much as a dozen reads.
                 roll, look = (yield from roll_of(round, self.last)), _next_look(waited)
@@ -254,7 +254,7 @@ class Lists:
         terms, round, began = self._terms, worker.round, (yield Pause(0))
         pauses, warned = doubling(SHORTEST, min(LONGEST, self.lag / 10)), False
         while True:
-            yield from self._life.check_listener()
+            yield from self._life.check_if_refills()
             listed = listed or (yield from self.read(round))
             if listed is None:
                 fault = f"lists/{round} is missing or damaged"

@@ -172,8 +172,7 @@ class Notes:
             start" than the run, the run's "origin", and the "next" phase, for which others left.
             "blocks" has the `Note.block` of each other machine that has one, and "finished" the
             rank and the last step of each that has left while this one goes further. "away" has
-            the machines that have stopped. "stopping" says that this one was told to, and "halted"
-            that it has had the last round of `thinwire stop`.
+            the machines that have stopped, and "stopping" says that this one was told to.
         on_notes: functions that get the notes of each round in which this machine takes part.
     """
 

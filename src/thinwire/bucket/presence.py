@@ -28,7 +28,7 @@ STARTED = b"started; reads updates in parts"
 
 
 class Emptied(Exception):
-    """A new listener with an empty folder has replaced the one that kept the run."""
+    """The store has lost the run for good, as when a new listener has replaced the old one."""
 
 
 class Life:
@@ -38,10 +38,11 @@ class Life:
         rank: the worker's.
         place: the store, for errors.
         run: the run that the worker has joined.
-        refills: whether the worker fills a store that is empty, and does not wait for its run.
+        refills: returns whether the worker stores the run again if it is gone. Else it waits, since
+            a mount may only have dropped.
     """
 
-    def __init__(self, rank: int, place: str, run: Run, refills: bool = False) -> None:
+    def __init__(self, rank: int, place: str, run: Run, refills: Callable[[], bool]) -> None:
         self._refills = refills
         self._folder, self._rank, self._place, self._run = f"lives/{rank}", rank, place, run
         self._own = (0, os.urandom(4).hex())
@@ -79,7 +80,7 @@ class Life:
                     f"{self._place} now holds another run than the one that this worker has "
                     "joined. Start the worker again to join it, and give each run its own folder"
                 )
-            if self._refills:
+            if self._refills():
                 raise Emptied
             if run is not None or (yield from self._has_lists()):
                 yield from self.put_back()  # Old objects have expired.
@@ -98,9 +99,9 @@ class Life:
                 )  # fmt: skip
         return warned is not None
 
-    def check_listener(self) -> StoreCoroutine[None]:
-        """Like `check`, where that costs no request: for a worker that has joined, and refills."""
-        if self._refills and self._own[0]:
+    def check_if_refills(self) -> StoreCoroutine[None]:
+        """Like `check`, but only for a worker that has joined, and would store the run again."""
+        if self._refills() and self._own[0]:
             yield from self.check(0.0)
 
     def put_back(self) -> StoreCoroutine[None]:

@@ -104,10 +104,11 @@ class ListedRounds(Group):
         word: what the log calls a worker.
         notes: set for the machines of `thinwire run --join`.
         founder: the machine with whose model their run begins.
-        refills: whether this worker stores the run again if the store is found empty.
+        refills: returns whether this worker stores the run again if the store has lost it.
     """
 
-    word, founder, refills = "rank", 0, False
+    word, founder = "rank", 0
+    refills: Callable[[], bool] = staticmethod(bool)
     notes: Notes | None = None
 
     def __init__(
@@ -314,7 +315,7 @@ class ListedRounds(Group):
                         "%s: %d round%s ran without this worker; its update counts in the "
                         "next one", self.name, missed, "s" * (missed > 1),
                     )  # fmt: skip
-                if lost and not (self.refills or numbers((yield Names("state")))):
+                if lost and not (self.refills() or numbers((yield Names("state")))):
                     yield from self._states.store(worker)
                 if self.notes is not None and self.notes.news.get("ended"):
                     raise Ended
@@ -336,7 +337,7 @@ class ListedRounds(Group):
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         """Tells the others not to wait for this worker any more."""
         # Its other ranks may have ended, so only a worker without any can store its model now.
-        if self.refills and worker.site.size == 1:
+        if self.refills() and worker.site.size == 1:
             with suppress(ConfigError, Emptied):
                 yield from self._check_store(worker)
         if (yield from self._life.is_over()):
@@ -363,8 +364,8 @@ class ListedRounds(Group):
         other updates, their model holds.
         """
         LOG.warning(
-            "%s: the listener has lost the run, so this machine stores it again, as of round %d",
-            self.name, worker.round,
+            "%s: %s has lost the run, so this machine stores it again, as of round %d",
+            self.name, self._terms.place, worker.round,
         )  # fmt: skip
         yield from self._life.put_back()
         if (last := self._lists.last) is not None:

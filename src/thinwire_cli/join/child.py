@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import signal
 import socket
 import subprocess
@@ -79,6 +80,9 @@ class Child:
                     env={**environment, **own},
                     close_fds=False,
                 )
+            # In short waits: a signal that comes to another thread does not end one.
+            while between.poll() is None and not select.select([self._own], [], [], 0.1)[0]:
+                pass
             # If the keeper is killed, the command dies with it.
             told = str(between.wait() or self._own.recv(1024).decode())
         if not told.lstrip("-").isdecimal():

@@ -20,7 +20,7 @@ from thinwire.base.text import one_line
 from thinwire.errors import ConfigError
 from thinwire.port import open_place
 from thinwire.port.address import SCHEME, Address
-from thinwire.script.joined.launcher import Launcher, State
+from thinwire.script.joined.launcher import RUNNING, Launcher, State
 from thinwire_cli.join import roster as names
 from thinwire_cli.join import slurm
 from thinwire_cli.join.command import checksum, error_in, without_secrets
@@ -28,7 +28,7 @@ from thinwire_cli.join.keeper import STOPS
 from thinwire_cli.join.options import ANY_HOST, Joining
 from thinwire_cli.join.record import BY_REQUEST, TEXT, Record
 from thinwire_cli.join.roster import NEW_RUN, RECORDS, Roster
-from thinwire_cli.join.serving import Server
+from thinwire_cli.join.serving import LAST_RECORDS, Server
 from thinwire_cli.join.watcher import SILENT, Watcher
 from thinwire_cli.signals import Interrupted
 
@@ -79,10 +79,10 @@ def run_machine(
                 )
         except ConfigError:
             if server is not None:
-                _serve_on(server, failed=True, was_signalled=False)
+                _serve_on(server, failed=True, stopped_by=0)
             raise
         if server is not None:
-            _serve_on(server, code != 0, start.was_signalled)
+            _serve_on(server, code != 0, start.stopped_by)
     return code
 
 
@@ -90,14 +90,14 @@ class _Start:
     """Starts the command once, unless the run needs no more of it.
 
     Attributes:
-        was_signalled: whether this process was told to stop.
+        stopped_by: the signal to stop that this process has got; else 0.
     """
 
     def __init__(
         self, joining: Joining, roster: Roster, command: list[str], variables: Variables
     ) -> None:
         self._joining, self._roster, self._command = joining, roster, command
-        self._variables, self.was_signalled = variables, False
+        self._variables, self.stopped_by = variables, 0
 
     def run(self, greet: Callable[[], None]) -> int | None:
         """Returns the exit code; None if the command must start again, in another run."""
@@ -206,14 +206,14 @@ class _Start:
         except ConfigError:
             watcher.end("failed", "its command cannot be started", names.DEAD)
             raise
-        self.was_signalled = bool(watcher.child.stopped_by)
-        if watcher.is_outdated and not self.was_signalled:
+        self.stopped_by = watcher.child.stopped_by
+        if watcher.is_outdated and not self.stopped_by:
             watcher.end("stopped", "", 0.0)
             return None
         state, reason, code = self._verdict(watcher, launcher, code)
         # A listener that replaces a lost one must learn that the run is done.
         patience = SILENT if state == "finished" else names.DEAD
-        if not watcher.end(state, reason, AFTER_A_SIGNAL if self.was_signalled else patience):
+        if not watcher.end(state, reason, AFTER_A_SIGNAL if self.stopped_by else patience):
             LOG.warning("this machine has %s, but could not tell %s", state, self._roster.store)
         if state == "stopped":
             LOG.info("this machine was stopped %s. The same command continues the run", reason)
@@ -264,17 +264,19 @@ def _invite(joining: Joining, listen: Address, shared: list[str]) -> None:
     )  # fmt: skip
 
 
-def _serve_on(server: Server, failed: bool, was_signalled: bool) -> None:
-    """Keeps the port open after the command has ended."""
+def _serve_on(server: Server, failed: bool, stopped_by: int) -> None:
+    """Keeps the port open after the command has ended; `stopped_by` is this process's signal."""
     with suppress(Interrupted, OSError):
         server.find_run()
-        if not (failed or was_signalled) and (others := server.running()):
+        if (others := server.running()) and not (failed or stopped_by):
             LOG.info(
                 "the command has ended, and the port stays open for machines %s. Ctrl-C closes "
                 "it; they then wait until you run this command again", others,
             )  # fmt: skip
             server.serve_while(server.running)
-        if server.running() or server.is_stopped():
-            time.sleep(names.BEAT / 3)  # So that they read this machine's last record.
-        if not was_signalled:
-            server.hand_over()
+        # After Ctrl-C nothing may stay behind. A machine that is preempted serves while it can.
+        waiting = server.running(RUNNING) if stopped_by in (0, signal.SIGTERM) else []
+        if waiting := waiting or ([] if stopped_by else server.running() or server.uninformed()):
+            server.hand_over(waiting)
+        elif others or server.is_stopped():
+            time.sleep(LAST_RECORDS)

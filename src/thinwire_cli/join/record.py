@@ -96,8 +96,8 @@ class Record:
             return None
         if not all(isinstance(folder, str) for folder in own.get("holds", ())):
             return None
-        texts = {name: one_line(own[name], TEXT) for name in ("reason", "error") if name in own}
-        own.update(texts)
+        for name in own.keys() & {"reason", "error"}:
+            own[name] = one_line(own[name], TEXT)
         return Record(**own)
 
 

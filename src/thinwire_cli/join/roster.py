@@ -105,8 +105,11 @@ class Roster:
                 LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
         elif seed is None and store.restarts:
             self.call(lambda: store.create(f"{TRIED}/{machine}", b""))
-        if seed is None and creates:
-            own = json.dumps({"machines": self.N, "seed": secrets.randbits(31)}).encode()
+        # If only the records name the run, its own object is put back.
+        is_named = self.call(lambda: "run" in store.names("machines"))
+        if not is_named and (creates or seed is not None):
+            seed = secrets.randbits(31) if seed is None else seed
+            own = json.dumps({"machines": self.N, "seed": seed}).encode()
             self.call(lambda: store.create(RUN, own))
         while (seed := self.find()) is None:
             if time.monotonic() - began > PATIENCE:
@@ -305,7 +308,7 @@ class Roster:
     def _request(self) -> bytes:
         return f"stop run {self.seed}".encode()
 
-    # A listener that has lost the run.
+    # A store that has lost the run.
 
     def copy_into(self, copy: dict[str, bytes]) -> None:
         """Adds the small objects that a new machine needs to find its place in the run."""
@@ -317,6 +320,10 @@ class Roster:
         for name in (*inside, RUN):
             if name not in copy and (data := self._get(name)):
                 copy[name] = data
+
+    def is_bare(self) -> bool:
+        """Returns whether a machine has named the run again, and what `copy_into` takes is lost."""
+        return {"run", "ranks"} & {*self.store.names("machines")} == {"run"}
 
     def refill(self, copy: dict[str, bytes]) -> bool:
         """Puts this run in the place of none, or of one that has not trained; returns if it has."""

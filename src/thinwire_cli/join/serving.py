@@ -1,8 +1,10 @@
 """Keeps a listener's port open for as long as other machines need it.
 
-The launcher serves while its command runs, and after a normal end. If the command fails, the
-launcher must exit, so that a loop can start it again. Then a successor serves: this module, as a
-program. It also stays for a while to tell absent machines that the run has ended, so that their
+The launcher serves while its command runs, and after a normal end. If the command fails or is
+preempted, the launcher must exit, so that a loop can start it again. Then a successor serves: this
+module, as a program.
+
+It also stays for a while to tell absent machines that the run has ended, so that their
 loops end, too. It exits when a new listener on its port removes its file.
 """
 
@@ -12,7 +14,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,8 +25,9 @@ from thinwire.base.store import open_store
 from thinwire.errors import ConfigError
 from thinwire.port import loading_grpc
 from thinwire.port.address import Address
+from thinwire.script.joined.launcher import RUNNING, State
 from thinwire_cli.join import roster as names
-from thinwire_cli.join.record import BY_REQUEST, ENDED, Record
+from thinwire_cli.join.record import BY_REQUEST, Record
 from thinwire_cli.join.roster import Roster
 from thinwire_cli.join.watcher import SILENT
 
@@ -33,6 +36,8 @@ if TYPE_CHECKING:
 
 LINGERS = 600.0
 """Seconds for which a successor waits for absent machines of a run that has ended."""
+LAST_RECORDS = 0.8
+"""Seconds for which a port stays open at its end, while the last records are read and answered."""
 HANDOVER = 10.0
 """Seconds in which one listener must have given port and folder to the next."""
 
@@ -93,9 +98,9 @@ class Server:
         self._roster.look()
         return {m: r for m, r in self._roster.records(SILENT).items() if m != self._machine}
 
-    def running(self) -> list[int]:
+    def running(self, states: Container[State] = (*RUNNING, "stopping")) -> list[int]:
         """Returns the other machines that need the port now."""
-        return [m for m, r in self._others().items() if r.state not in (*ENDED, "silent")]
+        return [machine for machine, record in self._others().items() if record.state in states]
 
     def is_stopped(self) -> bool:
         """Returns whether `thinwire stop` was called, which reads the records to their end."""
@@ -115,11 +120,9 @@ class Server:
             while self._folder.is_dir() and time.monotonic() < end and is_needed():
                 time.sleep(names.BEAT / 10)
 
-    def hand_over(self) -> None:
-        """Leaves a successor behind, if a machine still needs the port."""
+    def hand_over(self, machines: list[int]) -> None:
+        """Leaves a successor behind, for these machines."""
         with suppress(OSError):
-            if not (machines := self.running() or self.uninformed()):
-                return
             os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600))
             given = self._folder, self._address.target, self._key, self._machine
             # It stays in this process group, and so ends with the job.
@@ -153,8 +156,7 @@ class Server:
                 return time.monotonic() < end and bool(self.uninformed())
 
             self.serve_while(is_needed)
-            # A machine's last record, or `thinwire stop`, may still be on its way.
-            self.serve_while(self._claim.exists, names.BEAT / 2)
+            self.serve_while(self._claim.exists, LAST_RECORDS)
         finally:
             is_own = self._claim.exists()
             self.close()

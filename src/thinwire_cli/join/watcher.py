@@ -13,7 +13,7 @@ from dataclasses import replace
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
 from thinwire.errors import ConfigError
-from thinwire.script.joined.launcher import STOPPING, Launcher, News, Peer, State, Status
+from thinwire.script.joined.launcher import HALTED, STOPPING, Launcher, News, Peer, State, Status
 from thinwire_cli.join import roster as names
 from thinwire_cli.join.child import Child
 from thinwire_cli.join.meter import History, Meter
@@ -67,7 +67,7 @@ class Watcher:
         self._has_finisher = self._is_done = False
         self._logged: dict[int, tuple[State, str]] = {}
         self._named: set[int] = set()
-        self._is_stranger = False
+        self._is_stranger = self._was_emptied = False
         self._last: tuple[State, str] | None = None
         self._thread, self._wake = (
             threading.Thread(target=self._run, daemon=True),
@@ -130,23 +130,24 @@ class Watcher:
 
     def why_it_stops(self) -> str:
         """Returns the reason of a machine that was told to stop."""
-        if self.ended_for or self._status.is_halted:
+        if self.ended_for or self._launcher.has(HALTED):
             return self.ended_for or BY_REQUEST
         with suppress(OSError, ValueError):
             return f"by {signal.Signals(int((self._launcher.folder / STOPPING).read_text())).name}"
-        return BY_REQUEST if self._roster.stop else "by a signal"
+        return "by a signal"
 
     def _write(self) -> None:
         self._beat, self._changes = self._beat + 1, self._changes + (not self._is_written)
         record, now = replace(self.record, time=round(time.time(), 1)), time.monotonic()
         version = record.start, self._beat, self._changes
-        self._name = self._roster.write(RECORDS, self._machine, version, record.to_bytes())
         is_last, history = record.state in ENDED, self._history
         has_more = self._status.taken > 0 and history.add(record, is_last)
         if (has_more and now - self._kept >= 3 * names.BEAT) or (is_last and self._status.taken):
             data = json.dumps(history.points, separators=(",", ":")).encode()
             self._roster.write(HISTORY, self._machine, version[:2], data)
             self._kept = now
+        # After the history: a listener may exit once it has seen the last record.
+        self._name = self._roster.write(RECORDS, self._machine, version, record.to_bytes())
         self._written, self._wrote = record, now
 
     # The records of all.
@@ -166,7 +167,9 @@ class Watcher:
             return
         self._tell()
         self._log_changes(whole)
-        if (whole or has_news) and roster.store.restarts and self._status.first_step >= 0:
+        if (whole or has_news) and self._status.first_step >= 0:
+            if self._status.taken and roster.is_bare():
+                self._refill()
             roster.copy_into(self._copy)
         self._read_all = now if whole else self._read_all
         self._end_if_done(whole)
@@ -179,17 +182,28 @@ class Watcher:
         except ConfigError:
             stored = -1  # A run of another size.
         if stored == roster.seed:
-            self._written = self._written if self._name in roster.names else None
-        elif has_trained and self._copy and roster.refill(self._copy):
-            LOG.warning("%s has an empty folder, so this machine gives it the run", roster.store)
-            self._written = None
+            if self._name not in roster.names:
+                self._written = None
+                # Another machine has been the first to refill it.
+                if has_trained and "run" in roster.store.names("machines"):
+                    self._was_emptied = True
         elif has_trained:
-            self._is_stranger = stored is not None
+            # A folder without any run may be a mount that has dropped, and will return.
+            if stored is not None or roster.store.restarts:
+                self._is_stranger = not self._refill() and stored is not None
         elif stored is not None:
             self.is_outdated = self._is_stranger = True
             self.child.kill()
         else:
             raise ConnectionError  # Its listener has yet to name a run.
+
+    def _refill(self) -> bool:
+        """Names this run in a store that has lost it; the command then stores the model."""
+        if not (self._copy and self._roster.refill(self._copy)):
+            return False
+        LOG.warning("%s has lost the run, and this machine puts it back", self._roster.store)
+        self._written, self._was_emptied = None, True
+        return True
 
     def _tell(self) -> None:
         roster, peers = self._roster, {}
@@ -200,7 +214,7 @@ class Watcher:
                 record.has_rounds, record.idle_at, record.steps,
             )  # fmt: skip
         peers.pop(self._machine, None)
-        self._launcher.tell(News(peers, roster.stop))
+        self._launcher.tell(News(peers, roster.stop, self._was_emptied))
 
     def _log_changes(self, whole: bool) -> None:
         records = self._roster.records(SILENT)
@@ -232,13 +246,13 @@ class Watcher:
             LOG.warning("the command still runs %.0f s after its SIGTERM, and is killed", TO_SAVE)
             self._signalled = math.inf
             self.child.kill()
-        if self.ended_for or self._last or not (self._roster.stop or self._status.is_halted):
+        if self.ended_for or self._last or not (self._roster.stop or self._launcher.has(HALTED)):
             return
         if self._asked == math.inf:
             LOG.warning("`thinwire stop` was called, so this machine ends after a last round")
             self._asked = now
         # A script that is in no round now has nothing that a last one would wait for.
-        has_round = self._status.holds and not (self._status.is_halted or self.record.idle_at)
+        has_round = self._status.holds and not (self._launcher.has(HALTED) or self.record.idle_at)
         if not has_round or self._is_done or now - self._asked > FOR_LAST_ROUND:
             self._end_command(BY_REQUEST)
 

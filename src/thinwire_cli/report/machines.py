@@ -42,8 +42,9 @@ def panels(histories: Histories) -> list[Panel]:
                     if point.start != before.start:  # The machine was away in between.
                         xs.append(math.nan)
                         ys.append(math.nan)
-                    xs.append((point.time - began) / seconds)
-                    ys.append(math.nan if (y := measure(point)) is None else y)
+                    if (y := measure(point)) is not None:
+                        xs.append((point.time - began) / seconds)
+                        ys.append(y)
                 every = max(1, len(xs) // 8)
                 axes.plot(
                     xs, ys, color=colour, linestyle=line, linewidth=1.5, marker=marker,
@@ -69,12 +70,12 @@ def page(now: Overview, histories: Histories) -> str:
     """Returns the whole page."""
     parts = [f"<h1>{for_html(now.place)}</h1>", f"<p>{for_html(_sentence(now.headline()))}</p>"]
     parts += notes_box([_sentence(remark) for remark in now.remarks()])
+    parts += _table(now)
     if figures := panels(histories):
         legend = (f"<li>{swatch(m)}<span>machine {m}</span></li>" for m in histories)
-        parts += ['<ul class="legend">', *legend, '</ul><div class="figures">']
+        parts += ['<h2>Over time</h2><ul class="legend">', *legend, '</ul><div class="figures">']
         parts += [f"<figure>{svg(panel, n)}</figure>" for n, panel in enumerate(figures, 1)]
         parts.append("</div>")
-    parts += _table(now)
     parts.append(
         "<p><small>The loss is what the script gives to backward(). A gap in a curve is a time in "
         "which that machine was away. Times are by each machine's own clock.</small></p>"

@@ -67,10 +67,13 @@ class Attendance:
         return sorted(m for m in others if m not in peers or peers[m].state not in RUNNING)
 
 
-def excused(peers: Peers) -> set[int]:
-    """Returns the machines whose records say why they miss a round."""
-    silent = ("training", "silent")
-    return {m for m, peer in peers.items() if peer.state not in silent or peer.idle_at}
+def excused(peers: Peers, is_early: bool) -> set[int]:
+    """Returns the machines whose records say why they miss a round.
+
+    If a round ends early, the machine that has ended it has read a reason sooner than this one.
+    """
+    unexplained = ("silent",) if is_early else ("silent", "training")
+    return {m for m, peer in peers.items() if peer.state not in unexplained or peer.idle_at}
 
 
 def just_ended(peers: Peers) -> set[int]:

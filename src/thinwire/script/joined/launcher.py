@@ -3,6 +3,7 @@
     news            from the launcher: what the records of the other machines say
     status          from the script's first rank, after each step
     stopping        exists once either has seen a signal to stop
+    halted          exists after the last round that `thinwire stop` asks for
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
     trains.123      the process with this number has rounds
     signalled.123   its own handler has been called
@@ -26,7 +27,7 @@ from thinwire.base.command import command_options
 State = Literal["starting", "training", "stopping", "stopped", "failed", "finished", "silent"]
 """What a machine is doing. It is "silent" if its launcher has written nothing for a while."""
 RUNNING: tuple[State, ...] = ("starting", "training")
-STOPPING, NOTIFIED = "stopping", "notified"
+STOPPING, HALTED, NOTIFIED = "stopping", "halted", "notified"
 STATUS_BYTES = 1024
 
 
@@ -55,10 +56,17 @@ class Peer(NamedTuple):
 
 
 class News(NamedTuple):
-    """The other machines that have a record, and whether `thinwire stop` was called."""
+    """What the launcher has read in the run's store.
+
+    Args:
+        peers: the other machines that have a record.
+        stop: whether `thinwire stop` was called.
+        was_emptied: whether the store has lost the run, and has its name again.
+    """
 
     peers: dict[int, Peer]
     stop: bool = False
+    was_emptied: bool = False
 
 
 @dataclass
@@ -76,7 +84,6 @@ class Status:
         loss_sum, losses: the sum of the losses of so many steps.
         waited: seconds for which rounds have held it up.
         waits_since: `time.monotonic()` when the current wait began; else 0.
-        is_halted: whether it has had the last round that `thinwire stop` asks for.
     """
 
     first_step: int = -1
@@ -90,7 +97,6 @@ class Status:
     losses: int = 0
     waited: float = 0.0
     waits_since: float = 0.0
-    is_halted: bool = False
 
 
 class Launcher:
@@ -134,8 +140,8 @@ class Launcher:
         """Returns the launcher's newest news."""
         with suppress(OSError):
             if (text := (self.folder / "news").read_bytes()) != self._text:
-                peers, stop = json.loads(text)
-                self._news = News({int(machine): Peer(*p) for machine, p in peers.items()}, stop)
+                peers, *flags = json.loads(text)
+                self._news = News({int(machine): Peer(*p) for machine, p in peers.items()}, *flags)
                 self._text = text
         return self._news
 

@@ -24,7 +24,7 @@ from thinwire.replica.writes import Change
 from thinwire.runtime.round import Round
 from thinwire.script.joined.attendance import Attendance, excused, founder_of, holding, just_ended
 from thinwire.script.joined.data.loaders import MachineShape
-from thinwire.script.joined.launcher import STOPPING, Launcher, own_launcher
+from thinwire.script.joined.launcher import HALTED, STOPPING, Launcher, own_launcher
 from thinwire.script.joined.phases import Phase
 
 AT_START = 600.0
@@ -67,18 +67,15 @@ class MachineGroup(Bucket):
             given.get("life", 0),
         )
         self.notes, self._launcher = Notes(self.rank), own_launcher()
-        self._driver.launcher, self.refills = self._launcher, self._driver.store.restarts
+        self._driver.launcher = launcher = self._launcher
+        is_port = self._driver.store.restarts
+        self.refills = lambda: is_port or (launcher is not None and launcher.news().was_emptied)
         self._attendance = Attendance(self.rank, self.N)
-        self._waited, self._awaited = 0.0, set[int]()
+        self._waited = 0.0
         self.on_round_end: list[Callable[[], None]] = []
         self.notes.on_notes.append(self._attendance.take)
         if not given["own_data"]:
             self.skip_first_checksum()  # Notes compare the batches, which dropout cannot hide.
-
-    @property
-    def is_halted(self) -> bool:
-        """Whether this machine has had the last round that `thinwire stop` asks for."""
-        return bool(self.notes.news.get("halted"))
 
     def expected(self, ranks: set[int], roll: Roll, waited: float) -> set[int]:
         """Leaves out the machines whose records say that they will not come."""
@@ -86,17 +83,14 @@ class MachineGroup(Bucket):
             return ranks
         # Machines that evaluate at the same step need not take equally long for it.
         is_long = waited > max(FOR_A_PAUSE, max(self._steps_took, default=0.0) / 4)
-        expected = self._attendance.expected(self._launcher.news().peers, ranks, roll, is_long)
-        self._waited, self._awaited = waited, self._awaited | ranks
-        return expected
+        self._waited = waited
+        return self._attendance.expected(self._launcher.news().peers, ranks, roll, is_long)
 
     def excused(self) -> set[int]:
         """Returns the machines whose absence a record explains."""
         if self._launcher is None:
             return set()
-        # The machine that has ended the round may have read a record sooner than this one.
-        is_early = self._waited < USUAL_WAIT / 2
-        return excused(self._launcher.news().peers) | (self._awaited if is_early else set())
+        return excused(self._launcher.news().peers, self._waited < USUAL_WAIT / 2)
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds this machine to the run; it then holds the run's newest model."""
@@ -139,7 +133,7 @@ class MachineGroup(Bucket):
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:
         """Runs a round of this machine."""
-        if self.is_halted:
+        if self._launcher is not None and self._launcher.has(HALTED):
             self._site.give_up_round()
         else:
             yield from self._take_part(round)
@@ -147,7 +141,7 @@ class MachineGroup(Bucket):
             call()
 
     def _take_part(self, round: Round) -> StoreCoroutine[None]:
-        launcher, notes, self._awaited = self._launcher, self.notes, set()
+        launcher, notes = self._launcher, self.notes
         stop = launcher is not None and launcher.news().stop
         notes.own = replace(notes.own, life=self._life_of_launcher, stop=stop)
         yield from super().rounds(round)
@@ -155,7 +149,7 @@ class MachineGroup(Bucket):
         if launcher is None:
             return
         if self._attendance.has_stopped:
-            notes.news["halted"] = True
+            launcher.mark(HALTED)
             launcher.mark(STOPPING)
         last = self._lists.last
         there = {*last.ranks, *last.left} if last else set(range(self.N))

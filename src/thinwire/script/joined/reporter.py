@@ -19,7 +19,7 @@ from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.launcher import NOTIFIED, STOPPING, Launcher, Status
+from thinwire.script.joined.launcher import HALTED, NOTIFIED, STOPPING, Launcher, Status
 from thinwire.script.joined.loops import ExpectedEnd
 from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.rounds import ScriptRounds
@@ -69,7 +69,7 @@ class Reporter:
         rounds.runner.on_begin.append(partial(self._count_rounds, 1))
         machine.on_round_end.append(partial(self._count_rounds, -1))
         rounds.runner.on_wait.append(lambda _: self._wait_begins(for_round=True))
-        rounds.runner.on_applied.append(lambda report: self._round_ended(machine, report.round))
+        rounds.runner.on_applied.append(lambda report: self._round_ended(report.round))
         rounds.on_detach.callback(self._has_left, machine)
         self._wait_ends()
 
@@ -111,10 +111,9 @@ class Reporter:
         self._earlier, self._steps, self.last_step = self._status.step, {}, 0
         self._end.forget()
 
-    def _round_ended(self, machine: MachineGroup, round: int) -> None:
+    def _round_ended(self, round: int) -> None:
         status = self._status
         status.round, status.rounds = round + 1, status.rounds + 1
-        status.is_halted |= machine.is_halted
         self._wait_ends()
 
     def _count_rounds(self, more: int) -> None:
@@ -154,7 +153,7 @@ class Reporter:
         self._since_notice = (self._since_notice + 1) * launcher.has(NOTIFIED)
         if self._since_notice > AFTER_A_NOTICE:
             launcher.unmark(NOTIFIED)
-        stopping = launcher.is_stopping() and not launcher.news().stop
+        stopping = launcher.is_stopping() and not (launcher.has(HALTED) or launcher.news().stop)
         self._stopping_since = min(self._stopping_since, now) if stopping else math.inf
         if now - self._stopping_since > TRAINS_ON:
             launcher.unmark(STOPPING)

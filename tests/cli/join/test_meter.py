@@ -1,0 +1,50 @@
+"""Speed, waiting and pauses follow from a script's counts."""
+
+import json
+
+import pytest
+
+from thinwire.script.joined.launcher import Status
+from thinwire_cli.join.meter import POINTS, History, Meter
+from thinwire_cli.join.record import HISTORY_LIMIT, Record, read_history
+
+
+def after(meter: Meter, seconds: int, every: float) -> tuple[Record, Status]:
+    """Takes a step every so many seconds, with a loss of 2, and waits a quarter of the time."""
+    record = Record()
+    for tenth in range(1, 10 * seconds + 1):
+        n = int(tenth / 10 / every)
+        status = Status(0, 100 + n, 0, n, rounds=n, loss_sum=2.0 * n, losses=n, waited=tenth / 40)
+        record = meter.measured(record, status, tenth / 10)
+    return record, status
+
+
+def test_a_steady_script_has_its_speed_its_loss_and_its_waiting() -> None:
+    record, _ = after(Meter(), 100, 0.2)
+    assert (record.step, record.losses, record.idle_at) == (600, [2.0] * 6, 0)
+    assert (record.speed, record.waiting) == pytest.approx((5, 0.25), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("every", "pause", "is_idle"), [(0.2, 4, 0), (0.2, 6, 1), (20, 30, 0), (20, 120, 1)]
+)
+def test_a_pause_is_long_beside_the_scripts_own_steps(every, pause, is_idle) -> None:
+    record, status = after(meter := Meter(), 100, every)
+    assert meter.measured(record, status, 100 + pause).idle_at == record.step * is_idle
+
+
+def test_a_wait_for_a_round_is_no_pause() -> None:
+    record, status = after(meter := Meter(), 100, 0.2)
+    status.waits_since = 100.0
+    record = meter.measured(record, status, 130.0)
+    assert (record.idle_at, record.waited) == (0, 55.0)
+
+
+def test_the_history_of_a_week_stays_small_and_covers_it() -> None:
+    history = History([], 2.0)
+    for second in range(0, 7 * 86400, 20):
+        history.add(Record(time=1.8e9 + second, step=second, losses=[1 / 3], speed=1.0))
+    data = json.dumps(history.points).encode()
+    assert POINTS / 2 <= len(points := read_history(data)) <= POINTS
+    assert len(data) < HISTORY_LIMIT
+    assert points[-1].time - points[0].time > 6.8 * 86400
