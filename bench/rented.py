@@ -20,7 +20,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -367,19 +367,38 @@ def main() -> None:
     with ThreadPoolExecutor(args.at_once) as pool:
         list(pool.map(lambda calm: calm_loss(*calm, args.epochs), _LOCKS))
         results = list(pool.map(played, range(args.first, args.first + args.stories)))
-    right, paid = [r for r in results if not r.fault], sum(r.paid for r in results)
-    losses = sorted(r.loss for r in right) or [0.0]
-    waited, silent, listener = (
-        sum(getattr(r, name) for r in results) / paid
-        for name in ("waited", "for_silent", "for_listener")
-    )
-    print(
-        f"{len(right)} of {len(results)} are right. Loss over the calm run's: {losses[0]:.2f} to "
-        f"{losses[-1]:.2f}, median {losses[len(losses) // 2]:.2f}. Of {paid:.0f} paid seconds, "
-        f"{silent:.1%} went to silent deaths, and {waited - silent:.1%} to other waits, "
-        f"{listener:.1%} of all for a preempted listener"
-    )
-    sys.exit(len(right) < len(results))
+    print(*outcome_table(results), "", *waits_table({args.epochs: results}), sep="\n")
+    sys.exit(any(result.fault for result in results))
+
+
+def outcome_table(results: Sequence[Result]) -> list[str]:
+    """Returns how many stories are right, in Markdown; `stored_tables.record` stores it."""
+    losses = sorted(result.loss for result in results if not result.fault) or [0.0]
+    faults = sum(len(result.happened) for result in results)
+    return [
+        "| stories | faults | right | loss over the calm run's: least, median, most |",
+        f"| {len(results)} | {faults} | {sum(not result.fault for result in results)} "
+        f"| {losses[0]:.2f}, {losses[len(losses) // 2]:.2f}, {losses[-1]:.2f} |",
+    ]
+
+
+def waits_table(by_epochs: Mapping[int, Sequence[Result]]) -> list[str]:
+    """Returns the paid time that stories of each length have lost in waiting, in Markdown."""
+    lines = [
+        "| epochs | stories | faults | paid time of all machines | waiting for silent machines "
+        "| all other waiting | that, for each fault |"
+    ]
+    for epochs, results in by_epochs.items():
+        paid, silent = sum(r.paid for r in results), sum(r.for_silent for r in results)
+        other, faults = (
+            sum(r.waited for r in results) - silent,
+            sum(len(r.happened) for r in results),
+        )
+        lines.append(
+            f"| {epochs} | {len(results)} | {faults} | {paid:.0f} s | {silent / paid:.1%} "
+            f"| {other / paid:.1%} | {other / max(1, faults):.1f} s |"
+        )
+    return lines
 
 
 if __name__ == "__main__":

@@ -358,6 +358,21 @@ accounted for; in gossip that is limited by float32 sums over all rounds.
 
 {chaos}
 
+## Rented machines
+
+Three or four machines run an ordinary script in [the manual's loop](../../docs/rented.md), through
+a port or a folder. In each story three faults are drawn: SIGKILL; SIGTERM with exit code 0 or 143;
+a crash; an evaluation of 15 s on one machine; a listener that loses its disk; a machine that stays
+away. Others may return with an empty disk, too. A story is right if all loops end with 0, all
+machines that reach the end have the stored model, and its loss is at most 1.25 times a calm run's.
+
+{rented}
+
+Waiting is the time in steps that take over 0.25 s, as a share of the time in which machines ran.
+The first step of each start is left out. These stories ran one at a time, with nothing beside them.
+
+{rented_waits}
+
 ## A hub and its workers are killed
 
 Four workers learn digits through a hub, with 500 updates each. Each kill is a SIGKILL, and the

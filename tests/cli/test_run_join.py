@@ -139,6 +139,15 @@ def test_a_listener_whose_command_fails_exits_and_its_port_stays(machines: Machi
 
 
 @pytest.mark.slow
+def test_a_machine_that_comes_just_after_its_listener_has_failed_learns_why(machines) -> None:
+    pytest.importorskip("grpc")
+    at = f"127.0.0.1:{free_port()}"
+    assert machines.start(f"--listen {at} --key key --machine 0/2 false").wait(30) == 1
+    second = machines.start(f"--join {at} --key key --machine 1/2 cat")
+    assert "before its first step: exit code 1" in line_with("machine 0", second.stderr)
+
+
+@pytest.mark.slow
 def test_stop_ends_the_loops_of_all_machines_and_the_same_commands_continue(
     machines: Machines, capsys: pytest.CaptureFixture[str]
 ) -> None:

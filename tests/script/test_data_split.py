@@ -82,3 +82,18 @@ def test_a_pass_that_trains_has_its_length_however_far_workers_are_ahead(
 def test_a_source_without_an_end_is_divided_without_a_hang(expected) -> None:
     assert read(Split(1, (1, 1)), count(), expected, 2, 1)[1:4] == [3, 5, 7]
     assert list(islice(rotated(count(), 1 << 60, 0.5), 2)) == [32767, 32768]
+
+
+@pytest.mark.parametrize(("samples", "reads"), [((1, 1), 1), ((1, 1, 1), 2), ((1, 2, 4), 1)])
+def test_in_turn_each_machine_gets_all_batches_and_all_still_cover_each_once(samples, reads):
+    """A batch of a machine has as many samples as its number in `samples`."""
+
+    def rows(machine: int, turn: int) -> list[int]:
+        split, size = Split(machine, samples, reads, turn), samples[machine]
+        return [size * n + i for n in split.numbers(total // size) for i in range(size)]
+
+    total, machines, turns = 12 * reads * sum(samples), range(len(samples)), range(sum(samples))
+    for turn in turns:
+        assert sorted(row for machine in machines for row in rows(machine, turn)) == [*range(total)]
+    for machine in machines:
+        assert {row for turn in turns for row in rows(machine, turn)} == {*range(total)}

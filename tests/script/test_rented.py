@@ -126,6 +126,59 @@ def test_a_machine_that_trains_fills_a_folder_that_was_lost(tmp_path) -> None:
 
 
 @rare
+def test_a_run_that_has_finished_stays_so_when_its_listener_is_lost(tmp_path) -> None:
+    with Run(tmp_path, 3, port=True) as run:
+        first, second, third = (run.machine(m, "--epochs", 3).start() for m in range(3))
+        soon(lambda: third.step > 16)
+        for machine in (first, third):  # They fall behind.
+            (machine.disk / "part").write_text("50")
+            (machine.disk / "part").rename(machine.disk / "evaluate")
+        soon(lambda: second.has_ended)
+        first.signal(signal.SIGKILL, empties=True)
+        soon(lambda: first.has_ended and third.has_ended)
+        assert (first.codes, third.codes) == ([-9, 0], [0])
+        assert third.printed("final") == second.printed("final")
+        assert third.printed("final")[0][1] == run.stored_model()
+
+
+IN_ORDER = """
+import time, torch
+torch.manual_seed(0)
+optimizer = torch.optim.SGD((model := torch.nn.Linear(1, 1)).parameters(), 0.01)
+loader = torch.utils.data.DataLoader(range(200), 2)
+for epoch in range(2):
+    for rows in loader:
+        model(rows[:, None] / 200).mean().backward()
+        optimizer.step()
+        print("rows", *rows.tolist(), flush=True)
+        time.sleep(0.1)
+"""
+
+
+@rare
+def test_the_part_of_a_machine_that_stays_away_trains_in_the_next_epoch(tmp_path) -> None:
+    with Run(tmp_path, 2, port=False) as run:
+        command = [sys.executable, "-c", IN_ORDER]
+        first, second = (run.machine(m, command=command).start() for m in (0, 1))
+        soon(lambda: second.printed("rows")[10:])
+        second.signal(signal.SIGTERM, away=None)
+        soon(lambda: first.has_ended)
+        assert sorted(int(n) for rows in first.printed("rows") for n in rows) == [*range(200)]
+        assert "Machines that were away have left out 4" in first.log
+
+
+@rare
+def test_a_signal_ends_the_wait_for_the_other_machines_with_one_line(tmp_path) -> None:
+    with Run(tmp_path, 2, port=False) as run:
+        machine = run.machine(0).start(loops=False)
+        soon(lambda: "waits for machines [1] to start" in machine.log)
+        machine.signal(signal.SIGTERM, group=False)
+        soon(lambda: machine.has_ended, 10)
+        assert "was told to stop" in machine.log
+        assert "Traceback" not in machine.log
+
+
+@rare
 def test_only_a_changed_command_from_step_0_is_warned(tmp_path) -> None:
     with Run(tmp_path, 1, port=False) as run:
         for rate, resumes, warnings in ((1, 0, 0), (1, 0, 0), (2, 1, 0), (3, 0, 1)):

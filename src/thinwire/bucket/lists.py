@@ -96,6 +96,7 @@ class Lists:
 
     Attributes:
         last: the list of the last round that the worker has applied, if it is known.
+        left: the ranks that had left at its last look at a round.
         lag: seconds for which it waits for an object that should be there.
         awaited: for each rank, the milliseconds for which it has waited for that one.
     """
@@ -103,6 +104,7 @@ class Lists:
     def __init__(self, terms: Terms, life: Life, states: States, site: WholeWorker) -> None:
         self._terms, self._life, self._states, self._site = terms, life, states, site
         self.last: RoundList | None = None
+        self.left: set[int] = set()
         self.lag = LAG
         self.awaited: Counter[int] = Counter()
         self._warned: set[tuple[int, int]] = set()
@@ -159,6 +161,7 @@ class Lists:
             if waited >= look:
                 # To list a folder costs as much as a dozen reads.
                 roll, look = (yield from roll_of(round, self.last)), _next_look(waited)
+                self.left = roll.left
             coming = expected((known | roll.here) - roll.left, roll, waited)
             silent = sorted({*coming, terms.rank} - have.keys())
             wanted = sorted({*silent, *roll.posted} - have.keys())

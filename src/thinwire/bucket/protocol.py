@@ -152,6 +152,10 @@ class ListedRounds(Group):
         """Returns whom a round waits for; see `presence.Expected`."""
         return ranks
 
+    def finished(self) -> set[int]:
+        """Returns the workers that are known to have ended their training."""
+        return self._lists.left
+
     def excused(self) -> set[int]:
         """Returns the workers whose absence the log has explained already."""
         return set()
@@ -274,6 +278,7 @@ class ListedRounds(Group):
             self.notes.news["other start"] = own["start"] != run["start"]
             self.notes.news["origin"] = run.get("origin", "")
             roll = yield from roll_of(worker.round, self._lists.last)
+            self._lists.left = roll.left
             if has_ended({self.rank: self.notes.own}, self._lists.last, roll.left):
                 self.notes.news["ended"] = True
                 return
@@ -368,6 +373,9 @@ class ListedRounds(Group):
             self.name, self._terms.place, worker.round,
         )  # fmt: skip
         yield from self._life.put_back()
+        # Else a machine that comes later would train on from a finished model.
+        for rank in sorted(self.finished() - {self.rank}):
+            yield Roll.of([], None).mark(worker.round, rank, "left")
         if (last := self._lists.last) is not None:
             yield Create(f"lists/{worker.round - 1}", last.to_bytes())
             stored = yield from self._lists.read(worker.round - 1)

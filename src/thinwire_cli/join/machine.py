@@ -275,8 +275,10 @@ def _serve_on(server: Server, failed: bool, stopped_by: int) -> None:
             )  # fmt: skip
             server.serve_while(server.running)
         # After Ctrl-C nothing may stay behind. A machine that is preempted serves while it can.
-        waiting = server.running(RUNNING) if stopped_by in (0, signal.SIGTERM) else []
-        if waiting := waiting or ([] if stopped_by else server.running() or server.uninformed()):
+        waiting = server.running(RUNNING) if stopped_by == signal.SIGTERM else []
+        if not stopped_by:
+            waiting = server.running() or server.uninformed() or server.unstarted() * failed
+        if waiting:
             server.hand_over(waiting)
         elif others or server.is_stopped():
             time.sleep(LAST_RECORDS)

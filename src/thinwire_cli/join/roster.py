@@ -332,6 +332,9 @@ class Roster:
         records = filter(None, (Record.read(self._get(f"{RECORDS}/{name}")) for name in names))
         if any(r.run != self.seed and (r.reached or r.holds) for r in records):
             return False
+        for machine, seen in self.seen.items():
+            if seen.record.state == "finished":  # Nobody else will say so again.
+                self.write(RECORDS, machine, seen.version, seen.record.to_bytes())
         # The run's name comes last: other launchers start their commands again when they see it.
         for name in sorted(copy, key=lambda name: name == RUN):
             if self._get(name) != copy[name]:

@@ -106,6 +106,10 @@ class Server:
         """Returns whether `thinwire stop` was called, which reads the records to their end."""
         return self._roster.stop
 
+    def unstarted(self) -> list[int]:
+        """Returns the other machines without a record, which may be calling just now."""
+        return sorted({*range(self._roster.N)} - self._others().keys() - {self._machine})
+
     def uninformed(self) -> list[int]:
         """Returns the other machines that do not know yet that the run has ended."""
         others = self._others()
@@ -144,13 +148,14 @@ class Server:
         self.find_run()
         self.open(is_successor=True)
         try:
-            end = time.monotonic() + LINGERS
+            began = time.monotonic()
+            end = began + LINGERS
 
             def is_needed() -> bool:
                 nonlocal end
                 if not self._claim.exists():
                     return False
-                if self.running():
+                if self.running() or (time.monotonic() - began < SILENT and self.unstarted()):
                     end = time.monotonic() + LINGERS
                     return True
                 return time.monotonic() < end and bool(self.uninformed())

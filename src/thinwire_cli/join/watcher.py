@@ -65,7 +65,9 @@ class Watcher:
         self._looked = self._wrote = self._read_all = self._kept = -math.inf
         self._asked = self._signalled = math.inf
         self._has_finisher = self._is_done = False
-        self._logged: dict[int, tuple[State, str]] = {}
+        # For each machine, the reason that was logged last, and its last error.
+        self._logged: dict[int, str] = {}
+        self._errors: dict[int, str] = {}
         self._named: set[int] = set()
         self._is_stranger = self._was_emptied = False
         self._last: tuple[State, str] | None = None
@@ -219,22 +221,21 @@ class Watcher:
     def _log_changes(self, whole: bool) -> None:
         records = self._roster.records(SILENT)
         for machine, record in records.items():
-            state: State = "stopped" if record.state == "stopping" else record.state
-            if record.has_rounds and state == "training":
+            before, self._errors[machine] = self._errors.get(machine, record.error), record.error
+            if record.has_rounds and record.state == "training":
                 self._logged.pop(machine, None)
-            is_news = machine != self._machine and self._logged.get(machine) != (
-                state,
-                record.reason,
-            )
-            if not is_news or state not in ("stopped", "failed") or record.reason == BY_REQUEST:
-                continue
-            self._logged[machine] = state, record.reason
             where = f"at step {record.step:,}" if record.step else "before its first step"
-            what = f"has failed {where}: " if state == "failed" else f"was stopped {where}, "
-            LOG.warning(
-                "machine %d %s%s. The same command brings it back",
-                machine, what, record.reason.rstrip("."),
-            )  # fmt: skip
+            if record.state == "failed":
+                reason, text = record.reason, f"has failed {where}: {record.reason}"
+            elif record.state in ("stopping", "stopped"):
+                reason, text = record.reason, f"was stopped {where}, {record.reason}"
+            elif record.error != before:  # A loop has started it again between two looks.
+                reason, text = record.error, f"has failed: {record.error}"
+            else:
+                continue
+            if machine != self._machine and reason not in (BY_REQUEST, self._logged.get(machine)):
+                self._logged[machine] = reason
+                LOG.warning("machine %d %s. The same command brings it back", machine, text)
         for machine in {*far_from_others(records)} - self._named if whole else ():
             self._named.add(machine)
             LOG.warning("%s", name_far(machine, records))

@@ -86,6 +86,11 @@ class MachineGroup(Bucket):
         self._waited = waited
         return self._attendance.expected(self._launcher.news().peers, ranks, roll, is_long)
 
+    def finished(self) -> set[int]:
+        """Adds the machines that have finished since this one's last round."""
+        peers = {} if self._launcher is None else self._launcher.news().peers
+        return super().finished() | {m for m, peer in peers.items() if peer.state == "finished"}
+
     def excused(self) -> set[int]:
         """Returns the machines whose absence a record explains."""
         if self._launcher is None:

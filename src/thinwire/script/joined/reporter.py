@@ -189,7 +189,8 @@ class LossSum:
         for loss in losses if isinstance(losses, (list, tuple)) else (losses,):
             if not (isinstance(loss, Tensor) and loss.numel() == 1) or is_capturing():
                 continue
-            if type(own := local(loss.detach())) is not Tensor or own.numel() != 1:
+            own = local(loss.detach())
+            if type(own) is not Tensor or own.numel() != 1 or not own.is_floating_point():
                 continue
             if own.device.type == "cpu" or has_streams(own.device):
                 # A copy, since a CUDA graph overwrites its outputs.

@@ -91,7 +91,7 @@ def follower() -> ScriptFollower:
 
 
 @functools.cache
-def _eagerly() -> Call:
+def _uncompiled() -> Call:
     """Returns a function that makes a call which `torch.compile` leaves alone.
 
     After a graph break the compiler traces what a patch calls, although `is_compiling` is false.
@@ -127,9 +127,9 @@ def _watch_backward() -> None:
         takeover.backward_begins(torch.distributed)
         if not (joins or follower.cache_info().currsize):
             return run(tensors, *args, **kwargs)
-        _eagerly()(follower().backward_begins, tensors)
+        _uncompiled()(follower().backward_begins, tensors)
         result = run(tensors, *args, **kwargs)
-        _eagerly()(follower().backward_ended)
+        _uncompiled()(follower().backward_ended)
         return result
 
 
@@ -153,7 +153,9 @@ def machine_data() -> MachineData:
 
     def shapes(batch: int, accumulates: int) -> Any:
         from thinwire.script.joined.machine import shapes_of_machines
+        from thinwire.script.lost import shorten_losses
 
+        shorten_losses()  # A script may ask for a length before it has an optimizer.
         return shapes_of_machines(batch, accumulates)
 
     given = command_options()["join"]
@@ -177,14 +179,14 @@ def join_machines() -> None:
     def evaluates(to_eval: Call, module: nn.Module) -> Any:
         result = to_eval(module)
         if not torch.compiler.is_compiling() and follower.cache_info().currsize:
-            _eagerly()(_world().mode_is_eval, module, sys._getframe(2))
+            _uncompiled()(_world().mode_is_eval, module, sys._getframe(2))
         return result
 
     # And this is the first sign of its end, in a script that draws its batches itself.
     @patch(nn.Module, "train")
     def trains(to_mode: Call, module: nn.Module, mode: bool = True) -> Any:
         if not torch.compiler.is_compiling() and mode and follower.cache_info().currsize:
-            _eagerly()(_world().mode_is_train, module)
+            _uncompiled()(_world().mode_is_train, module)
         return to_mode(module, mode)
 
 
