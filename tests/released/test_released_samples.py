@@ -30,6 +30,7 @@ from thinwire.bucket import layout
 from thinwire.bucket.reader import newest_model
 from thinwire.runtime import state_dict
 from thinwire.snapshots import content
+from thinwire_cli.status import open_run, overview
 
 SAMPLES = Path(__file__).with_name("samples")
 
@@ -119,6 +120,16 @@ def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path, rank
     *_, found = ways.Run("bucket", 3, sample).values(join_jobs.comes_after_the_end, ranks=ranks)
     assert found["end"][::40] == near(read(sample)["model"])
     assert found["stages"] == read(sample)["stages"]
+
+
+@samples("records")
+def test_the_records_of_a_run_give_its_status_and_its_history(sample: Path) -> None:
+    now = overview(roster := open_run(str(sample / "run"), None))
+    assert now.headline() == "finished, at step 100, round 12"
+    assert [*now.remarks()] == [
+        "machine 1: last error: MemoryError: the card is full (exit code 1)"
+    ]
+    assert [point.step for point in roster.histories([0])[0]] == [1, 40, 53, 89, 100]
 
 
 def test_the_brake_continues_from_the_factors_that_a_site_of_a_bucket_has_stored() -> None:
