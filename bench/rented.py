@@ -1,6 +1,7 @@
 """Seeded stories of rented machines: kills, preemptions, empty disks, a lost listener, evaluations.
 
-    python -m bench.rented --stories 50 --at-once 3
+    python bench/rented.py             # 50 stories, four at a time; stores its table
+    python bench/rented.py --waits     # a few, one at a time, for the time that is lost in waiting
 
 Each machine runs the manual's loop around `thinwire run` on loopback, with a folder as its disk.
 A story is right if all loops end with 0, all machines that reach the end have the run's model, and
@@ -15,6 +16,7 @@ import os
 import random
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -28,7 +30,6 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.ports import free_port
 from thinwire.base.encryption import make_key_file
 
 SCRIPT = Path(__file__).with_name("rented_script.py")
@@ -37,6 +38,9 @@ ROWS, BATCH = 7680, 16
 KINDS = ("kill", "preempt", "preempt", "crash", "evaluate", "lose listener", "leave")
 NEAR = 1.25
 """A story's loss may be so many times the calm run's, as if it had a machine less."""
+COMMAND = "python bench/rented.py"
+TIMED = {4: (4, 21, 30), 20: (21,)}
+"""The seeds that are timed, by their epochs. Together they have each kind of wait."""
 LONG = 0.25
 """Seconds from which a step counts as waiting; a round of this model takes a tenth of that."""
 
@@ -183,6 +187,15 @@ class Run:
             machine.close()
 
 
+def free_port() -> int:
+    """Returns a free port below those that the system hands out, so that it stays free."""
+    for port in random.SystemRandom().sample(range(15_000, 29_000), 100):
+        with socket.socket() as trial, suppress(OSError):
+            trial.bind(("127.0.0.1", port))
+            return port
+    raise OSError("no port is free")
+
+
 def within(seconds: float, holds: Callable[[], object]) -> bool:
     """Returns whether something comes true in so many seconds."""
     end = time.monotonic() + seconds
@@ -211,8 +224,7 @@ class Result:
     Args:
         paid: seconds in which they ran.
         waited: seconds in long steps, but for the first of each start.
-        for_silent: those of them in which a machine had been killed, and was not back.
-        for_listener: those of the rest in which the listener was preempted.
+        for_silent: those of them that were for a machine that had been killed.
     """
 
     seed: int
@@ -222,7 +234,6 @@ class Result:
     paid: float = 0.0
     waited: float = 0.0
     for_silent: float = 0.0
-    for_listener: float = 0.0
     happened: list[str] = field(default_factory=list)
 
 
@@ -238,7 +249,13 @@ def events_of(rng: random.Random, N: int, port: bool) -> Iterator[Event]:
         yield Event(at, kind, machine, rng.uniform(1, 4), empties, rng.random() < 0.5)
 
 
-def play(seed: int, folder: Path, epochs: int = 4, calm: tuple[int, bool] | None = None) -> Result:
+def play(
+    seed: int,
+    folder: Path,
+    epochs: int = 4,
+    calm: tuple[int, bool] | None = None,
+    judges_loss: bool = True,
+) -> Result:
     """Runs one story; or with `calm`, a run of so many machines, with or without a fixed H."""
     rng = random.Random(seed)
     N, fixed = calm or (3 + seed % 2, rng.random() < 0.6)
@@ -270,10 +287,14 @@ def play(seed: int, folder: Path, epochs: int = 4, calm: tuple[int, bool] | None
             result.fault = f"the models differ: {finals}, and {run.stored_model()} is stored"
         else:
             result.loss = float(finals[0][0])
-        _add_times(result, machines, gone, port)
-    if not (calm or result.fault) and result.loss > NEAR * (usual := calm_loss(N, fixed, epochs)):
+        _add_times(result, machines, gone)
+    if (
+        judges_loss
+        and not result.fault
+        and result.loss > NEAR * (usual := calm_loss(N, fixed, epochs))
+    ):
         result.fault = f"its loss is {result.loss:.3f}, and the calm run's {usual:.3f}"
-    if not calm and result.loss:
+    if judges_loss and result.loss:
         result.loss /= calm_loss(N, fixed, epochs)
     return result
 
@@ -307,24 +328,16 @@ def _happens(event: Event, machines: list[Machine], total: int) -> bool:
     return True
 
 
-def _add_times(
-    result: Result, machines: list[Machine], gone: list[tuple[Event, float]], port: bool
-) -> None:
-    def is_away(kinds: Sequence[str], numbers: range, began: float, ended: float) -> bool:
-        return any(
-            e.kind in kinds and e.machine in numbers and began - 9 < at < ended for e, at in gone
-        )
-
+def _add_times(result: Result, machines: list[Machine], gone: list[tuple[Event, float]]) -> None:
+    kills = [at for event, at in gone if event.kind in ("kill", "lose listener")]
     for machine in machines:
         for first, last in machine.lives:
             result.paid += min(last, time.time()) - first
             steps = [(a, b) for _, a, b in machine.steps if first < a < last]
             for began, ended in ((a, b) for a, b in steps[1:] if b - a > LONG):
                 result.waited += ended - began
-                if is_away(("kill", "lose listener"), range(len(machines)), began, ended):
-                    result.for_silent += ended - began
-                elif is_away(("preempt",), range(port), began, ended):
-                    result.for_listener += ended - began
+                # The wait begins with the round after the kill.
+                result.for_silent += (ended - began) * any(began - 2 < at < ended for at in kills)
 
 
 _LOCKS = {(N, fixed): threading.Lock() for N in (3, 4) for fixed in (False, True)}
@@ -339,40 +352,50 @@ def calm_loss(N: int, fixed: bool, epochs: int) -> float:
 @cache
 def _calm_loss(N: int, fixed: bool, epochs: int) -> float:
     with tempfile.TemporaryDirectory() as folder:
-        result = play(0, Path(folder), epochs, calm=(N, fixed))
+        result = play(0, Path(folder), epochs, (N, fixed), judges_loss=False)
     assert not result.fault, result.fault
     return result.loss
 
 
 def main() -> None:
+    import stored
+    import stored_tables
+
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--stories", type=int, default=50)
-    parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--at-once", type=int, default=1)
-    parser.add_argument("--epochs", type=int, default=4)
+    parser.add_argument("--waits", action="store_true", help="time a few stories, one at a time")
+    parser.add_argument("--seeds", type=int, nargs="+", help="only these stories; stores nothing")
     parser.add_argument("--keep", type=Path, help="a folder for the disks and logs of all stories")
     args = parser.parse_args()
+    stored.origin()
 
-    def played(seed: int) -> Result:
+    def played(seed: int, epochs: int = 4, judges_loss: bool = True) -> Result:
         with tempfile.TemporaryDirectory() as temporary:
-            (folder := (args.keep or Path(temporary)) / str(seed)).mkdir(parents=True)
-            r = play(seed, folder, args.epochs)
+            (folder := (args.keep or Path(temporary)) / f"{seed}-{epochs}").mkdir(parents=True)
+            r = play(seed, folder, epochs, judges_loss=judges_loss)
         print(
-            f"{seed}: {r.told}; {'; '.join(r.happened)}: {r.fault or 'right'}, loss {r.loss:.2f}x; "
-            f"of {r.paid:.0f} s waited {r.waited:.0f}, {r.for_silent:.0f} for silent machines, "
-            f"{r.for_listener:.0f} for the listener", flush=True,
-        )  # fmt: skip
+            f"{seed}: {r.told}; {'; '.join(r.happened)}: {r.fault or 'right'}, loss {r.loss:.2f}; "
+            f"of {r.paid:.0f} s waited {r.waited:.0f}, {r.for_silent:.0f} for silent machines",
+            flush=True,
+        )
         return r
 
-    with ThreadPoolExecutor(args.at_once) as pool:
-        list(pool.map(lambda calm: calm_loss(*calm, args.epochs), _LOCKS))
-        results = list(pool.map(played, range(args.first, args.first + args.stories)))
-    print(*outcome_table(results), "", *waits_table({args.epochs: results}), sep="\n")
+    if args.waits:
+        timed = {
+            epochs: [played(s, epochs, False) for s in seeds] for epochs, seeds in TIMED.items()
+        }
+        results = [result for some in timed.values() for result in some]
+        stored_tables.record("faults", "rented_waits", f"{COMMAND} --waits", waits_table(timed))
+    else:
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(lambda calm: calm_loss(*calm, 4), _LOCKS))
+            results = list(pool.map(played, args.seeds or range(50)))
+        if not args.seeds:
+            stored_tables.record("faults", "rented", COMMAND, outcome_table(results))
     sys.exit(any(result.fault for result in results))
 
 
 def outcome_table(results: Sequence[Result]) -> list[str]:
-    """Returns how many stories are right, in Markdown; `stored_tables.record` stores it."""
+    """Returns how many stories are right, in Markdown."""
     losses = sorted(result.loss for result in results if not result.fault) or [0.0]
     faults = sum(len(result.happened) for result in results)
     return [

@@ -131,9 +131,9 @@ def test_a_run_that_has_finished_stays_so_when_its_listener_is_lost(tmp_path) ->
         first, second, third = (run.machine(m, "--epochs", 3).start() for m in range(3))
         soon(lambda: third.step > 16)
         for machine in (first, third):  # They fall behind.
-            (machine.disk / "part").write_text("50")
+            (machine.disk / "part").write_text("25")
             (machine.disk / "part").rename(machine.disk / "evaluate")
-        soon(lambda: second.has_ended)
+        soon(lambda: second.has_ended and "has finished with a round" in third.log)
         first.signal(signal.SIGKILL, empties=True)
         soon(lambda: first.has_ended and third.has_ended)
         assert (first.codes, third.codes) == ([-9, 0], [0])

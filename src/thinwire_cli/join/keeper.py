@@ -121,7 +121,7 @@ class Keeper:
                 os.kill(process, signal.SIGKILL)
         if self._code is None:
             self._code = os.waitstatus_to_exitcode(os.waitpid(self._command, 0)[1])
-        while self._must_kill and (tree := _tree(self._witness)) and _kill(tree):
+        while self._must_kill and (tree := _tree(self._witness)) and _kill(tree, signal.SIGKILL):
             time.sleep(0.01)
         self._reap()
         return self._code
@@ -233,7 +233,7 @@ def _ignores(process: int, number: int) -> bool:
     return False
 
 
-def _kill(processes: Iterable[int], number: int = signal.SIGKILL) -> bool:
+def _kill(processes: Iterable[int], number: int) -> bool:
     """Signals processes; returns whether any could be."""
     could = False
     for process in processes:

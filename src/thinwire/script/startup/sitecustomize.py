@@ -4,12 +4,12 @@ import os
 import sys
 
 if __name__ == "sitecustomize":
-    __import__("thinwire_startup").install()
     _here = os.path.dirname(__file__)
     # PYTHONPATH has a dummy entry below this folder, whose name is the command's options in hex.
     _options = [folder for folder in sys.path if os.path.dirname(folder) == _here]
     if _options and not os.environ.get("THINWIRE_RUN"):
         os.environ["THINWIRE_RUN"] = bytes.fromhex(os.path.basename(_options[0])).decode()
+    __import__("thinwire_startup").install()
     sys.path[:] = [f for f in sys.path if os.path.abspath(f) not in (_here, *_options)]
     _own = sys.modules.pop(__name__)
     try:

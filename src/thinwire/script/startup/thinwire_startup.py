@@ -2,10 +2,9 @@
 
 Python runs this at its start: through `sitecustomize.py` in this folder, which the command puts
 into PYTHONPATH, or through `thinwire.pth` if a launch script has replaced PYTHONPATH. It imports
-only modules that are built in, or that Python has loaded by then.
+nothing that Python has not loaded by then, but the built-in `atexit` under `--join`.
 """
 
-import atexit
 import os
 import sys
 
@@ -83,4 +82,5 @@ def install() -> None:
     """Starts to wait; a second call does nothing."""
     if AfterImport not in sys.meta_path:
         sys.meta_path.insert(0, AfterImport)
-        atexit.register(_leave_error)
+        if '"launcher"' in os.environ.get("THINWIRE_RUN", ""):
+            __import__("atexit").register(_leave_error)
