@@ -207,12 +207,14 @@ class ListedRounds(Group):
         if written := any(worker.run_coroutine(site.collect(written))):
             if self.N > 1:
                 worker.run_coroutine(site.together(partial(check_finite, worker.named)))
-                given = site.whole, self._lists.last, self.N, self.expected
-                self._lead(lambda: unless_stopped(self._ending.with_loaded(*given)))
+                self._lead(lambda: unless_stopped(self._end_with_loaded()))
             site.whole.broadcast_model()
         elif self.N > 1:
             self._lead(lambda: unless_stopped(self._ending.without_loaded(worker.round)))
         return super().keep_written(worker, written)
+
+    def _end_with_loaded(self) -> StoreCoroutine[None]:
+        return self._ending.with_loaded(self._site.whole, self._lists.last, self.N, self.expected)
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
