@@ -74,6 +74,18 @@ class Run:
         self.host.wait_until((self.out(machine) / "paused").exists, command)
         command.kill()
 
+    def kill_and_resume(self, *arguments: Any) -> None:
+        """Kills machine 1 amid a round; machine 0, with these arguments, pauses until it is back.
+
+        Else that one would finish alone, and no round would follow the resume.
+        """
+        first = self.start(0, "--pause-at", 18, *arguments)
+        self.kill_when_paused(1, self.start(1, "--pause-at", 18))
+        second = self.start(1, "--resume")
+        self.host.wait_until(lambda: "continues the run" in second.output, first, second)
+        (self.out(0) / "released").touch()
+        self.host.finish(first, second)
+
     def ends(self) -> list[dict[str, Any]]:
         """Returns what each rank has reported."""
         files = sorted(self.host.folder.glob("machine-*/end-*.json"))

@@ -36,9 +36,7 @@ def test_the_prefix_resumes_bit_identically_after_a_kill(
 @pytest.mark.parametrize("way", [pytest.param(["ddp"], id="ddp"), *SHARDED])
 def test_joined_machines_end_with_one_model_after_a_kill(host: Host, way: list[str]) -> None:
     run = Run(host, "join", (2, 2), ["loop.py", *way], imports=imports_of(way))
-    first = run.start(0, "--overflow-on", 1)
-    run.kill_when_paused(1, run.start(1, "--pause-at", 18))
-    host.finish(first, run.start(1, "--resume"))
+    run.kill_and_resume("--overflow-on", 1)
     # These two offload the weights themselves, so no state is placed on a card.
     run.check(places=[] if way in (["fsdp2", "--offload"], ["zero3", "--offload"]) else ["GPU"])
 

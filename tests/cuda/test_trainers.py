@@ -27,8 +27,6 @@ def test_under_the_prefix_a_trainer_resumes_after_a_kill(host: Host, script: str
 )
 def test_joined_trainers_end_with_one_model_after_a_kill(host: Host, script: str, way: str) -> None:
     run = Run(host, "join", (2, 2), [script, way], imports=LIBRARIES)
-    first = run.start(0)
-    run.kill_when_paused(1, run.start(1, "--pause-at", 18))
-    host.finish(first, run.start(1, "--resume"))
+    run.kill_and_resume()
     # Eight rounds are few, but a machine that has seen only the last ones must not judge that.
     run.check(expected=["too short for its compressor: after 8 rounds"])

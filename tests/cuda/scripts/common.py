@@ -24,7 +24,7 @@ def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser()
     made.add_argument("out", type=Path, help="this machine's folder")
     made.add_argument("--resume", action="store_true")
-    made.add_argument("--pause-at", type=int, help="waits after this step, to be killed")
+    made.add_argument("--pause-at", type=int, help="waits after this step, until it is released")
     return made
 
 
@@ -51,7 +51,10 @@ def texts(count: int, seed: int = 0) -> Tensor:
 
 def pause(out: Path) -> None:
     (out / "paused").touch()
-    time.sleep(3600)
+    for _ in range(36_000):
+        if (out / "released").exists():
+            return
+        time.sleep(0.1)
 
 
 def digest(state: dict[str, Tensor]) -> str:
