@@ -189,6 +189,22 @@ def test_each_signal_reaches_the_command_once_and_ends_no_run(machines: Machines
     assert (records(N=1)[0].state, records(N=1)[0].reason) == ("stopped", "by SIGINT")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("then", "code"), [("| cat", 1), ("; sleep 0.1; {trains} 0", 0)])
+def test_a_script_that_has_failed_is_not_finished_unless_another_has_trained_since(
+    machines: Machines, then: str, code: int
+) -> None:
+    Path("trains.py").write_text(
+        "import json, os, sys\n"
+        "folder = json.loads(os.environ['THINWIRE_RUN'])['join']['launcher']\n"
+        "open(f'{folder}/trains.{os.getpid()}', 'w').close()\n"
+        "assert sys.argv[1] == '0'"
+    )
+    line = f"{{trains}} 1 {then}".format(trains=f"{sys.executable} trains.py")
+    assert machines.start("--join run --machine 0/1", "sh", "-c", line).wait(30) == code
+    assert records(N=1)[0].state == ("failed" if code else "finished")
+
+
 SAVES = """
 import json, os, signal, sys, time
 got, folder = [], json.loads(os.environ["THINWIRE_RUN"])["join"]["launcher"]

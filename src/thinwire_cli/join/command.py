@@ -48,6 +48,16 @@ def without_secrets(text: str, command: list[str], environment: Mapping[str, str
     return _IN_URL.sub(HIDDEN, text)
 
 
+def training_has_failed(folder: Path) -> bool:
+    """Returns whether a process that trained has ended with an error, and none has begun since."""
+    with suppress(OSError):
+        trainers = list(folder.glob("trains.*"))
+        began = max((file.stat().st_mtime for file in trainers), default=0.0)
+        errors = (file.with_stem("error") for file in trainers)
+        return any(file.exists() and file.stat().st_mtime >= began for file in errors)
+    return False
+
+
 def error_in(folder: Path) -> str:
     """Returns the error with which the command's processes have ended; "" if they left none."""
     with suppress(OSError):

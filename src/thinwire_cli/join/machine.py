@@ -23,7 +23,7 @@ from thinwire.port.address import SCHEME, Address
 from thinwire.script.joined.launcher import RUNNING, Launcher, State
 from thinwire_cli.join import roster as names
 from thinwire_cli.join import slurm
-from thinwire_cli.join.command import checksum, error_in, without_secrets
+from thinwire_cli.join.command import checksum, error_in, training_has_failed, without_secrets
 from thinwire_cli.join.keeper import STOPS
 from thinwire_cli.join.options import ANY_HOST, Joining
 from thinwire_cli.join.record import BY_REQUEST, TEXT, Record
@@ -230,8 +230,10 @@ class _Start:
             return "stopped", reason, code or 128 + (watcher.child.stopped_by or signal.SIGTERM)
         if -code in stops:
             return "stopped", f"by {signal.Signals(-code).name}", code
-        if code == 0:
+        # `python train.py | tee log` exits with 0 whatever has become of the script.
+        if code == 0 and not training_has_failed(launcher.folder):
             return "finished", "", 0
+        code = code or 1
         how = f"exit code {code}"
         with suppress(ValueError):
             how = f"killed by {signal.Signals(-code).name}"
