@@ -600,8 +600,7 @@ class ListedRounds(Group):
     def _note_company(self, round: int) -> None:
         """Warns after 1, 10, 100, ... rounds in a row without any of the expected workers."""
         last = self._lists.last
-        away = sorted(set(range(self.N)) - {self.rank, *last.left}) if last else []
-        away = sorted({*away} - self.excused()) if away else []
+        away = sorted(set(range(self.N)) - {self.rank, *last.left} - self.excused()) if last else []
         self._alone = self._alone + 1 if away and last and last.ranks == [self.rank] else 0
         named = self.notes is not None and self._alone == 1 and round > 0  # By `name_changes`.
         if str(self._alone).rstrip("0") == "1" and not named:

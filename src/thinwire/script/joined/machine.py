@@ -61,11 +61,8 @@ class MachineGroup(Bucket):
         given = command_options()["join"]
         where = inside_place(given["where"], phase.folder)
         super().__init__(where, given["machine"], given["machines"], every=EVERY)
-        self.phase, self.founder, self._life_of_launcher = (
-            phase,
-            phase.founder,
-            given.get("life", 0),
-        )
+        self.phase, self.founder = phase, phase.founder
+        self._life_of_launcher = given.get("life", 0)
         self.notes, self._launcher = Notes(self.rank), own_launcher()
         self._driver.launcher = launcher = self._launcher
         is_port = self._driver.store.restarts
