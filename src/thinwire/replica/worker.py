@@ -54,6 +54,7 @@ from thinwire.replica.parameters import (
 from thinwire.replica.settings import OWNER, Settings, Source
 from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Named, Site, fail_together, local, real_shape
+from thinwire.replica.sparse_rows import advance_momentum
 from thinwire.replica.statistics import shared_buffers
 from thinwire.replica.summary import Summary, announce
 from thinwire.replica.unsent import Unsent
@@ -491,18 +492,23 @@ class Worker:
 
     def with_correction(self, closure: Callable[..., R] | None) -> Callable[..., R] | None:
         """Corrects the gradients before an inner step, or returns a closure that does."""
-        if not self.corrects_drift:
+        if not isinstance(self.settings.outer, Evened):
             return closure
         if closure is None:
-            self.drift.correct()
+            self._correct()
             return None
 
         def corrected(*args: Any, **kwargs: Any) -> R:
             loss = closure(*args, **kwargs)
-            self.drift.correct()
+            self._correct()
             return loss
 
         return corrected
+
+    def _correct(self) -> None:
+        if self.corrects_drift:
+            self.drift.correct()
+        advance_momentum(self.inner, self.present)
 
     # The state of its rounds.
 
