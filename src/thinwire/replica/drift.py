@@ -1,14 +1,20 @@
 """Corrects the gradients of a worker whose data differs from that of the others.
 
-The steps of Muon, Lion and LARS stay as long when a worker has learned its own data. Workers with
-other classes then pull against each other for good, and their mean learns neither's. So each takes
-out of its gradients what is its own:
+Workers with other classes pull against each other for good, and their mean learns neither's. So
+each takes out of its gradients what is its own, g = gradient - shift. The shifts sum to about zero,
+so the workers together still follow the gradient of all data. There are two rules for them:
 
-    g = gradient - shift
-    shift = KEPT shift + RATE (C(mean g of the round) - the workers' mean of that)
+    by updates:    shift = LASTS shift + rate (q - mean q) |mean g of the round| / |q|
+    by gradients:  shift = KEPT shift + RATE (C(mean g of the round) - the workers' mean of that)
 
-The shifts sum to zero, so the workers together still follow the gradient of all data. This doubles
-the bytes, so it begins only when a sample of the gradients shows a lasting difference.
+q is the update that the worker has sent, and the norms are each tensor's. The first rule sends no
+byte, and so works over a bucket. It acts only once compression has let an update through, which is
+too slow for many workers. The second sends a second update to all other workers. A process group
+takes it if it does not gather, or if steps stay long once a worker has learned its own data, as
+those of Muon, Lion and LARS do.
+
+Neither begins before the data are seen to differ: by algorithm/unlike.py, or for such steps by a
+sample of the gradients.
 
 Source: SCAFFOLD (arXiv 1910.06378). Differs: the shifts move by compressed differences, and fade.
 """
@@ -22,6 +28,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from thinwire import kernels
 from thinwire.base import flat, host
 from thinwire.base.host import Bytes
 from thinwire.compress.pending import Pending
@@ -29,6 +36,7 @@ from thinwire.errors import FrameError
 from thinwire.exchange.base import add, max_update_bytes
 from thinwire.exchange.beside import frames_beside
 from thinwire.exchange.context import RoundContext
+from thinwire.exchange.outcome import Outcome
 from thinwire.exchange.updates import Codec
 from thinwire.replica.site import Named, Site, all_in_site, local
 from thinwire.replica.writes import spread
@@ -40,6 +48,10 @@ R = TypeVar("R")
 DRIFT = "drift"
 """The key in a worker's state."""
 KEPT, RATE = 0.97, 1.0
+LASTS, GENTLE, BOLD, CALMS = 0.998, 0.08, 0.5, 0.9
+"""Of the rule by updates, for `MOMENTUM` steps: rate = GENTLE + BOLD CALMS^rounds."""
+MOMENTUM = 8
+"""A shift needs about so many steps to show in an update, so shorter rounds get a lower rate."""
 SAMPLE, TENSORS = 256, 16
 """A sample has so many entries, of at most so many tensors."""
 LOOKS, EVERY = 4, 32
@@ -86,6 +98,19 @@ class Drift:
         """Returns whether it was made for these tensors."""
         return [id(p) for _, p in named] == list(map(id, self._params))
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether local steps are corrected."""
+        return bool(self._known.shifts)
+
+    def begin(self) -> None:
+        """Begins with shifts of zero, once the present round is applied."""
+        zeros = [
+            torch.zeros(local(p).shape, dtype=torch.float32, device=self._home(p))
+            for p in self._params
+        ]
+        self._coming = Known(1, zeros)
+
     def move(self, on_host: bool) -> None:
         """Keeps the shifts and their sum on the host from now on, or beside the parameters."""
         self.on_host = on_host
@@ -116,8 +141,50 @@ class Drift:
             if grad is not None:
                 total.add_(self._site.piece(p, grad.sub_(shift.to(grad.device))).to(total.device))
 
-    def frame(self, ctx: RoundContext) -> bytes:
-        """Returns what this rank sends with a round, and begins the next round's sum."""
+    def gradient_lengths(self) -> list[Tensor]:
+        """Returns the norm of each tensor's mean gradient, and begins the next round's sum."""
+        total, steps, self._sum, self._steps = self._sum, self._steps, None, 0
+        if total is None or not self.has_begun:
+            return []
+        norms = torch.stack([each.norm() for each in flat.pieces(total, self._pieces())])
+        return list(norms.div_(steps).nan_to_num_(0.0, 0.0, 0.0))
+
+    def follow(
+        self, outcome: Outcome, lengths: Sequence[Tensor], steps: int, at: Address
+    ) -> CommCoroutine[None]:
+        """Computes the next shifts by the updates of a round that has gathered them.
+
+        Args:
+            outcome: what the round has received.
+            lengths: what `gradient_lengths` returned when it began.
+            steps: its local steps.
+            at: this rank's address in its site.
+        """
+        if outcome.results[0].sent is None:
+            return  # This worker's update does not count in this round.
+        if not self.has_begun:
+            self.begin()
+        known, device = self._known if self.has_begun else self._coming, outcome.ctx.device
+        share, sent, mean = min(1.0, steps / MOMENTUM), outcome.ctx.zeros(), outcome.ctx.zeros()
+        rate = share * (GENTLE + BOLD * CALMS ** (share * (known.count - 1)))
+        for tile in outcome.tiles():
+            kernels.active(device).add_entries(sent[tile.low : tile.high], tile.sent, 1.0)
+            tile.mean(mean[tile.low : tile.high])
+        shifts = [LASTS**share * shift for shift in known.shifts]
+        own = list(map(self._site.piece, self._params, shifts))
+        each = zip(own, flat.pieces(sent, own), flat.pieces(mean, own), lengths, strict=False)
+        for rows, q, of_all, length in each:
+            # The larger norm, so that a shift never moves by more than twice rate |mean g|.
+            factor = rate * length.to(device) / torch.maximum(q.norm(), of_all.norm())
+            rows.add_(q.sub_(of_all).mul_(factor).nan_to_num_(0.0, 0.0, 0.0).to(rows.device))
+        yield from self._site.broadcast_in_site(self._params, at, shifts)
+        self._coming = Known(known.count + 1, shifts)
+
+    def frame(self, ctx: RoundContext, asks: bool = False) -> bytes:
+        """Returns what this rank sends with a round, and begins the next round's sum.
+
+        With `asks`, the data are known to differ, so shifts begin if this rank has none.
+        """
         total, steps, self._sum, self._steps = self._sum, self._steps, None, 0
         kind, body = Kind.HELLO, list[Bytes]()
         if total is not None:
@@ -127,7 +194,7 @@ class Drift:
                 kind, body = (kind, body) if isinstance(made, int) else (Kind.UPDATE, made[0])
             elif ctx.turn % EVERY < LOOKS:
                 body = [host.bytes_of(host.to_cpu(mean).to(torch.bfloat16).view(torch.uint8))]
-        count = self._known.count.to_bytes(4, "little", signed=True)
+        count = (self._known.count or ASKS * asks).to_bytes(4, "little", signed=True)
         return seal(kind, ctx.address(ctx.rank, DRIFT_PART), count, *body)
 
     def take(self, frames: Sequence[Bytes], ctx: RoundContext, at: Address) -> CommCoroutine[bool]:
@@ -142,11 +209,7 @@ class Drift:
             return False
         if len(counts) > 1 or ASKS in counts:
             # Also if some rank has lost its shift in a resume: the others no longer sum to zero.
-            zeros = [
-                torch.zeros(local(p).shape, dtype=torch.float32, device=self._home(p))
-                for p in self._params
-            ]
-            self._coming = Known(1, zeros)
+            self.begin()
             return ASKS in counts
         change, shifts = ctx.zeros(), [KEPT * shift for shift in known.shifts]
         for rank, body in sent.items():
@@ -161,7 +224,7 @@ class Drift:
         return False
 
     def apply(self) -> None:
-        """Lets local steps use what `take` has computed, which may have run beside them."""
+        """Lets local steps use what a round has computed, which may have run beside them."""
         if self._coming.shifts and not self._known.shifts:
             self._sum, self._steps = None, 0
         self._known = self._coming

@@ -198,7 +198,7 @@ class InnerWatch:
         if seen.persists and evens and not corrected:
             LOG.warning(
                 "the steps of %s stay long once a worker has learned its data, so shuffle the "
-                "data across workers. Only a process group without a bound corrects for "
+                "data across workers. Only a process group without a bound fully corrects for "
                 "workers that have other classes", name,
             )  # fmt: skip
 

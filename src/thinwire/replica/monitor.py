@@ -22,6 +22,7 @@ from torch import Tensor
 from thinwire.algorithm.brake import Brake
 from thinwire.algorithm.divergence import EVERY, Trend
 from thinwire.algorithm.sample import PerTensor, Sample, Values
+from thinwire.algorithm.unlike import Comparison, Signs
 from thinwire.base import host
 from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.schedules import H_at
@@ -50,12 +51,14 @@ class Monitor:
 
     Attributes:
         diverged: the round in which the run was first found to diverge; None if it never was.
+        comparison: how far this worker has come in comparing the workers' updates.
+        data_differs: whether all workers know that their data differ.
     """
 
     def __init__(self) -> None:
         self._spans = Spans((), ())
         self.diverged: int | None = None
-        self._quiet_until = 0
+        self._quiet_until, self.data_differs = 0, False
         self.forget()
 
     def forget(self) -> None:
@@ -63,6 +66,7 @@ class Monitor:
         self._start: Tensor | None = None
         self._brake: Brake | None = None
         self._trend: Trend | None = None
+        self.comparison = Comparison()
         # By name, the records of tensors that are frozen, or whose model has just changed.
         self._aside: dict[str, Record] = {}
 
@@ -76,7 +80,28 @@ class Monitor:
             for name, record in self._records(self._trend, self._brake)
         }
         self._start = self._brake = self._trend = None
+        if spans != self._spans:
+            self.comparison = Comparison()
         self._spans, self._sample = spans, Sample.of(spans)
+
+    def compare(self, signs: Signs | None, steps: int) -> None:
+        """Continues the `comparison` with a round's updates."""
+        self.comparison = self.comparison.after(signs, steps)
+
+    def note_unlike_data(self, differs: bool = True) -> None:
+        """Sets what all workers know of their data, and begins any further comparison anew."""
+        self.data_differs, self.comparison = differs, Comparison()
+
+    def _of_data(self) -> dict[str, Any]:
+        """Returns what it knows of the workers' data, as plain data; nothing before it compares."""
+        if self.data_differs:
+            return {"data_differs": True}
+        began = self.comparison.phase or self.comparison.steps
+        return {"comparison": self.comparison.to_json()} if began else {}
+
+    def _take_data(self, saved: Mapping[str, Any]) -> None:
+        self.data_differs = saved.get("data_differs", False)
+        self.comparison = Comparison.from_json(saved.get("comparison"))
 
     def _names(self) -> Iterator[str]:
         # A program may pass the parameters of two models, each with a "weight".
@@ -199,6 +224,7 @@ class Monitor:
         for part, held in (("trend", self._trend), ("brake", self._brake)):
             if held is not None:
                 state[part] = _tensors(vars(held))
+        state |= self._of_data()
         return {MONITOR: state} if state else {}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -206,6 +232,7 @@ class Monitor:
         state = saved.get(MONITOR, {})
         self.forget()
         self.diverged, self._quiet_until = state.get("diverged"), 0
+        self._take_data(state)
         start, trend, brake = (_arrays(state.get(part, {})) for part in ("start", "trend", "brake"))
         self._aside = {name: _arrays(record) for name, record in state.get("aside", {}).items()}
         if start and np.array_equal(start["own"], self._sample.own):
@@ -219,16 +246,18 @@ class Monitor:
         """Starts anew unless all ranks of a site have loaded the same: they need equal gains."""
         seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
         own = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
+        own |= {"compared": crc32(repr(self._of_data()).encode()), "differs": self.data_differs}
         infos = yield from all_in_site(own, site, at)
         if any(info != infos[0] for info in infos):
             self.forget()
+            self.data_differs = any(info["differs"] for info in infos)
             self.diverged = next((i["diverged"] for i in infos if i["diverged"] is not None), None)
 
     def to_json(self) -> dict[str, Any]:
         """Returns what a worker that was away needs to continue with the gains of the others."""
         if self._brake is None or self._trend is None:
             return {}
-        told: dict[str, Any] = {"diverged": self.diverged}
+        told: dict[str, Any] = {"diverged": self.diverged, **self._of_data()}
         if len(self.factors) <= MOST_SENT:
             told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
             told |= {"factors": self.factors.tolist()}
@@ -241,6 +270,7 @@ class Monitor:
         told = received.get(MONITOR, {})
         self.forget()
         self.diverged = told.get("diverged", self.diverged)
+        self._take_data(told)
         if "factors" in told:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))

@@ -29,7 +29,7 @@ from thinwire.base.schedules import Stages
 from thinwire.base.streams import StreamLock
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
-from thinwire.exchange import ExchangeState, RoundContext
+from thinwire.exchange import Auto, ExchangeState, Gather, RoundContext
 from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.copies import AgreedCopies
@@ -481,14 +481,38 @@ class Worker:
     # The correction of its gradients.
 
     @property
-    def corrects_drift(self) -> bool:
-        """Whether the workers compare their gradients, and correct them if they differ."""
-        settings = self.settings
-        together = self.is_synchronous and self.members.has_peers
+    def may_correct(self) -> bool:
+        """Whether its settings allow a correction for unlike data."""
         # A bound promises that no worker moves the others further than its update does.
-        bounded = getattr(settings.exchange, "bound", None) is not None
-        evens = isinstance(settings.outer, Evened)
-        return together and evens and not bounded and self.inner_watch.behaviour.persists
+        bounded = getattr(self.settings.exchange, "bound", None) is not None
+        return self.members.has_peers and isinstance(self.settings.outer, Evened) and not bounded
+
+    @property
+    def gathers(self) -> bool:
+        """Whether it receives each worker's whole update, in a process group or over a bucket."""
+        exchange = self.settings.exchange
+        if isinstance(exchange, Auto):
+            exchange = exchange.choose(self.settings.compressor, self.members.N)[0]
+        return isinstance(exchange, Gather) or not self.members.fixed
+
+    @property
+    def sends_gradients(self) -> bool:
+        """Whether each round has a frame for `Drift`; all workers give the same answer."""
+        if not (self.is_synchronous and self.may_correct):
+            return False
+        differs = self.monitor.data_differs
+        return self.inner_watch.behaviour.persists or (differs and not self.gathers)
+
+    @property
+    def corrects_drift(self) -> bool:
+        """Whether it reads its gradients before each step, to correct or to compare them."""
+        compares = self.is_synchronous and self.may_correct
+        return self.drift.has_begun or (compares and self.inner_watch.behaviour.persists)
+
+    @property
+    def announces_unlike_data(self) -> bool:
+        """Whether it has found that the workers' data differ, and must tell the others."""
+        return self.monitor.comparison.found
 
     def with_correction(self, closure: Callable[..., R] | None) -> Callable[..., R] | None:
         """Corrects the gradients before an inner step, or returns a closure that does."""

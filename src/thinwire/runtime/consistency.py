@@ -36,6 +36,7 @@ from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, all_in_site, fail_together
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change, compare_changes
+from thinwire.runtime.unlike import note_unlike_data
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import WATCH_PART, Address
 
@@ -225,6 +226,8 @@ def follow_changes(
     change = worker.change or Change(old, worker.state.anchor, site=worker.site)
     numbers = [t for t, (_, p) in enumerate(old) if id(p) in large]
     verdict = yield from worker.fail_together(_compare_changes(worker, change, numbers))
+    if verdict.get("unlike"):
+        note_unlike_data(worker, worker.round)
     exact = [old[t] for t in verdict.get("large", ())]
     # A write is no move of the anchor that the brake should follow.
     worker.monitor.lay_out(worker.spans)
@@ -252,6 +255,7 @@ def _compare_changes(worker: Worker, change: Change, large: list[int]) -> CommCo
     lenient = isinstance(worker.given, Part) or change.unseen or not change.loaded
     own = change.to_json(old) | {"lenient": lenient and change.names == worker.spans.names}
     own |= {"large": large} if large else {}
+    own |= {"unlike": True} if worker.announces_unlike_data else {}
     verdict = yield from decide(own, compare_changes, at, N, HELLO_BOUND)
     if verdict["error"] is not None:
         raise ConfigError(verdict["error"])

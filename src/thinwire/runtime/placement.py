@@ -60,7 +60,9 @@ def choose_placement(worker: Worker) -> CommCoroutine[None]:
     common = (p for p in fits if all(PLANS.index(p) in info["fits"] for info in infos))
     plan = next(common, fits[-1])
     taken, drift = needs(worker, plan).at_peak, _drift_bytes(worker)
+    # Most runs never correct, so room is reserved only for those that compare gradients.
     drift_fits = taken + drift <= free.at_peak
+    on_host, drift = bool(drift) and not drift_fits, drift * worker.corrects_drift
     taken += drift * drift_fits
     wanted = max(needs(worker, allowed[0]))
     budget.reserve(taken, max(0, free.at_peak - taken), plan.overlaps)
@@ -68,7 +70,7 @@ def choose_placement(worker: Worker) -> CommCoroutine[None]:
         empty_cache()  # Else the state would split the free blocks that activations need again.
     with torch.inference_mode(False):  # A program may call `sync()` while it evaluates.
         worker.move(worker.placement.card if plan.on_card else host.CPU, plan.narrow)
-        worker.drift.move(on_host=bool(drift) and not drift_fits)
+        worker.drift.move(on_host)
     if worker.site.rank == 0 and (worker.members.speaks_for_machine or plan != allowed[0]):
         LOG.info(
             "rank %d: the script's peak leaves %s of GPU memory, and rounds would use up to %s. %s",
@@ -162,9 +164,11 @@ def _evening_bytes(worker: Worker) -> int:
 
 
 def _drift_bytes(worker: Worker) -> int:
-    """Returns what `Drift` may come to need: the old shifts, the new ones, and a sum."""
+    """Returns what `Drift` may come to need: the old shifts, the new ones, a sum, two updates."""
     entries = sum(local(p).numel() for _, p in worker.named)
-    return (8 * entries + 4 * worker.spans.d) * worker.corrects_drift
+    return (
+        8 * entries + (4 if worker.corrects_drift else 12) * worker.spans.d
+    ) * worker.may_correct
 
 
 def _described(worker: Worker, plan: Plan) -> str:
@@ -174,6 +178,6 @@ def _described(worker: Worker, plan: Plan) -> str:
     parts = [f"{what} on {'the GPU' if plan.on_card else 'the host, where rounds are slower'}"]
     if worker.settings.overlaps:
         parts.append("rounds may overlap" if plan.overlaps else "no round overlaps")
-    if worker.drift.on_host:
+    if worker.drift.on_host and worker.corrects_drift:
         parts.append("a correction for different data would go through the host in each step")
     return "; ".join(parts)

@@ -208,6 +208,7 @@ class RunResumer:
             yield from broadcast_inner_in_site(worker)
         keep_what_fits(worker)
         worker.drift.load_state_dict({}, ())
+        worker.monitor.note_unlike_data(differs=False)
         if not worker.settings.in_step:
             runner.count_from(0, runner.position)
             runner.set_local_steps(0)

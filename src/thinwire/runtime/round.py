@@ -45,6 +45,8 @@ from thinwire.exchange.beside import largest_of, note_beside
 from thinwire.exchange.chain import average
 from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
+from thinwire.exchange.outcome import Outcome
+from thinwire.exchange.partial_gather import GatherListed
 from thinwire.internals.torch import zero_each
 from thinwire.outer import Evened
 from thinwire.replica.drift import drift_beside
@@ -57,6 +59,7 @@ from thinwire.runtime.consistency import follow_changes
 from thinwire.runtime.evened import full_gains, update_of
 from thinwire.runtime.late_copies import LateCopies
 from thinwire.runtime.site_meeting import SiteMeeting, report_of_site
+from thinwire.runtime.unlike import follow_updates
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
 from thinwire.wire.frame import WATCH_PART
@@ -128,6 +131,7 @@ class Round:
         has_gradient: False if the last step's gradients are known to be zero.
         update: the evened update of a late round, until the round has used it.
         drift: this rank's frame for `Drift`, if it sends one.
+        lengths: else the norms of its mean gradients, if it corrects them.
         note: numbers that this rank sends to all others with its update; None for none.
         has_times: whether the note begins with the times of a `Pacer`.
         disturbed: whether it has waited for a worker or a store that was away. Its time then says
@@ -157,6 +161,7 @@ class Round:
     has_gradient: bool = True
     update: Tensor | None = None
     drift: bytes = b""
+    lengths: list[Tensor] = field(default_factory=list)
     note: list[int] | None = None
     has_times: bool = False
     disturbed: bool = False
@@ -179,8 +184,10 @@ class Round:
         round.large = large if worker.writes.agrees_on_edits(worker.settings) else []
         if isinstance(worker.settings.outer, Evened):
             round.steps = LocalSteps(worker.inner_watch.take_decays(named), written)
-        if round.part is worker.parts[-1] and worker.corrects_drift:
-            round.drift = worker.drift.frame(round._whole_ctx())
+        if round.part is worker.parts[-1] and worker.sends_gradients:
+            round.drift = worker.drift.frame(round._whole_ctx(), worker.monitor.data_differs)
+        elif worker.drift.has_begun and round.part is worker.parts[-1]:
+            round.lengths = worker.drift.gradient_lengths()
         if isinstance(shared := worker.shared, Statistics):
             round.shared = shared.read()
             if worker.has_others and worker.change is None:
@@ -266,6 +273,7 @@ class Round:
         if not (simple and has_streams(worker.device)) or self.moves_buffers:
             return None
         held = (self.update, state.anchor, *state.exchange_state.values(), *state.outer.values())
+        held += tuple(self.lengths[:1])  # They are views of one tensor.
         return worker.lock.second_stream(worker.device, (t for t in held if t is not None))
 
     # What it reads and writes.
@@ -403,6 +411,8 @@ class Round:
             pending = yield from confirm(pending)
         with self.coding.running():
             self.report = yield from self._conclude(pending, share, before, replays)
+            if self.worker.is_synchronous or isinstance(exchange, GatherListed):
+                yield from self._follow_updates(pending)
         return self.report
 
     def _conclude(
@@ -424,10 +434,18 @@ class Round:
             self.noted = largest_of([info["noted"] for info in infos])
         return report
 
+    def _follow_updates(self, pending: PendingRound) -> CommCoroutine[None]:
+        worker, outcome = self.worker, pending.exchanged and pending.exchanged.result
+        usable = len(worker.parts) == 1 and not pending.dropped and isinstance(outcome, Outcome)
+        if usable and worker.may_correct and not worker.sends_gradients:
+            assert isinstance(outcome, Outcome)
+            at = replace(worker.at_site, round=pending.began.round)
+            yield from follow_updates(worker, outcome, self.lengths, at)
+
     def _take_drifts(self, frames: Sequence[Bytes]) -> CommCoroutine[None]:
         worker, at = self.worker, replace(self.worker.at_site, round=self.number)
         begins = yield from worker.drift.take(frames, self._whole_ctx(), at)
-        if begins and worker.members.is_first:
+        if begins and worker.members.is_first and not worker.monitor.data_differs:
             LOG.info(
                 "round %d: the workers' data differs, and with %s they would pull against each "
                 "other. From now on each corrects its gradients, and sends a second update to all "
@@ -467,6 +485,7 @@ class Round:
             self.meeting.end_division()
             differ, exact = yield from follow_changes(worker, self.large, self.is_late)
             self.large, self.drift = [], self.drift if worker.drift is drift else b""
+            self.lengths = self.lengths if worker.drift is drift else []
             if differ:
                 # The update leads to weights that the program chose, so it is not evened out.
                 self.steps = None
@@ -572,7 +591,7 @@ class Round:
 
     def _updates(self, began: RoundState, exchange: Exchange) -> CommCoroutine[PendingRound]:
         settings, ctx = self.worker.settings, self.ctx()
-        if self.worker.change is None and not self.large:
+        if self.worker.change is None and not (self.large or self.worker.announces_unlike_data):
             delta = self._delta(began)
         else:
             # The program may train other tensors now, so this rank sends no update of them.

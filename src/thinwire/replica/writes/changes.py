@@ -240,7 +240,8 @@ def compare_changes(infos: list[Info]) -> Info:
     # A script for DDP cannot be told to load alike, and would train on.
     same_tensors = all(info.get("tensors") == root["tensors"] for info in infos)
     large = sorted({t for info in infos for t in info.get("large", ())})
-    more = {"large": large} if large else {}
+    more: Info = {"large": large} if large else {}
+    more |= {"unlike": True} if any(info.get("unlike") for info in infos) else {}
     if error is not None and same_tensors and all(info.get("lenient") for info in infos):
         return {"error": None, "apart": False, "differ": True, **more}
     return {"error": error, "apart": len({str(info.get("left")) for info in infos}) > 1, **more}

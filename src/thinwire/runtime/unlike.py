@@ -1,0 +1,72 @@
+"""What a worker does after a round if the workers' data may differ; replica/drift.py says why.
+
+It compares the updates that it has received. If each worker has received all, they all come to the
+same verdict, and correct their gradients by these updates. Else a worker knows only a segment, and
+tells the others what it has found in its next round; then they send their gradients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from torch import Tensor
+
+from thinwire.algorithm.sample import Sample
+from thinwire.algorithm.unlike import Signs, signs_from_json, signs_in, signs_to_json
+from thinwire.base.log import LOG
+from thinwire.base.schedules import H_at
+from thinwire.exchange.outcome import Outcome
+from thinwire.replica.site import all_in_site
+from thinwire.replica.worker import Worker
+from thinwire.transport import CommCoroutine
+from thinwire.wire.frame import Address
+
+
+def follow_updates(
+    worker: Worker, outcome: Outcome, lengths: Sequence[Tensor], at: Address
+) -> CommCoroutine[None]:
+    """Compares a round's updates, or moves the worker's shifts by them; all its ranks run it.
+
+    Args:
+        worker: has committed the round.
+        outcome: what the round has received.
+        lengths: what `Drift.gradient_lengths` returned when the round began.
+        at: this rank's address in its site, in that round.
+    """
+    monitor, gathers, ctx = worker.monitor, worker.gathers, outcome.ctx
+    steps = H_at(ctx.H, ctx.turn)
+    if not monitor.data_differs:
+        signs = None
+        if monitor.comparison.needs_signs:
+            signs = yield from _of_site(worker, signs_in(outcome, Sample.of(worker.spans)), at)
+        monitor.compare(signs, steps)
+        if gathers and monitor.comparison.found:
+            note_unlike_data(worker, at.round)
+    if monitor.data_differs and gathers:
+        yield from worker.drift.follow(outcome, lengths, steps, at)
+
+
+def note_unlike_data(worker: Worker, round: int) -> None:
+    """Notes that all workers know that their data differ, and logs what follows."""
+    worker.monitor.note_unlike_data()
+    if not worker.gathers:
+        worker.drift.begin()
+    if worker.members.is_first:
+        LOG.info(
+            "round %d: the workers' data differs, so from now on each corrects its gradients%s. "
+            "The loss may still stay behind that of mixed data: if you can, shuffle the data "
+            "across workers, or lower H",
+            round, "" if worker.gathers else ", and sends a second update to all others",
+        )  # fmt: skip
+
+
+def _of_site(worker: Worker, own: Signs, at: Address) -> CommCoroutine[Signs]:
+    """Returns the signs that all ranks of this site have read, each of its own entries."""
+    if worker.site.size == 1:
+        return own
+    infos = yield from all_in_site({"signs": signs_to_json(own)}, worker.site, at)
+    each = [signs_from_json(info["signs"]) for info in infos]
+    most = max(each, key=len)
+    signs: Signs = np.sum([e for e in each if e.shape == most.shape], axis=0, dtype=np.int8)
+    return signs
