@@ -1,0 +1,132 @@
+"""Workers find out from their updates that their data differ, and correct it."""
+
+from __future__ import annotations
+
+import copy
+import logging
+
+import numpy as np
+import pytest
+import torch
+
+import thinwire as tw
+from tests.optimizers import classifier, noise
+from thinwire.algorithm.unlike import FIRST, REST, Comparison
+
+
+def loss_on(model, seed, labels):
+    x = noise(seed, len(labels), 32) + 0.6 * noise(3, 10, 32)[labels]
+    return torch.nn.functional.cross_entropy(model(x), labels)
+
+
+class Pair:
+    """Two workers with Adam, or more; `by_class` gives each half of them five classes."""
+
+    def __init__(self, by_class=True, N=2, **settings) -> None:
+        self.by_class, self.step = by_class, 0
+        self.models = [classifier() for _ in range(N)]
+        self.workers = [
+            tw.LocalSGD(
+                model, torch.optim.Adam(model.parameters(), 0.01), group=tw.Seat(rank, N),
+                **tw.isoloco(8) | settings,
+            )
+            for rank, model in enumerate(self.models)
+        ]  # fmt: skip
+        self.all = tw.LockStep(self.workers)
+
+    def train(self, steps):
+        for _ in range(steps):
+            for rank, model in enumerate(self.models):
+                model.zero_grad()
+                labels = torch.arange(30) % 10
+                labels = labels % 5 + 5 * (rank % 2) if self.by_class else labels
+                loss_on(model, 100 + 8 * self.step + rank, labels).backward()
+            self.all.step()
+            self.step += 1
+        return self
+
+    def load(self, other):
+        for own, its in zip(self.models + self.workers, other.models + other.workers, strict=True):
+            own.load_state_dict(copy.deepcopy(its.state_dict()))
+        self.step = other.step
+        return self
+
+    @torch.no_grad()
+    def loss(self):
+        return float(loss_on(self.models[0], 7, torch.arange(2000) % 10))
+
+    @property
+    def corrects(self):
+        return [each.worker.drift.has_begun for each in self.workers]
+
+    @property
+    def sent(self):
+        return self.workers[0].stats.link
+
+
+def never_compares(monkeypatch) -> None:
+    monkeypatch.setattr(Comparison, "needs_signs", False)
+    monkeypatch.setattr(Comparison, "after", lambda self, *_: self)
+
+
+@pytest.mark.slow
+def test_workers_with_other_classes_learn_all_without_more_bytes(monkeypatch, caplog) -> None:
+    with caplog.at_level(logging.INFO, "thinwire"):
+        corrected = Pair().train(160)
+    assert caplog.text.count("data differs") == 1
+    never_compares(monkeypatch)
+    plain = Pair().train(160)
+    assert corrected.loss() < 0.8 * plain.loss()
+    assert corrected.sent < 1.02 * plain.sent
+
+
+def test_with_like_data_the_comparison_changes_no_bit_and_no_byte(monkeypatch) -> None:
+    compared = Pair(by_class=False).train(48)
+    assert compared.workers[0].worker.monitor.comparison.phase == REST
+    never_compares(monkeypatch)
+    plain = Pair(by_class=False).train(48)
+    assert compared.corrects == [False, False]
+    assert torch.equal(compared.workers[0].worker.anchor, plain.workers[0].worker.anchor)
+    assert compared.sent == plain.sent
+
+
+@pytest.mark.in_ci("2-0-*", "5-4-43")
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", [27, 43, 61])
+@pytest.mark.parametrize(("N", "late"), [(2, 0), (2, 4), (5, 0), (5, 4)])
+def test_a_resume_is_bit_identical_before_and_after_the_correction_begins(N, late, stop) -> None:
+    first = Pair(N=N, late=late).train(stop)
+    second = Pair(N=N, late=late).load(first)
+    for each in (first, second):
+        assert each.train(80 - stop).corrects == [True] * N
+        assert each.workers[0].worker.sends_gradients == (N > 4)
+    assert torch.equal(first.workers[0].worker.anchor, second.workers[-1].worker.anchor)
+
+
+def test_a_bound_is_not_corrected() -> None:
+    assert Pair(exchange=tw.Gather(bound=2.0)).train(48).corrects == [False, False]
+
+
+def test_noise_does_not_last_however_few_the_entries() -> None:
+    draws = np.random.default_rng(0)
+    for entries in [4, 32, 4096] * 50:
+        state = Comparison()
+        for _ in range(3):
+            state = state.after(draws.integers(-1, 2, (2, entries), dtype=np.int8), steps=16)
+        assert (state.phase, state.found) == (REST, False)
+
+
+def test_the_comparison_begins_anew_when_a_worker_comes() -> None:
+    two, three = np.ones((2, 9), np.int8), np.ones((3, 9), np.int8)
+    state = Comparison().after(two, 16).after(None, 16).after(three, 16)
+    assert (state.phase, state.steps, state.first.size) == (FIRST, 0, 0)
+
+
+def test_a_worker_that_was_away_gets_the_comparison_and_the_verdict() -> None:
+    pair, away = Pair(), Pair().workers[0].worker
+    for steps in (24, 16):
+        worker = pair.train(steps).workers[0].worker
+        told = worker.monitor.to_json()
+        assert not list(away.monitor.catch_up(told, worker.anchor, away.site, away.at_site))
+        assert away.monitor.to_json() == told
+    assert away.monitor.data_differs
