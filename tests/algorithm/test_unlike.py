@@ -104,7 +104,7 @@ def test_a_resume_is_bit_identical_before_and_after_the_correction_begins(N, lat
 
 
 def test_a_bound_is_not_corrected() -> None:
-    assert Pair(exchange=tw.Gather(bound=2.0)).train(48).corrects == [False, False]
+    assert Pair(N=3, exchange=tw.Gather(bound=2.0)).train(48).corrects == [False] * 3
 
 
 def test_noise_does_not_last_however_few_the_entries() -> None:

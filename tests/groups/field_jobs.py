@@ -253,3 +253,21 @@ def exports(me):
     torch.save(copy.deepcopy(model.module), io.BytesIO())
     plain.load_state_dict(model.module.state_dict())
     return torch.equal(torch.jit.trace(model.module.eval(), x)(x), plain(x))
+
+
+def own_classes(me, late):
+    """Each worker has five classes, and Adam. Returns the agreed model, and its loss on all."""
+
+    def loss_on(seed, labels):
+        x = noise(seed, len(labels), 32) + 0.6 * noise(3, 10, 32)[labels]
+        return nn.functional.cross_entropy(model(x), labels)
+
+    model, optimizer = wrapped(me, late=late)
+    for step in range(160):
+        model.zero_grad()
+        loss_on(100 + 8 * step + me.process, torch.arange(30) % 5 + 5 * (me.rank % 2)).backward()
+        optimizer.step()
+    model.finish()
+    with torch.no_grad():
+        loss = float(loss_on(7, torch.arange(2000) % 10))
+    return {"saved": saved(model), "loss": loss, "corrects": model.rounds[0].worker.drift.has_begun}

@@ -52,6 +52,27 @@ def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> Non
     assert first["loss"] < 0.35
 
 
+@pytest.mark.in_ci("bucket-0")
+@pytest.mark.parametrize(
+    ("way", "late"), [("bucket", 0), (variant(2), 2), (variant(2, "bucket"), 2)]
+)
+def test_adam_learns_the_classes_of_all_workers(run, late) -> None:
+    first, second = run.values(jobs.own_classes, late=late)
+    assert first == second
+    assert first["corrects"]
+    assert run.logs[0].count("data differs") == 1
+    assert first["loss"] < 0.35
+
+
+@pytest.mark.exhaustive
+def test_owners_of_segments_tell_each_other_that_the_data_differ(tmp_path) -> None:
+    with run_of("process group", tmp_path, 6) as run:
+        found = run.values(jobs.own_classes, late=4)
+        assert run.logs[0].count("sends a second update") == 1
+    assert all(each == found[0] for each in found)
+    assert found[0]["loss"] < 0.35
+
+
 @pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])
 def test_master_weights_follow_the_rounds_of_other_groups(run) -> None:
     assert run.values(jobs.masters) == [True, True]

@@ -1,4 +1,4 @@
-"""Follows a sample of the anchor from round to round: for the brake, and to find divergence.
+"""Follows a sample of the anchor from round to round: for the gains, and to find divergence.
 
 The anchor is bit-identical on all workers, and the ranks of a site put their samples together. So
 all come to the same gains and the same verdict in the same round, without a message between
@@ -19,6 +19,7 @@ from isal.isal_zlib import crc32
 from numpy.typing import NDArray
 from torch import Tensor
 
+from thinwire.algorithm.boost import Boost
 from thinwire.algorithm.brake import Brake
 from thinwire.algorithm.divergence import EVERY, Trend
 from thinwire.algorithm.sample import PerTensor, Sample, Values
@@ -47,7 +48,7 @@ Record = dict[str, NDArray[Any]]
 class Monitor:
     """One rank's record of how the agreed model moves.
 
-    Memory: some 40 bytes on the host for each entry of the sample; 6 MB for GPT-2.
+    Memory: some 50 bytes on the host for each entry of the sample; 7 MB for GPT-2.
 
     Attributes:
         diverged: the round in which the run was first found to diverge; None if it never was.
@@ -66,6 +67,7 @@ class Monitor:
         self._start: Tensor | None = None
         self._brake: Brake | None = None
         self._trend: Trend | None = None
+        self._boost: Boost | None = None
         self.comparison = Comparison()
         # By name, the records of tensors that are frozen, or whose model has just changed.
         self._aside: dict[str, Record] = {}
@@ -79,7 +81,7 @@ class Monitor:
             name: {field: view.copy() for field, view in record.items()}
             for name, record in self._records(self._trend, self._brake)
         }
-        self._start = self._brake = self._trend = None
+        self._start = self._brake = self._trend = self._boost = None
         if spans != self._spans:
             self.comparison = Comparison()
         self._spans, self._sample = spans, Sample.of(spans)
@@ -147,13 +149,25 @@ class Monitor:
             return brake.factors
         return np.array([aside.get(name, {}).get("factors", [1.0])[0] for name in self._names()])
 
+    @property
+    def boost(self) -> float:
+        """The factor on all gains; above 1 while the learning rate is low."""
+        return 1.0 if self._boost is None else self._boost.factor
+
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""
         if self._trend is None and self._start is None:
             self._start = self._own(anchor)
 
     def after_round(
-        self, anchor: Tensor, full: PerTensor | None, settings: Settings, site: Site, at: Address
+        self,
+        anchor: Tensor,
+        full: PerTensor | None,
+        settings: Settings,
+        site: Site,
+        at: Address,
+        lr: float,
+        N: int,
     ) -> CommCoroutine[str]:
         """Follows a round's result; returns a warning if the run diverges, else "".
 
@@ -163,6 +177,8 @@ class Monitor:
             settings: the run's.
             site: this rank's site; all its ranks must call this.
             at: this rank's address there, in the finished round.
+            lr: the learning rate when that round began.
+            N: its workers.
         """
         turns, amid = divmod(at.round + 1, settings.fragments)
         checks, sample = not (amid or turns % EVERY), self._sample
@@ -179,6 +195,10 @@ class Monitor:
         if full is not None:
             brake = self._brake or Brake.at(self._trend.values, sample)
             self._brake = brake.after(values, sample, full)
+            # With fragments, a round may begin while another still changes the factor on all.
+            if settings.fragments == 1:
+                boost = self._boost or Boost.at(brake.values)
+                self._boost = boost.after(values, sample, H_at(settings.H, at.round), lr, N)
         if checks:
             steps = H_at(settings.H, turns - 1)
             self._trend, found = self._trend.after(values, sample, turns, steps)
@@ -224,6 +244,9 @@ class Monitor:
         for part, held in (("trend", self._trend), ("brake", self._brake)):
             if held is not None:
                 state[part] = _tensors(vars(held))
+        if (boost := self._boost) is not None:
+            arrays = _tensors({"values": boost.values, "earlier": boost.earlier})
+            state["boost"] = {**vars(boost), **arrays}
         state |= self._of_data()
         return {MONITOR: state} if state else {}
 
@@ -241,11 +264,15 @@ class Monitor:
         if trend and (len(trend["values"]), len(trend["first"])) == lengths:
             self._trend = Trend(**trend)
             self._brake = Brake(**brake) if brake else None
+            if boost := state.get("boost"):
+                arrays = _arrays({name: boost[name] for name in ("values", "earlier")})
+                self._boost = Boost(**{**boost, **arrays})
 
     def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
         """Starts anew unless all ranks of a site have loaded the same: they need equal gains."""
         seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
         own = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
+        own |= {"boost": self._boost and [self._boost.factor, self._boost.moves]}
         own |= {"compared": crc32(repr(self._of_data()).encode()), "differs": self.data_differs}
         infos = yield from all_in_site(own, site, at)
         if any(info != infos[0] for info in infos):
@@ -260,7 +287,7 @@ class Monitor:
         told: dict[str, Any] = {"diverged": self.diverged, **self._of_data()}
         if len(self.factors) <= MOST_SENT:
             told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
-            told |= {"factors": self.factors.tolist()}
+            told |= {"factors": self.factors.tolist(), "boost": self.boost}
         return {MONITOR: told}
 
     def catch_up(
@@ -275,6 +302,7 @@ class Monitor:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))
             self._brake = replace(Brake.at(values, self._sample), factors=np.array(told["factors"]))
+            self._boost = Boost.at(values, told.get("boost", 1.0))
 
 
 def _in_runs(places: NDArray[Any], values: Values) -> bytes:

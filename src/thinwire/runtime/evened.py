@@ -35,7 +35,8 @@ def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None
     # Not sooner, since late rounds of the other fragments may have begun on some ranks.
     if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
-    return np.where(_hidden(worker, outer), *outer.gains(worker.present, inner.adaptive, turn))
+    usual = np.where(_hidden(worker, outer), *outer.gains(worker.present, inner.adaptive, turn))
+    return usual * worker.monitor.boost
 
 
 def _hidden(worker: Worker, outer: Evened) -> tuple[bool, ...]:

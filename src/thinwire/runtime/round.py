@@ -458,7 +458,7 @@ class Round:
         worker, at = self.worker, replace(self.worker.at_site, round=number)
         settings, full = worker.settings, full_gains(worker, number)
         found = yield from worker.monitor.after_round(
-            worker.anchor, full, settings, worker.site, at
+            worker.anchor, full, settings, worker.site, at, self.lr, worker.present
         )
         # On every machine, since its owner may see no other log.
         if found and worker.site.rank == 0:

@@ -1,0 +1,105 @@
+"""At a low learning rate the gains rise, so that N workers learn as much as one alone."""
+
+from __future__ import annotations
+
+import copy
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import thinwire as tw
+from tests.optimizers import noise
+from thinwire.algorithm.boost import HIGHEST, Boost
+from thinwire.algorithm.sample import Sample
+from thinwire.base.flat import Spans
+
+SAMPLE, ONES = Sample.of(Spans.of(1000)), np.ones(1000, np.float32)
+
+
+def factors(moves, rates=None, steps=8, N=4, start=1000.0):
+    """Returns the boost after each of these moves of the anchor."""
+    boost, values, found = Boost.at(start * ONES), start * ONES, []
+    for move, lr in zip(moves, rates or [0.1] * len(moves), strict=True):
+        boost = boost.after(values := values + move, SAMPLE, steps, lr, N)
+        found.append(boost.factor)
+    return found
+
+
+def random_moves(n):
+    return list(np.random.default_rng(0).standard_normal((n, 1000), np.float32))
+
+
+@pytest.mark.parametrize(("N", "most"), [(2, 1.5 * 2**0.75), (4, 1.5 * 4**0.75), (256, HIGHEST)])
+def test_moves_in_a_straight_line_raise_it_to_a_limit(N, most) -> None:
+    assert factors([ONES] * 4, N=N) == [1, most, most, most]
+
+
+def test_it_falls_back_to_one_when_the_moves_no_longer_agree() -> None:
+    found = factors([ONES] * 2 + random_moves(8))
+    assert found[1] > found[2] > found[-1] == 1
+
+
+def test_noise_long_moves_and_a_warm_up_leave_it_at_one() -> None:
+    assert set(factors(random_moves(50))) == {1}
+    assert set(factors([ONES] * 4, start=1.0)) == {1}
+    assert set(factors([ONES] * 4, rates=[0.1, 0.2, 0.3, 0.4])) == {1}
+
+
+def test_a_higher_learning_rate_takes_its_place() -> None:
+    *_, before, after = factors([ONES] * 3, rates=[0.1, 0.1, 0.2])
+    assert after == pytest.approx(before / 2)
+
+
+def test_short_rounds_are_judged_together() -> None:
+    assert set(factors([move for move in random_moves(6) for _ in range(4)], steps=2)) == {1}
+
+
+class Workers:
+    """A linear model far from its optimum, at a rate that is much too low."""
+
+    def __init__(self, N, **settings) -> None:
+        torch.manual_seed(0)
+        first, self.step = nn.Linear(32, 16), 0
+        self.models = [copy.deepcopy(first) for _ in range(N)]
+        self.workers = [
+            tw.LocalSGD(
+                model, torch.optim.Adam(model.parameters(), 2e-4), group=tw.Seat(rank, N),
+                **tw.isoloco(8) | settings,
+            )
+            for rank, model in enumerate(self.models)
+        ]  # fmt: skip
+        self.all = tw.LockStep(self.workers)
+
+    def loss(self, rank=0, seed=7, rows=1024):
+        x = noise(seed, rows, 32)
+        return nn.functional.mse_loss(self.models[rank](x), x @ noise(1, 32, 16) / 4)
+
+    def train(self, steps):
+        for _ in range(steps):
+            for rank, model in enumerate(self.models):
+                model.zero_grad()
+                self.loss(rank, 100 + 8 * self.step + rank, 64).backward()
+            self.all.step()
+            self.step += 1
+        return self
+
+
+@pytest.mark.slow
+def test_two_workers_learn_what_one_learns_in_twice_the_steps(monkeypatch) -> None:
+    start = Workers(1).loss().item()
+    alone, joined = (start - Workers(N).train(192 // N).loss().item() for N in (1, 2))
+    monkeypatch.setattr(Boost, "after", lambda self, *_: self)
+    assert start - Workers(2).train(96).loss().item() < 0.75 * alone < 0.95 * alone < joined
+
+
+@pytest.mark.quick("settings0")
+@pytest.mark.parametrize("settings", [{"H": 3}, {"late": 4}])
+def test_a_resume_is_bit_identical_while_the_boost_acts(settings) -> None:
+    first, second = Workers(2, **settings).train(25), Workers(2, **settings)
+    for own, its in zip(second.models + second.workers, first.models + first.workers, strict=True):
+        own.load_state_dict(copy.deepcopy(its.state_dict()))
+    second.step = first.step
+    assert second.workers[0].worker.monitor.boost > 1
+    assert torch.equal(*(each.train(23).workers[1].worker.anchor for each in (first, second)))
