@@ -46,12 +46,16 @@ class Run(NamedTuple):
 
 def tasks(cifar: Path) -> dict[str, Task]:
     """Returns all tasks by name; none reads its data before it runs."""
-    return {**small_tasks(), **suite_tasks.tasks(cifar), "pythia": pythia()}
+    of_ddp = {**small_tasks(), **suite_tasks.tasks(cifar), "pythia": pythia()}
+    return {**of_ddp, **suite_tasks.tasks_of_one_machine()}
 
 
 def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
     """Yields the runs of a task. Seeds after the first repeat only DDP and the default."""
     if name.endswith("-long"):
+        return
+    if name.startswith("one-"):
+        yield from (Run("alone", 1, 1), Run("joined", 4), Run("joined", 4, late=8))
         return
     yield from (Run("ddp", N, 1) for N in (WORKERS if task.has_statistics else (1,)))
     yield from (Run("isoloco", N, late=late) for N in WORKERS for late in (0, 8))
@@ -63,6 +67,10 @@ def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
 
 def train(task: Task, run: Run, seed: int, **changed: Any) -> dict[str, float]:
     """Returns the scores of a run in this process; `changed` replaces settings of its preset."""
+    if run.method in ("alone", "joined"):
+        run = run._replace(method="isoloco" if run.workers > 1 else "ddp")
+        found = train(suite_tasks.on_machines(task, run.workers), run, seed, **changed)
+        return {**found, "before": task.score(task.model(seed))["loss"]}
     first, N, draws = task.model(seed), run.workers, torch.Generator().manual_seed(seed)
     models = [copy.deepcopy(first) for _ in range(1 if run.method == "ddp" else N)]
     inner = [task.optimizer(model) for model in models]

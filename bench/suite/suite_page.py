@@ -35,6 +35,18 @@ the ResNet points of accuracy. The method was tuned on most of these tasks, with
 - **The tasks after it keep a constant rate.** Except for the GPT they have made-up data, 2,080 to
   10,408 parameters, and 400 or 800 steps: regressions, ratings, and a classifier of 16 classes.
   Its data are dealt to the workers by class, so each of 16 workers has about one."""
+OF_ONE = {
+    "one-lora-low": "LoRA, a tenth of the rate",
+    "one-fine-tuning-low": "fine-tuning, a tenth of the rate",
+    "one-lora": "LoRA",
+    "one-fine-tuning": "fine-tuning",
+    "one-wide": "GPT of width 512",
+}
+ABOUT_ONE = """\
+Under `--join` each machine keeps the script's batch and rate, so four machines take a quarter of
+the steps on as much data. Alone, the fine-tunings take 384 steps of 8 windows. The wide GPT has one
+layer, and learns code from scratch in 256 steps. Figures are the held-out loss, and the share of one
+machine's fall in loss, with the lowest and the highest of the seeds."""
 WORKERS = (2, 4, 16)
 
 
@@ -87,6 +99,34 @@ def by_stage(rows: Sequence[Row]) -> str:
     return table(["H", "late", "delay", *map(TASKS.get, tasks)], lines)
 
 
+def beside_one(rows: Sequence[Row]) -> str:
+    tasks = [task for task in OF_ONE if find(rows, task=task, method="alone")]
+
+    def of_one(task: str, score: str) -> str:
+        return f"{mean(row[score] for row in find(rows, task=task, method='alone')):.3f}"
+
+    def joined(task: str, late: int) -> str:
+        own = find(rows, task=task, method="joined", late=late)
+        shares = [
+            100 * (row["before"] - row["loss"]) / (one["before"] - one["loss"])
+            for row in own
+            for one in find(rows, task=task, method="alone", seed=row["seed"])
+        ]
+        if not shares:
+            return "not run"
+        spread = f"{min(shares):.0f} to {max(shares):.0f}; {len(shares)} seeds"
+        seeds = f" ({spread})" if len(shares) > 1 else ""
+        return f"{mean(row['loss'] for row in own):.3f}: {mean(shares):.0f} %{seeds}"
+
+    lines = [
+        ["before training", *(of_one(task, "before") for task in tasks)],
+        ["one machine alone", *(of_one(task, "loss") for task in tasks)],
+        ["4 machines", *(joined(task, 0) for task in tasks)],
+        ["4 machines, late", *(joined(task, 8) for task in tasks)],
+    ]
+    return table(["run", *map(OF_ONE.get, tasks)], lines)
+
+
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     fewer = [row["fewer_bytes"] for row in find(rows, method="isoloco", H=8)] or [0]
@@ -101,6 +141,9 @@ def page(rows: Sequence[Row]) -> list[str]:
         by_workers(rows, "isoloco", (0, 8)),
         f"Its busiest link carries {min(fewer):.0f} to {max(fewer):.0f} times fewer bytes than "
         f"DDP's. {sum(alarms)} of its {len(alarms)} runs set off the warning of divergence.",
+        "## Beside one machine alone",
+        ABOUT_ONE,
+        beside_one(rows),
         "## `qsparse_local_sgd(H=8)`",
         by_workers(rows, "qsparse_local_sgd", (0,)),
         "## Longer and later rounds",

@@ -22,6 +22,7 @@ from gpt_model import GPT, Shape
 from gpt_muon import MuonAndAdamW
 
 SHAPE = Shape(layers=2, heads=2, width=64, context=32)
+WIDE = Shape(layers=1, heads=8, width=512, context=32)
 Batch = tuple[Tensor, Tensor]
 
 
@@ -204,3 +205,31 @@ def tasks(cifar: Path) -> dict[str, Task]:
         "lora": replace(language(prose, 8e-3, 200), model=with_adapters),
         "gpt-adamw-long": language(code, 4e-3, 3200),
     }
+
+
+def tasks_of_one_machine() -> dict[str, Task]:
+    """Returns scripts that were written for one machine; `on_machines` cuts their batches."""
+
+    def tuning(lr: float, model: Callable[[int], nn.Module]) -> Task:
+        return replace(language(prose, lr, 384), model=model)
+
+    def whole(_: int) -> nn.Module:
+        return copy.deepcopy(pretrained())
+
+    return {
+        "one-lora": tuning(8e-3, with_adapters),
+        "one-lora-low": tuning(8e-4, with_adapters),
+        "one-fine-tuning": tuning(2e-3, whole),
+        "one-fine-tuning-low": tuning(2e-4, whole),
+        "one-wide": replace(language(code, 1e-3, 256), model=lambda seed: GPT(WIDE, seed)),
+    }
+
+
+def on_machines(task: Task, N: int) -> Task:
+    """Returns a script as `--join` runs it: each of N machines takes 8 windows a step."""
+
+    def batch(draws: torch.Generator) -> Batch:
+        x, y = task.batch(draws)
+        return x[: 8 * N], y[: 8 * N]
+
+    return replace(task, batch=batch, steps=task.steps // N)

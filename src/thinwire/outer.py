@@ -140,10 +140,11 @@ class Evened(Outer):
     thinwire tries the optimizer on a small copy of the model. If its steps depend on where the
     weights are, as Prodigy's do, it gets the plain mean, and the log says so.
 
-    These are the highest gains: each tensor's falls while it swings back and forth, as it does near
-    its optimum. And a worker trains ahead of the anchor, by up to half of what it has not sent yet.
-    Both keep the rounds stable; see docs/algorithms.md. If a run diverges all the same, the log
-    says so, and no further update is evened out or lengthened.
+    All gains rise while the learning rate is so low that the model moves in a straight line. Each
+    tensor's falls while it swings back and forth, as it does near its optimum. And a worker trains
+    ahead of the anchor, by up to half of what it has not sent yet.
+    The last two keep the rounds stable; see docs/algorithms.md. If a run diverges all the same, the
+    log says so, and no further update is evened out or lengthened.
 
     Memory: 2 bytes a parameter during a round.
 

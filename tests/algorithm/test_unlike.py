@@ -103,6 +103,17 @@ def test_a_resume_is_bit_identical_before_and_after_the_correction_begins(N, lat
     assert torch.equal(first.workers[0].worker.anchor, second.workers[-1].worker.anchor)
 
 
+def test_gradients_that_are_still_scaled_get_a_scaled_shift() -> None:
+    worker, found = Pair().train(56).workers[0].worker, []
+    for scale in (None, torch.tensor(4.0)):
+        for _, p in worker.named:
+            p.grad = torch.zeros_like(p)
+        worker.with_correction(None, scale)
+        found.append(torch.cat([p.grad.flatten() for _, p in worker.named]))
+    assert found[0].any()
+    assert torch.equal(found[1], 4 * found[0])
+
+
 def test_a_bound_is_not_corrected() -> None:
     assert Pair(N=3, exchange=tw.Gather(bound=2.0)).train(48).corrects == [False] * 3
 

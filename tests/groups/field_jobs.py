@@ -262,12 +262,15 @@ def own_classes(me, late):
         x = noise(seed, len(labels), 32) + 0.6 * noise(3, 10, 32)[labels]
         return nn.functional.cross_entropy(model(x), labels)
 
-    model, optimizer = wrapped(me, late=late)
+    model = classifier()
+    inner = KINDS["AdamW"](model.parameters())
+    optimizer = tw.LocalSGD(model, inner, **me.placed(**tw.isoloco(8), late=late))
+    me.meet("joined")
     for step in range(160):
         model.zero_grad()
-        loss_on(100 + 8 * step + me.process, torch.arange(30) % 5 + 5 * (me.rank % 2)).backward()
+        loss_on(100 + 8 * step + me.rank, torch.arange(30) % 5 + 5 * (me.rank % 2)).backward()
         optimizer.step()
-    model.finish()
+    optimizer.finish()
     with torch.no_grad():
         loss = float(loss_on(7, torch.arange(2000) % 10))
-    return {"saved": saved(model), "loss": loss, "corrects": model.rounds[0].worker.drift.has_begun}
+    return {"saved": saved(model), "loss": loss, "corrects": optimizer.worker.drift.has_begun}

@@ -67,7 +67,7 @@ def test_adam_learns_the_classes_of_all_workers(run, late) -> None:
 @pytest.mark.exhaustive
 def test_owners_of_segments_tell_each_other_that_the_data_differ(tmp_path) -> None:
     with run_of("process group", tmp_path, 6) as run:
-        found = run.values(jobs.own_classes, late=4)
+        found = run.values(jobs.own_classes, late=0)
         assert run.logs[0].count("sends a second update") == 1
     assert all(each == found[0] for each in found)
     assert found[0]["loss"] < 0.35

@@ -119,8 +119,13 @@ class Drift:
         self._sum = None if self._sum is None else self._sum.to(self._device)
 
     @torch.no_grad()
-    def correct(self) -> None:
-        """Shifts the gradients before a step, and adds them to the round's sum."""
+    def correct(self, scale: Tensor | None = None) -> None:
+        """Shifts the gradients before a step, and adds them to the round's sum.
+
+        `scale` is the factor of a `GradScaler` that is still in the gradients.
+        """
+        if scale is not None and not self.has_begun:
+            return
         grads = [
             None if p.grad is None or p.grad.is_sparse else local(p.grad) for p in self._params
         ]
@@ -138,8 +143,17 @@ class Drift:
         for p, grad, shift, total in zip(
             self._params, grads, self._known.shifts, sums, strict=True
         ):
-            if grad is not None:
-                total.add_(self._site.piece(p, grad.sub_(shift.to(grad.device))).to(total.device))
+            if grad is None:
+                continue
+            if scale is None:
+                corrected = grad.sub_(shift.to(grad.device))
+            else:
+                factor = scale.to(grad.device)
+                # The optimizer skips a step that has overflowed.
+                corrected = (grad.sub_(shift.to(grad.device) * factor) / factor).nan_to_num_(
+                    0, 0, 0
+                )
+            total.add_(self._site.piece(p, corrected).to(total.device))
 
     def gradient_lengths(self) -> list[Tensor]:
         """Returns the norm of each tensor's mean gradient, and begins the next round's sum."""

@@ -514,24 +514,29 @@ class Worker:
         """Whether it has found that the workers' data differ, and must tell the others."""
         return self.monitor.comparison.found
 
-    def with_correction(self, closure: Callable[..., R] | None) -> Callable[..., R] | None:
-        """Corrects the gradients before an inner step, or returns a closure that does."""
+    def with_correction(
+        self, closure: Callable[..., R] | None, scale: Tensor | None = None
+    ) -> Callable[..., R] | None:
+        """Corrects the gradients before an inner step, or returns a closure that does.
+
+        `scale` is the factor of a `GradScaler` that is still in the gradients.
+        """
         if not isinstance(self.settings.outer, Evened):
             return closure
         if closure is None:
-            self._correct()
+            self._correct(scale)
             return None
 
         def corrected(*args: Any, **kwargs: Any) -> R:
             loss = closure(*args, **kwargs)
-            self._correct()
+            self._correct(scale)
             return loss
 
         return corrected
 
-    def _correct(self) -> None:
+    def _correct(self, scale: Tensor | None) -> None:
         if self.corrects_drift:
-            self.drift.correct()
+            self.drift.correct(scale)
         advance_momentum(self.inner, self.present)
 
     # The state of its rounds.

@@ -150,8 +150,7 @@ class HookedRounds(LocalSGD):
         # The first argument is the optimizer itself.
         given = args[1] if len(args) > 1 else kwargs.get("closure")
         closure = self.traffic.before_step(given if callable(given) else None)
-        if getattr(inner, "grad_scale", None) is None:  # Else the gradients are still scaled.
-            closure = self.worker.with_correction(closure)
+        closure = self.worker.with_correction(closure, getattr(inner, "grad_scale", None))
         if closure is None:
             return args, kwargs
         if len(args) > 1:
