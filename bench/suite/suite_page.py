@@ -45,8 +45,8 @@ OF_ONE = {
 ABOUT_ONE = """\
 Under `--join` each machine keeps the script's batch and rate, so four machines take a quarter of
 the steps on as much data. Alone, the fine-tunings take 384 steps of 8 windows. The wide GPT has one
-layer, and learns code from scratch in 256 steps. Figures are the held-out loss, and the share of one
-machine's fall in loss, with the lowest and the highest of the seeds."""
+layer, and learns code from scratch in 256 steps. Figures are the held-out loss, and the share of
+one machine's fall in loss, with the lowest and the highest of the seeds."""
 WORKERS = (2, 4, 16)
 
 
