@@ -109,7 +109,7 @@ def trains(
         own = Script(fake, me.rank)
         optimizer = tw.LocalSGD(own.model, own.inner, **me.placed(**me.method() | settings))
         if drifts:
-            Worker.corrects_drift = True
+            Worker.corrects_drift = Worker.sends_gradients = True
             optimizer.worker.drift._known = Known(ASKS)
         if resumes:
             for each, state in zip((own.model, optimizer), torch.load(file), strict=True):
