@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
+from tests.groups.card_jobs import placed
 from tests.optimizers import KINDS, classifier, loss_of, noise, score
 
 STEPS = 240
@@ -264,7 +265,7 @@ def own_classes(me, late):
 
     model = classifier()
     inner = KINDS["AdamW"](model.parameters())
-    optimizer = tw.LocalSGD(model, inner, **me.placed(**tw.isoloco(8), late=late))
+    optimizer = tw.LocalSGD(model, inner, **placed(me, **tw.isoloco(8), late=late))
     me.meet("joined")
     for step in range(160):
         model.zero_grad()

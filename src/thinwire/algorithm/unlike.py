@@ -118,9 +118,6 @@ def signs_in(outcome: Outcome, sample: Sample) -> Signs:
 
     Cost: it decodes the updates once more.
     """
-    stride = -(-len(sample) // ENTRIES)
-    chosen = sample.own % stride == 0
-    columns, places = sample.own[chosen] // stride, sample.index.numpy()[chosen].astype(np.int64)
     # The owner of a segment has the other workers' updates among its addends.
     each = {
         result: [u for u in result.addends if u is not None] or result.updates
@@ -129,21 +126,21 @@ def signs_in(outcome: Outcome, sample: Sample) -> Signs:
     results = [replace(r, updates=us[:WORKERS], sent=None, addends=()) for r, us in each.items()]
     results = [result for result in results if len(result.updates) > 1]
     rows = max((len(result.updates) for result in results), default=0)
-    signs, device = np.zeros((rows, -(-len(sample) // stride)), np.int8), outcome.ctx.device
-    values, filled = [], []
+    signs, device = np.zeros((rows, len(sample)), np.int8), outcome.ctx.device
+    places, values, filled = host.constant(sample.index, device), [], []
     for tile in replace(outcome, results=results).tiles():
-        low, high = places.searchsorted([tile.low, tile.high])
-        index = host.to_device(torch.from_numpy(places[low:high] - tile.low), device)
-        # Only the chosen entries are set and read.
+        low, high = sample.index.numpy().searchsorted([tile.low, tile.high]).tolist()
+        index = places[low:high].long() - tile.low
+        # Only the sample's entries are set and read.
         vector, read = host.empty(tile.high - tile.low, device=device), []
         for update in tile.updates:
             kernels.active(device).add_entries(vector.index_fill_(0, index, 0.0), update, 1.0)
             read.append(vector.index_select(0, index))
         values.append(torch.stack(read))
-        filled.append(columns[low:high])
+        filled.append(sample.own[low:high])
     if values:
         signs[:, np.concatenate(filled)] = host.to_cpu(torch.cat(values, 1)).sign().numpy()
-    return signs
+    return signs[:, :: -(-len(sample) // ENTRIES)].copy()
 
 
 def _lasts(first: Signs, second: Signs) -> bool:
