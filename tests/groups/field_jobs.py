@@ -11,7 +11,6 @@ import torch.distributed as dist
 from torch import nn
 
 import thinwire as tw
-from tests.groups.card_jobs import placed
 from tests.optimizers import KINDS, classifier, loss_of, noise, score
 
 STEPS = 240
@@ -254,24 +253,3 @@ def exports(me):
     torch.save(copy.deepcopy(model.module), io.BytesIO())
     plain.load_state_dict(model.module.state_dict())
     return torch.equal(torch.jit.trace(model.module.eval(), x)(x), plain(x))
-
-
-def own_classes(me, late):
-    """Each worker has five classes, and Adam. Returns the agreed model, and its loss on all."""
-
-    def loss_on(seed, labels):
-        x = noise(seed, len(labels), 32) + 0.6 * noise(3, 10, 32)[labels]
-        return nn.functional.cross_entropy(model(x), labels)
-
-    model = classifier()
-    inner = KINDS["AdamW"](model.parameters())
-    optimizer = tw.LocalSGD(model, inner, **placed(me, **tw.isoloco(8), late=late))
-    me.meet("joined")
-    for step in range(160):
-        model.zero_grad()
-        loss_on(100 + 8 * step + me.rank, torch.arange(30) % 5 + 5 * (me.rank % 2)).backward()
-        optimizer.step()
-    optimizer.finish()
-    with torch.no_grad():
-        loss = float(loss_on(7, torch.arange(2000) % 10))
-    return {"saved": saved(model), "loss": loss, "corrects": optimizer.worker.drift.has_begun}

@@ -6,6 +6,7 @@ import pytest
 
 from tests.groups import field_jobs as jobs
 from tests.groups.contract import variant
+from tests.groups.stability_jobs import own_classes
 from tests.groups.ways import run_of
 from tests.optimizers import KINDS, classifier, loss_of, score
 
@@ -57,7 +58,7 @@ def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> Non
     ("way", "late"), [("bucket", 0), (variant(2), 2), (variant(2, "bucket"), 2)]
 )
 def test_adam_learns_the_classes_of_all_workers(run, late) -> None:
-    first, second = run.values(jobs.own_classes, late=late)
+    first, second = run.values(own_classes, late=late)
     assert first == second
     assert first["corrects"]
     assert run.logs[0].count("data differs") == 1
@@ -67,7 +68,7 @@ def test_adam_learns_the_classes_of_all_workers(run, late) -> None:
 @pytest.mark.exhaustive
 def test_owners_of_segments_tell_each_other_that_the_data_differ(tmp_path) -> None:
     with run_of("process group", tmp_path, 6) as run:
-        found = run.values(jobs.own_classes, late=0)
+        found = run.values(own_classes, late=0)
         assert run.logs[0].count("sends a second update") == 1
     assert all(each == found[0] for each in found)
     assert found[0]["loss"] < 0.35
