@@ -140,7 +140,8 @@ def signs_in(outcome: Outcome, sample: Sample) -> Signs:
         filled.append(sample.own[low:high])
     if values:
         signs[:, np.concatenate(filled)] = host.to_cpu(torch.cat(values, 1)).sign().numpy()
-    return signs[:, :: -(-len(sample) // ENTRIES)].copy()
+    chosen: Signs = signs[:, :: -(-len(sample) // ENTRIES)].copy()
+    return chosen
 
 
 def _lasts(first: Signs, second: Signs) -> bool:

@@ -271,7 +271,7 @@ class Monitor:
     def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
         """Starts anew unless all ranks of a site have loaded the same: they need equal gains."""
         seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
-        own = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
+        own: dict[str, Any] = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
         own |= {"boost": self._boost and [self._boost.factor, self._boost.moves]}
         own |= {"compared": crc32(repr(self._of_data()).encode()), "differs": self.data_differs}
         infos = yield from all_in_site(own, site, at)
