@@ -36,7 +36,9 @@ def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None
     if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
     usual = np.where(_hidden(worker, outer), *outer.gains(worker.present, inner.adaptive, turn))
-    return usual * worker.monitor.boost
+    # Shifts by gradients move many workers' mean in a straight line, too, at any learning rate.
+    shifts = worker.monitor.data_differs and not worker.gathers
+    return usual if shifts else usual * worker.monitor.boost
 
 
 def _hidden(worker: Worker, outer: Evened) -> tuple[bool, ...]:
