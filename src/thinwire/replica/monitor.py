@@ -1,4 +1,4 @@
-"""Follows a sample of the anchor from round to round: for the brake, and to find divergence.
+"""Follows a sample of the anchor from round to round: for the gains, and to find divergence.
 
 The anchor is bit-identical on all workers, and the ranks of a site put their samples together. So
 all come to the same gains and the same verdict in the same round, without a message between
@@ -19,9 +19,11 @@ from isal.isal_zlib import crc32
 from numpy.typing import NDArray
 from torch import Tensor
 
+from thinwire.algorithm.boost import Boost
 from thinwire.algorithm.brake import Brake
 from thinwire.algorithm.divergence import EVERY, Trend
 from thinwire.algorithm.sample import PerTensor, Sample, Values
+from thinwire.algorithm.unlike import Comparison, Signs
 from thinwire.base import host
 from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.schedules import H_at
@@ -46,16 +48,18 @@ Record = dict[str, NDArray[Any]]
 class Monitor:
     """One rank's record of how the agreed model moves.
 
-    Memory: some 40 bytes on the host for each entry of the sample; 6 MB for GPT-2.
+    Memory: some 50 bytes on the host for each entry of the sample; 7 MB for GPT-2.
 
     Attributes:
         diverged: the round in which the run was first found to diverge; None if it never was.
+        comparison: how far this worker has come in comparing the workers' updates.
+        data_differs: whether all workers know that their data differ.
     """
 
     def __init__(self) -> None:
         self._spans = Spans((), ())
         self.diverged: int | None = None
-        self._quiet_until = 0
+        self._quiet_until, self.data_differs = 0, False
         self.forget()
 
     def forget(self) -> None:
@@ -63,6 +67,8 @@ class Monitor:
         self._start: Tensor | None = None
         self._brake: Brake | None = None
         self._trend: Trend | None = None
+        self._boost: Boost | None = None
+        self.comparison = Comparison()
         # By name, the records of tensors that are frozen, or whose model has just changed.
         self._aside: dict[str, Record] = {}
 
@@ -75,8 +81,29 @@ class Monitor:
             name: {field: view.copy() for field, view in record.items()}
             for name, record in self._records(self._trend, self._brake)
         }
-        self._start = self._brake = self._trend = None
+        self._start = self._brake = self._trend = self._boost = None
+        if spans != self._spans:
+            self.comparison = Comparison()
         self._spans, self._sample = spans, Sample.of(spans)
+
+    def compare(self, signs: Signs | None, steps: int) -> None:
+        """Continues the `comparison` with a round's updates."""
+        self.comparison = self.comparison.after(signs, steps)
+
+    def note_unlike_data(self, differs: bool = True) -> None:
+        """Sets what all workers know of their data, and begins any further comparison anew."""
+        self.data_differs, self.comparison = differs, Comparison()
+
+    def _of_data(self) -> dict[str, Any]:
+        """Returns what it knows of the workers' data, as plain data; nothing before it compares."""
+        if self.data_differs:
+            return {"data_differs": True}
+        began = self.comparison.phase or self.comparison.steps
+        return {"comparison": self.comparison.to_json()} if began else {}
+
+    def _take_data(self, saved: Mapping[str, Any]) -> None:
+        self.data_differs = saved.get("data_differs", False)
+        self.comparison = Comparison.from_json(saved.get("comparison"))
 
     def _names(self) -> Iterator[str]:
         # A program may pass the parameters of two models, each with a "weight".
@@ -122,13 +149,25 @@ class Monitor:
             return brake.factors
         return np.array([aside.get(name, {}).get("factors", [1.0])[0] for name in self._names()])
 
+    @property
+    def boost(self) -> float:
+        """The factor on all gains; above 1 while the learning rate is low."""
+        return 1.0 if self._boost is None else self._boost.factor
+
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""
         if self._trend is None and self._start is None:
             self._start = self._own(anchor)
 
     def after_round(
-        self, anchor: Tensor, full: PerTensor | None, settings: Settings, site: Site, at: Address
+        self,
+        anchor: Tensor,
+        full: PerTensor | None,
+        settings: Settings,
+        site: Site,
+        at: Address,
+        lr: float,
+        N: int,
     ) -> CommCoroutine[str]:
         """Follows a round's result; returns a warning if the run diverges, else "".
 
@@ -138,6 +177,8 @@ class Monitor:
             settings: the run's.
             site: this rank's site; all its ranks must call this.
             at: this rank's address there, in the finished round.
+            lr: the learning rate when that round began.
+            N: its workers.
         """
         turns, amid = divmod(at.round + 1, settings.fragments)
         checks, sample = not (amid or turns % EVERY), self._sample
@@ -154,6 +195,10 @@ class Monitor:
         if full is not None:
             brake = self._brake or Brake.at(self._trend.values, sample)
             self._brake = brake.after(values, sample, full)
+            # With fragments, a round may begin while another still changes the factor on all.
+            if settings.fragments == 1:
+                boost = self._boost or Boost.at(brake.values)
+                self._boost = boost.after(values, sample, H_at(settings.H, at.round), lr, N)
         if checks:
             steps = H_at(settings.H, turns - 1)
             self._trend, found = self._trend.after(values, sample, turns, steps)
@@ -199,6 +244,10 @@ class Monitor:
         for part, held in (("trend", self._trend), ("brake", self._brake)):
             if held is not None:
                 state[part] = _tensors(vars(held))
+        if (boost := self._boost) is not None:
+            arrays = _tensors({"values": boost.values, "earlier": boost.earlier})
+            state["boost"] = {**vars(boost), **arrays}
+        state |= self._of_data()
         return {MONITOR: state} if state else {}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -206,6 +255,7 @@ class Monitor:
         state = saved.get(MONITOR, {})
         self.forget()
         self.diverged, self._quiet_until = state.get("diverged"), 0
+        self._take_data(state)
         start, trend, brake = (_arrays(state.get(part, {})) for part in ("start", "trend", "brake"))
         self._aside = {name: _arrays(record) for name, record in state.get("aside", {}).items()}
         if start and np.array_equal(start["own"], self._sample.own):
@@ -214,24 +264,30 @@ class Monitor:
         if trend and (len(trend["values"]), len(trend["first"])) == lengths:
             self._trend = Trend(**trend)
             self._brake = Brake(**brake) if brake else None
+            if boost := state.get("boost"):
+                arrays = _arrays({name: boost[name] for name in ("values", "earlier")})
+                self._boost = Boost(**{**boost, **arrays})
 
     def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
         """Starts anew unless all ranks of a site have loaded the same: they need equal gains."""
         seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
-        own = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
+        own: dict[str, Any] = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
+        own |= {"boost": self._boost and [self._boost.factor, self._boost.moves]}
+        own |= {"compared": crc32(repr(self._of_data()).encode()), "differs": self.data_differs}
         infos = yield from all_in_site(own, site, at)
         if any(info != infos[0] for info in infos):
             self.forget()
+            self.data_differs = any(info["differs"] for info in infos)
             self.diverged = next((i["diverged"] for i in infos if i["diverged"] is not None), None)
 
     def to_json(self) -> dict[str, Any]:
         """Returns what a worker that was away needs to continue with the gains of the others."""
         if self._brake is None or self._trend is None:
             return {}
-        told: dict[str, Any] = {"diverged": self.diverged}
+        told: dict[str, Any] = {"diverged": self.diverged, **self._of_data()}
         if len(self.factors) <= MOST_SENT:
             told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
-            told |= {"factors": self.factors.tolist()}
+            told |= {"factors": self.factors.tolist(), "boost": self.boost}
         return {MONITOR: told}
 
     def catch_up(
@@ -241,10 +297,12 @@ class Monitor:
         told = received.get(MONITOR, {})
         self.forget()
         self.diverged = told.get("diverged", self.diverged)
+        self._take_data(told)
         if "factors" in told:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))
             self._brake = replace(Brake.at(values, self._sample), factors=np.array(told["factors"]))
+            self._boost = Boost.at(values, told.get("boost", 1.0))
 
 
 def _in_runs(places: NDArray[Any], values: Values) -> bytes:
