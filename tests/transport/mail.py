@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -29,10 +28,14 @@ class Network:
 
     attack: Callable[[int, int, bytes, Deliver], None] | None = None
     seen: list[tuple[int, int, bytes]] = field(default_factory=list)
-    mail: Any = field(default_factory=lambda: defaultdict(queue.Queue))
+    mail: dict[tuple[int, int], queue.Queue] = field(default_factory=dict)
+
+    def box(self, sender: int, to: int) -> queue.Queue:
+        # Not a defaultdict: two threads that miss at once would each get a queue of their own.
+        return self.mail.setdefault((sender, to), queue.Queue())
 
     def deliver(self, sender: int, to: int, frame: bytes | None) -> None:
-        self.mail[sender, to].put(frame)
+        self.box(sender, to).put(frame)
 
     def send(self, sender: int, to: int, frame: bytes) -> None:
         self.seen.append((sender, to, frame))
@@ -54,7 +57,7 @@ class MailTransport:
             self.network.send(self.rank, post.to, bytes(post.frame))
         frames: list[Bytes] = []
         for take in step.recvs:
-            frame = self.network.mail[take.source, self.rank].get(timeout=PATIENCE)
+            frame = self.network.box(take.source, self.rank).get(timeout=PATIENCE)
             if frame is None:
                 raise PeerLost(take.source, "it has ended")
             frames.append(frame)
