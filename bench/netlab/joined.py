@@ -1,33 +1,51 @@
-"""An epoch on two machines that share one port, beside the same script on one machine.
+"""Joined machines that share one port, beside the same script on the fastest machine alone.
 
-    sudo python bench/netlab/joined.py      # stores its table
+    sudo python bench/netlab/joined.py               # stores its table
+    sudo python bench/netlab/joined.py --pretrained  # an unchanged Trainer script; stores its table
 
-The script, `train`, knows of one machine only. Its passes sleep, as if they waited for a GPU.
+The scripts know of one machine only. Their passes sleep, as if they waited for a GPU.
 """
 
 from __future__ import annotations
 
 import argparse
 import atexit
+import hashlib
 import json
+import os
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
 sys.path.append(str(Path(__file__).parents[1]))
 
 BATCH, CLASSES, WIDTH = 32, 16, 256
 STEP, TRIP = 0.1, 0.05
-"""Seconds of a step's forward and backward pass, and of a round trip."""
+"""Seconds of a step's forward and backward pass on the fastest machine, and of a round trip."""
 RATE = 100e6
 """Bits per second."""
 THINWIRE = [sys.executable, "-m", "thinwire_cli"]
+COMMAND = "python bench/netlab/joined.py"
+RUNS = (
+    ("epochs", (1, 1), ""),
+    ("epochs", (1, 1 / 4), "typed"),
+    ("epochs", (1, 1 / 2, 1 / 4, 1 / 8), "typed"),
+    ("epochs", (1, 1 / 10), "typed"),
+    ("epochs", (1, 1 / 40), "typed"),
+    ("epochs without len()", (1, 1 / 4), "measured"),
+    ("steps", (1, 1 / 4), "measured"),
+    ("steps", (1, 1 / 4), "remembered"),
+)
+"""What the script counts, the machines' speeds, and how thinwire knows them."""
 
 
-def train(file: Path, batches: int) -> None:
-    """Teaches an MLP the classes of a random one; writes its steps, seconds and loss."""
+def train(counts: str, batches: int) -> None:
+    """Learns a random teacher's classes; prints steps, seconds, held-out loss and its model."""
     import torch
     from torch import nn
     from torch.utils.data import DataLoader
@@ -37,20 +55,21 @@ def train(file: Path, batches: int) -> None:
     hidden = [layer for _ in range(2) for layer in (nn.Linear(WIDTH, WIDTH), nn.ReLU())]
     model = nn.Sequential(nn.Linear(64, WIDTH), nn.ReLU(), *hidden, nn.Linear(WIDTH, CLASSES))
     data, held_out, ends = torch.randn(batches * BATCH, 64), torch.randn(8192, 64), []
+    seconds, found = float(os.environ["STEP_SECONDS"]), Path(os.environ["FOUND"])
 
     def loss_of(x: torch.Tensor) -> torch.Tensor:
         return nn.functional.cross_entropy(model(x), teacher(x).argmax(1))
 
     @atexit.register  # Before the optimizer is made, so that it runs after the last round.
     def write() -> None:
-        seconds = time.monotonic() - ends[0]
-        file.write_text(json.dumps([len(ends), seconds, loss_of(held_out).item()]))
+        own = {"steps": len(ends), "seconds": time.monotonic() - ends[0] + seconds}
+        saved = hashlib.sha256(b"".join(t.numpy().tobytes() for t in model.state_dict().values()))
+        own |= {"loss": loss_of(held_out).item(), "model": saved.hexdigest()}
+        found.write_text(json.dumps(own))
 
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
-    loader = DataLoader(range(len(data)), BATCH, shuffle=True)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(loader))
-    for rows in loader:
-        due = time.monotonic() + STEP
+    def step(rows: torch.Tensor) -> None:
+        # Once the fastest has ended, the steps of a slower machine are not timed.
+        due = time.monotonic() + seconds * (not found.with_name("0").exists())
         optimizer.zero_grad()
         loss_of(data[rows]).backward()
         time.sleep(max(0.0, due - time.monotonic()))
@@ -58,26 +77,90 @@ def train(file: Path, batches: int) -> None:
         schedule.step()
         ends.append(time.monotonic())
 
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
+    if counts == "steps":
+        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, batches)
+        for rows in islice(iter(lambda: torch.randint(len(data), (BATCH,)).tolist(), 0), batches):
+            step(torch.tensor(rows))
+        return
+    loader = DataLoader(range(len(data)), BATCH, shuffle=True)
+    length = len(loader) if counts == "epochs" else 1 << 30
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, length)
+    for rows in loader:
+        step(rows)
 
-def epoch(batches: int, rate: float | None) -> list[float]:
-    """Returns steps, seconds and loss of the slower machine; without a rate, of one alone."""
+
+def run(
+    command: Sequence[str], seconds: Sequence[float], home: str, typed: bool = False
+) -> dict[str, Any]:
+    """Runs a command on machines whose steps take so many seconds; a single one has no thinwire.
+
+    Returns:
+        What the first machine has found; the `steps` of all, and the `bytes` on its link.
+    """
     import jobs
     from lab import PORT, Lab
 
-    N = 2 if rate else 1
-    with tempfile.TemporaryDirectory() as folder, Lab(2, rate, trip=TRIP) as lab:
+    N = len(seconds)
+    with tempfile.TemporaryDirectory() as folder, Lab(max(2, N), RATE, trip=TRIP) as lab:
         key, port = f"{folder}/key", f"{lab.address(0)}:{PORT}"
         subprocess.run([*THINWIRE, "key", key], check=True, capture_output=True)
         with jobs.together() as running:
-            for host in range(N):
-                command = [sys.executable, __file__, "--train", f"{folder}/{host}", f"{batches}"]
-                if rate:
-                    place = [port] if host else [f"{folder}/run", "--listen", port]
-                    options = ["--join", *place, "--key", key, "--machine", f"{host}/{N}"]
-                    command = [*THINWIRE, "run", *options, *command]
-                running.append(jobs.start(["ip", "netns", "exec", lab.names[host], *command], {}))
+            for host, own in enumerate(seconds):
+                place = [port] if host else [f"{folder}/run", "--listen", port]
+                prefix = [*THINWIRE, "run", "--join", *place, "--key", key, "--machine"]
+                prefix += [f"{host}/{N}", *["--speed", f"{seconds[0] / own}"] * typed]
+                inside = ["ip", "netns", "exec", lab.names[host], *prefix * (N > 1)]
+                given = {"STEP_SECONDS": f"{own}", "FOUND": f"{folder}/{host}"}
+                running.append(jobs.start([*inside, *command], given | {"XDG_CACHE_HOME": home}))
             jobs.wait(running)
-        return max(json.loads(Path(folder, f"{host}").read_text()) for host in range(N))
+        found = [json.loads(Path(folder, f"{host}").read_text()) for host in range(N)]
+        sent = max(lab.counters(lab.names[0]))
+    assert len({each["model"] for each in found}) == 1, "the machines have saved different models"
+    return {**found[0], "steps": ", ".join(str(each["steps"]) for each in found), "bytes": sent}
+
+
+def named(speeds: Sequence[float]) -> str:
+    return ", ".join("1" if speed == 1 else f"1/{1 / speed:g}" for speed in speeds)
+
+
+def paced(batches: int, home: str, chosen: Sequence[int]) -> list[str]:
+    """Returns the table of `RUNS`."""
+    lines = ["| the script counts | speeds | known | seconds | time beside one alone | loss |"]
+    alone: dict[str, float] = {}
+    for counts, speeds, known in map(RUNS.__getitem__, chosen):
+        command = [sys.executable, __file__, "--train", counts, f"{batches}"]
+        for each in ([] if counts in alone else [(1,)]) + [speeds]:
+            found = run(command, [STEP / speed for speed in each], home, known == "typed")
+            time = found["seconds"] / alone.setdefault(counts, found["seconds"])
+            cells = (named(each), known) if each[1:] else ("1, without thinwire", "")
+            lines.append(
+                f"| {counts} | {' | '.join(cells)} | {found['seconds']:.1f} | {time:.2f} | "
+                f"{found['loss']:.3f} |"
+            )
+            print(lines[-1], file=sys.stderr, flush=True)
+    return lines
+
+
+def pretrained(home: str, seconds: float, speeds: Sequence[float]) -> list[str]:
+    """Returns the table of the Trainer script, alone and on machines of these speeds."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    from thinwire.base.units import format_size
+
+    script, model = Path(__file__).with_name("joined_trainer.py"), f"{home}/model"
+    for kind in (AutoModelForCausalLM, AutoTokenizer):  # The hosts have no way to the hub.
+        kind.from_pretrained("distilbert/distilgpt2").save_pretrained(model)
+    lines = ["| speeds | steps | seconds | loss before | loss after | bytes on the first link |"]
+    for each in ((1,), speeds):
+        found = run([sys.executable, str(script), model], [seconds / s for s in each], home, True)
+        name, sent = named(each), format_size(found["bytes"])
+        cells = (name, sent) if each[1:] else ("1, without thinwire", "")
+        lines.append(
+            f"| {cells[0]} | {found['steps']} | {found['seconds']:.0f} | {found['before']:.3f} | "
+            f"{found['loss']:.3f} | {cells[1]} |"
+        )
+    return lines
 
 
 def main() -> None:
@@ -85,24 +168,26 @@ def main() -> None:
     import stored_tables
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--batches", type=int, default=1200, help="of the epoch")
+    parser.add_argument("--batches", type=int, default=600, help="of the epoch")
+    parser.add_argument(
+        "--runs", type=int, nargs="+", default=[*range(len(RUNS))], help="by number"
+    )
+    parser.add_argument("--pretrained", action="store_true", help="fine-tune distilgpt2 instead")
     asked = parser.parse_args()
     jobs.compile_kernels()
-    lines, alone = ["| machines | steps | seconds | speed | loss |"], None
-    for rate in (None, RATE):
-        steps, seconds, loss = epoch(asked.batches, rate)
-        alone = alone or seconds
-        name = f"two, {rate / 1e6:g} Mbit/s" if rate else "one, without thinwire"
-        lines.append(f"| {name} | {steps} | {seconds:.1f} | {alone / seconds:.2f}x | {loss:.3f} |")
-    if asked == parser.parse_args([]):
-        stored_tables.record("join", "speed", "python bench/netlab/joined.py", lines)
-    else:
-        print("\n".join(lines))
+    with tempfile.TemporaryDirectory() as home:
+        if asked.pretrained:
+            lines = pretrained(home, 2.0, (1, 1 / 2, 1 / 4))
+            stored_tables.record("join", "pretrained", f"{COMMAND} --pretrained", lines)
+        elif asked == parser.parse_args([]):
+            stored_tables.record("join", "speed", COMMAND, paced(asked.batches, home, asked.runs))
+        else:
+            print("\n".join(paced(asked.batches, home, asked.runs)))
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--train"]:
-        train(Path(sys.argv[2]), int(sys.argv[3]))
+        train(sys.argv[2], int(sys.argv[3]))
     else:
         from thinwire_cli.signals import run_program
 

@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
@@ -108,6 +109,14 @@ def run(
             "its own.",
         ),
     ] = False,
+    speed: Annotated[
+        float | None,
+        typer.Option(
+            metavar="NUMBER",
+            help="This joined machine's speed, such as 0.25 if its steps take four times as long. "
+            "By default it is measured; once one is typed, machines without one count as 1.",
+        ),
+    ] = None,
 ) -> None:
     """Run a script that was written for DDP, with compressed rounds.
 
@@ -131,10 +140,11 @@ def run(
         _check_log(log)
         chosen["log"] = str(log.absolute())
     joining = None
-    if own_data or (join, listen, machine) != (None, None, None):
+    if own_data or (join, listen, machine, speed) != (None,) * 4:
         from thinwire_cli.join.options import check, joining_of
 
         joining = joining_of(join, listen, machine, own_data, command, key is not None)
+        joining = replace(joining, speed=speed)
         check(joining, command, chosen)
     elif file:
         read_key_file(file)

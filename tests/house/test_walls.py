@@ -40,6 +40,7 @@ LIVE = (
     "runtime.clock", "runtime.pacer", "runtime.progress",
     "replica.machines", "script.joined.data.generators", "script.joined.machine",
     "script.joined.ddp", "script.joined.reporter",
+    "script.joined.speeds.first", "script.joined.speeds.probe",
     "kernels.meanwhile", "version",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from

@@ -12,7 +12,7 @@ from torch import nn
 
 from tests.script.join_jobs import enter
 from thinwire.base.log import LOG
-from thinwire.bucket import notes
+from thinwire.script.joined.speeds import review
 from thinwire.script.libraries.torch import follower
 
 
@@ -34,7 +34,7 @@ def run(me, size, left_out):
     from tests.script import idioms  # One of its imports warns, which would fail in pytest.
 
     machine, _ = enter(me, (size, size), H=8, own_data=True)
-    notes.SLOWER = math.inf  # The idioms compare warnings, and this one depends on the clock.
+    review.WARNS = math.inf  # The idioms compare warnings, and this one depends on the clock.
     idioms.MACHINE, idioms.MACHINES, sys.argv[1:] = machine, 2, [me.folder]
     if size == 1:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

@@ -49,7 +49,7 @@ def test_equal_machines_are_padded_as_by_a_distributed_sampler(N, batches):
 
 def read(split, source, expected, ahead, trains_after):
     """Returns what a script gets from a loader whose workers are so many batches ahead."""
-    dealer = Dealer(lambda n: list(islice(source, n)), lambda: split, False, expected)
+    dealer = Dealer(lambda n: list(islice(source, n)), lambda _: split, False, expected)
     loading, found = deque(), []
     while len(found) < 1000:
         if len(found) == trains_after and not dealer.trains:

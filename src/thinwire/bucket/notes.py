@@ -8,7 +8,6 @@ H="auto", and which script is furthest. A machine that returns reads both there.
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
@@ -20,8 +19,6 @@ from thinwire.errors import FrameError
 from thinwire.wire.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
 from thinwire.wire.statistics import split_statistics
 
-SLOWER, IN_A_ROW = 1.5, 5
-"""A machine is named if its steps take so many times as long, in so many rounds in a row."""
 IN_BLOCK, BLOCK_ENDED = 1, 2
 """A script is inside a `join()` block; or at its end, where it waits for the other machines."""
 
@@ -44,6 +41,11 @@ class Note:
         hashes: a number that depends on PYTHONHASHSEED.
         life: names this start of the machine, as its record does.
         stop: whether `thinwire stop` was called, which makes this round the last.
+        plan: the number of the newest plan of steps that it knows; see `script/joined/speeds`.
+        slower: if it takes fewer steps than others, by how much `step` may be ahead of theirs.
+        last: the step at which its trainer ends, if other machines are slower.
+        strain: the evidence that another plan would be faster.
+        unread: the epoch and the place from which another plan could hold; none if it cannot.
     """
 
     samples: int = 0
@@ -59,6 +61,11 @@ class Note:
     hashes: int = 0
     life: int = 0
     stop: bool = False
+    plan: int = 0
+    slower: int = 0
+    last: int = 0
+    strain: list[int] = field(default_factory=list)
+    unread: list[int] = field(default_factory=list)
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""
@@ -129,12 +136,12 @@ def has_ended(
 ) -> bool:
     """Returns whether the furthest script has finished, and none of these goes further.
 
-    It may have taken up to H - 1 steps after its last round.
+    It may have taken up to H - 1 steps after its last round. A slower machine ends with it.
     """
     front = front_of(last)
     if front is None or front.rank not in left or front.rank in notes:
         return False
-    return all(note.step < front.step + H for note in notes.values())
+    return all(note.slower or note.step < front.step + H for note in notes.values())
 
 
 def concluded(
@@ -148,7 +155,8 @@ def concluded(
     if (before := front_of(last)) is not None and before.rank not in notes:
         fronts.append(before)
     _, round = listed.of
-    listed = replace(listed, front=[*max(fronts, key=lambda front: front.step)])
+    furthest = max(fronts, key=lambda front: front.step - notes.get(front.rank, Note()).slower)
+    listed = replace(listed, front=[*furthest])
     if stages is None:
         return listed
     if stages.auto and (wish := next((n.wish for n in notes.values() if n.wish), None)):
@@ -173,6 +181,7 @@ class Notes:
             "blocks" has the `Note.block` of each other machine that has one, and "finished" the
             rank and the last step of each that has left while this one goes further. "away" has
             the machines that have stopped, and "stopping" says that this one was told to.
+            "plans" has the plans of steps once there are several, and "last" that of `Note`.
         on_notes: functions that get the notes of each round in which this machine takes part.
     """
 
@@ -182,26 +191,15 @@ class Notes:
         self.news: dict[str, Any] = {}
         self.on_notes: list[Callable[[Mapping[int, Note]], None]] = []
         self._steps: dict[int, int] = {}
-        self._slow: Counter[int] = Counter()
-        self._named: set[int] = set()
 
-    def compare(self, notes: Mapping[int, Note], round: int, left: Container[int]) -> None:
-        """Takes the notes of a round in which this machine has taken part, and names a slow one."""
+    def compare(self, notes: Mapping[int, Note], left: Container[int]) -> None:
+        """Takes the notes of a round in which this machine has taken part."""
         self._steps |= {rank: note.step for rank, note in notes.items()}
         gone = [[r, step] for r, step in self._steps.items() if r in left and r not in notes]
         self.news["finished"] = [each for each in gone if each[1] < self.own.step]
         self.news["blocks"] = [n.block for r, n in notes.items() if n.block and r != self._rank]
         for call in self.on_notes:
             call(notes)
-        least = min((note.seconds for note in notes.values()), default=0.0)
-        slow = [rank for rank, note in notes.items() if note.seconds > SLOWER * least > 0]
-        self._slow = Counter({rank: self._slow[rank] + 1 for rank in slow})
-        for rank in [r for r in slow if self._slow[r] >= IN_A_ROW and r not in self._named]:
-            self._named.add(rank)
-            LOG.warning(
-                "round %d: machine %d is slow: its steps take %.1f times as long, and the others "
-                "wait for it", round, rank, notes[rank].seconds / least,
-            )  # fmt: skip
 
 
 def name_changes(

@@ -30,6 +30,7 @@ from thinwire.base.arguments import in_range, whole
 from thinwire.base.backoff import doubling
 from thinwire.bucket.calls import (
     LAG,
+    LONGEST,
     SHORTEST,
     Create,
     Get,
@@ -159,6 +160,10 @@ class ListedRounds(Group):
     def excused(self) -> set[int]:
         """Returns the workers whose absence the log has explained already."""
         return set()
+
+    def sits_out(self) -> bool:
+        """Returns whether this worker only follows the rounds of the others, until they end."""
+        return False
 
     # What `LocalSGD` asks for.
 
@@ -316,6 +321,8 @@ class ListedRounds(Group):
         before = self._lists.last
         while not counted:
             try:
+                if self.sits_out():
+                    yield from self._follow_to_end(round)
                 lost = yield from self._check_store(worker)
                 if missed := (yield from self._catch_up(round, careful=lost)):
                     LOG.warning(
@@ -340,6 +347,17 @@ class ListedRounds(Group):
             round.mark_disturbed()
         self._note_company(worker.round - 1)
         self._steps_began = yield Pause(0)
+
+    def _follow_to_end(self, round: Round) -> StoreCoroutine[None]:
+        """Applies the rounds of the others; raises `Ended` once the furthest has finished."""
+        worker, pauses = round.worker, doubling(SHORTEST, LONGEST)
+        while self.sits_out():
+            yield from self._check_store(worker)
+            yield from self._catch_up(round, careful=True)
+            roll = yield from roll_of(worker.round, self._lists.last)
+            if has_ended({}, self._lists.last, roll.left):
+                raise Ended
+            yield Pause(next(pauses))
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         """Tells the others not to wait for this worker any more."""
@@ -580,7 +598,7 @@ class ListedRounds(Group):
     ) -> StoreCoroutine[None]:
         """Does what follows a round; the first worker on its list keeps the store in order."""
         if posted and self.notes is not None:
-            self.notes.compare(notes, worker.round - 1, listed.left)
+            self.notes.compare(notes, listed.left)
             steps = [note.step for note in notes.values()]
             self.notes.news["apart"] = steps != steps[:1] * self.N
             name_changes(self._lists.last, listed, self.rank, worker.round - 1, self.excused())

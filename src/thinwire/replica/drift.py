@@ -85,10 +85,13 @@ class Drift:
         named: the tensors that the rounds move.
         site: this rank's.
         on_host: whether the card lacks that memory.
+
+    Attributes:
+        stretch: the steps behind the mean update, divided by those behind this worker's.
     """
 
     def __init__(self, named: Named, site: Site, on_host: bool = False) -> None:
-        self.on_host = on_host
+        self.on_host, self.stretch = on_host, 1.0
         self._params, self._site = [p for _, p in named], site
         self._known = self._coming = Known()
         self._sum: Tensor | None = None
@@ -182,7 +185,7 @@ class Drift:
         share, sent, mean = min(1.0, steps / MOMENTUM), outcome.ctx.zeros(), outcome.ctx.zeros()
         rate = share * (GENTLE + BOLD * CALMS ** (share * (known.count - 1)))
         for tile in outcome.tiles():
-            kernels.active(device).add_entries(sent[tile.low : tile.high], tile.sent, 1.0)
+            kernels.active(device).add_entries(sent[tile.low : tile.high], tile.sent, self.stretch)
             tile.mean(mean[tile.low : tile.high])
         shifts = [LASTS**share * shift for shift in known.shifts]
         own = list(map(self._site.piece, self._params, shifts))

@@ -78,6 +78,7 @@ class Pacer:
 
     Attributes:
         overlaps: False once the program is known to wait for late rounds by itself.
+        speed: this worker's steps for each of the fastest, whose steps H counts.
     """
 
     def __init__(self, worker: Worker, now: Callable[[], float] = time.monotonic) -> None:
@@ -92,7 +93,7 @@ class Pacer:
         self._agreed: deque[Times] = deque(maxlen=16)
         self._bytes: dict[tuple[Compressor, int], int] = {}
         self._warned_of_loss = self._warned_of_time = False
-        self.overlaps = True
+        self.overlaps, self.speed, self._multiple = True, 1.0, 1
         # For late="auto", where H is the program's. A resumed run measures its line anew.
         self._lateness = Stages((Stage(0, H_at(worker.settings.H, 0), 1),))
         self._saw_first_round = False
@@ -105,6 +106,14 @@ class Pacer:
         if members.is_simulated or not members.has_peers or settings.timed:
             return None
         return self._lateness if settings.late == "auto" else settings.auto_stages
+
+    def follow_speed(self, speed: float, multiple: int) -> None:
+        """Takes this worker's speed, and the steps after which all workers end one together."""
+        self.speed, self._multiple = speed, multiple
+
+    def _whole(self, H: int) -> int:
+        """Returns the nearest H with which a round ends with a step of every worker."""
+        return self._multiple * max(1, round(H / self._multiple))
 
     def late_at(self, round: int) -> int:
         """Returns after how many local steps a round is applied."""
@@ -177,7 +186,8 @@ class Pacer:
         if last is None or not self._steps:
             return list(Times())
         # The median, so that an evaluation between two steps does not count.
-        step, coding, waited = (max(1, int(1e6 * s)) for s in (self.step_seconds, *last[1:]))
+        seconds = self.step_seconds * self.speed, *last[1:]
+        step, coding, waited = (max(1, int(1e6 * s)) for s in seconds)
         sizes = map(self._bytes_of, (last[0], round + 1, 1 << 30))
         budget = self._worker.placement.budget
         overlaps = self.overlaps and budget.overlaps and self._finds_room(round)
@@ -200,7 +210,9 @@ class Pacer:
             return
         now, cost = stages.at(first), self._cost(times.next_size, first)
         if settings.auto_stages:
-            stage = choose(now, first, cost, ladder(position), overlaps=not times.blocks)
+            H, Hs = self._whole(now.H), [*map(self._whole, ladder(position))]
+            kept = now._replace(H=H, late=min(now.late, H))
+            stage = choose(kept, first, cost, Hs, overlaps=not times.blocks)
             if times.next_size > times.settled_size:
                 stage = stage._replace(hurry=hurries(now, self._cost(times.settled_size, first)))
         else:

@@ -136,6 +136,7 @@ class Round:
         has_times: whether the note begins with the times of a `Pacer`.
         disturbed: whether it has waited for a worker or a store that was away. Its time then says
             nothing about the link.
+        is_delayed: whether it began amid a step that counts as several.
         noted: for each number of the note, the maximum over all ranks, once the round has ended.
         report: the round's report; None if the others ran the round without this worker.
     """
@@ -165,6 +166,7 @@ class Round:
     note: list[int] | None = None
     has_times: bool = False
     disturbed: bool = False
+    is_delayed: bool = False
     noted: list[int] | None = None
     report: RoundReport | None = None
     _exact: list[int] = field(default_factory=list, init=False)
@@ -244,9 +246,10 @@ class Round:
         self.work, self.earlier = Work(run), list(earlier)
         self.note, self.has_times = [*times, *numbers] or None, bool(times)
 
-    def count_step(self) -> None:
-        """Counts a local step that was taken while the round is on its way."""
-        self.taken, self.left = self.taken + 1, self.left - 1
+    def count_step(self, has_run: bool = True) -> None:
+        """Counts a local step since it began; unless it `has_run` meanwhile, it gets one more."""
+        self.taken, self.left = self.taken + 1, self.left - has_run
+        self.is_delayed |= not has_run
 
     def check_gradient(self) -> None:
         """Sets `has_gradient`. On a GPU this waits for the device."""

@@ -12,6 +12,7 @@ them out.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -204,29 +205,41 @@ class RoundRunner:
         self.worker.write_agreed()
         self.worker.lead.shares.clear()
 
-    def count_local_step(self) -> bool:
-        """Counts a local step; returns whether a round is due."""
+    def count_local_step(self, new: float = math.inf) -> bool:
+        """Counts a local step; returns whether a round is due.
+
+        Args:
+            new: rounds from this one on have had no time since they began.
+        """
         worker, due = self.worker, self.worker.settings.due
         self.local += 1
         worker.shared.follow_assigned()
         worker.stepped()
         for round in self.on_way:
-            round.count_step()
+            round.count_step(has_run=round.number < new)
         over = self.clock.is_over(worker)
         over = over or (due is not None and due(self.local))
         return over or self.local >= self._steps_of_round()
 
-    def local_step_done(self) -> None:
-        """Counts a local step, applies rounds that are over, and begins those that are due."""
-        self.pacer.step_ends()
+    def local_step_done(self, worth: int = 1, is_idle: bool = False) -> None:
+        """Counts a local step, applies rounds that are over, and begins those that are due.
+
+        Args:
+            worth: the steps that the fastest worker takes meanwhile; it counts as so many.
+            is_idle: whether the step was not taken, so that its time says nothing.
+        """
+        if not is_idle:
+            self.pacer.step_ends()
         self.progress.step_ends()
-        over = self.count_local_step()
-        self.since_meeting += 1
-        if over or any(round.in_rows and round.left <= 0 for round in self.on_way):
-            for call in self.on_meeting:
-                call()
-            self.since_meeting = 0
-        self._run(self.steps_beside(over))
+        new = self.begun
+        for _ in range(worth):
+            over = self.count_local_step(new)
+            self.since_meeting += 1
+            if over or any(round.in_rows and round.left <= 0 for round in self.on_way):
+                for call in self.on_meeting:
+                    call()
+                self.since_meeting = 0
+            self._run(self.steps_beside(over))
         self.pacer.step_begins()
 
     def steps_beside(self, over: bool) -> WorkCoroutine[None]:
@@ -242,7 +255,8 @@ class RoundRunner:
             if over or self._applies_timed_round():
                 yield from self._apply_oldest()
             return
-        while self.on_way and self.on_way[0].left <= 0:
+        # A round that began amid a long step may have steps left when the next one is due.
+        while self.on_way and (self.on_way[0].left <= 0 or (over and self.on_way[0].is_delayed)):
             yield from self._apply_oldest()
         take_lead(worker, self.applied, [round.part for round in self.on_way])
         if not over and worker.settings.exchange.sync_mode == "scheduled":

@@ -45,6 +45,10 @@ class StateKeeper(ABC):
     def step_begins(self) -> None:
         """Is called before each local step."""
 
+    def count_step(self) -> tuple[int, int]:
+        """Returns what a step counts for the rounds, and what for the script's progress."""
+        return 1, 1
+
     @abstractmethod
     def step_ends(self) -> None:
         """Is called after the optimizer's step, before any round."""
@@ -127,16 +131,21 @@ class ScriptRounds(HookedRounds):
 
     def _step_done(self) -> None:
         keeper, self._idle_rounds = self.state_keeper, 0
-        self.taken += 1
+        self._count_step()
         keeper.step_ends()
         if not keeper.run_has_ended:
             for _ in range(self.skips.stepped() * keeper.counts_skips):
-                self.runner.local_step_done()
-                self.taken += 1
+                self.runner.local_step_done(self.worth)
+                self._count_step()
             super()._step_done()
         if keeper.run_has_ended:
             self.skips.forget()
             self.return_to_agreed()
+
+    def _count_step(self) -> int:
+        self.worth, progress = self.state_keeper.count_step()
+        self.taken += progress
+        return self.worth
 
     def return_to_agreed(self) -> None:
         """Drops this rank's local steps, and puts the agreed model into the parameters."""
@@ -210,8 +219,18 @@ class ScriptRounds(HookedRounds):
 
     def _count_idle_steps(self, steps: float) -> None:
         """Like `idle_steps`, wherever the script is."""
-        self.taken += int(steps) if math.isfinite(steps) else 0
         self.skips.forget()
+        if self.runner.pacer.speed < 1:  # Whole steps, as the other ranks have counted.
+            self._idle(steps, self._count_step)
+            return
+        self.taken += int(steps) if math.isfinite(steps) else 0
+        self._idle(steps, lambda: 1)
+
+    def pass_over(self, steps: int) -> None:
+        """Counts so many steps of a faster machine, for which this script has none."""
+        self._idle(1, lambda: steps)
+
+    def _idle(self, steps: float, worth: Callable[[], int]) -> None:
         self.evaluation.put_back()
         # The script may be between its forward and its backward pass, or in an evaluation.
         with (
@@ -220,7 +239,7 @@ class ScriptRounds(HookedRounds):
             self._agreed.block.others_set_aside(),
         ):
             with self._amid_the_script():
-                self.idle_steps(steps)
+                self.idle_steps(steps, worth)
             self._agreed.stepped()
         if self.state_keeper.run_has_ended:
             self.return_to_agreed()

@@ -65,14 +65,19 @@ class SiteSteps:
         self._post()
 
     def _meets(self) -> None:
-        self._passes_a_step = max(1, self._skips.passes // max(1, self._runner.since_meeting))
+        steps = self._own_steps(self._runner.since_meeting)
+        self._passes_a_step = max(1, self._skips.passes // max(1, steps))
         self._meetings, self._skips.passes = self._meetings + 1, 0
         self._post()
+
+    def _own_steps(self, counted: int) -> int:
+        """Returns the steps that a machine takes for so many of the fastest."""
+        return round(counted * self._runner.pacer.speed) or min(1, counted)
 
     def ask(self) -> None:
         """Catches up if the site's other ranks have come to a meeting since the last pass."""
         runner, passes = self._runner, self._skips.passes
-        steps = runner.since_meeting + runner.until_meeting
+        steps = self._own_steps(runner.since_meeting + runner.until_meeting)
         if not self._asks or passes < steps * self._passes_a_step:
             return
         self._asked = [self._meetings, passes]

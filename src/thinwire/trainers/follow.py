@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import warnings
+from fractions import Fraction
 from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -34,7 +35,8 @@ class StepSkipper:
 
     def __init__(self, rounds: LocalSGD, step: int, resumed: bool, anew: bool) -> None:
         self.rounds, runner = rounds, rounds.runner
-        self._begins = True
+        self._begins, self._usual = True, 0
+        self._scale: Fraction | None = Fraction(1)
         if anew and runner.group in ENDED:
             runner.count_from(min(ENDED[runner.group], runner.run_rounds), step)
         lost = step - runner.position
@@ -47,6 +49,15 @@ class StepSkipper:
         else:
             runner.count_from(runner.run_rounds, step)
 
+    def follow(self, scale: Fraction | None, usual: int) -> None:
+        """Takes the pace of a slower machine.
+
+        Args:
+            scale: the run's steps for one of the trainer's count; None if that is not known yet.
+            usual: so many skipped steps at a time are not logged.
+        """
+        self._scale, self._usual = scale, usual
+
     def behind(self, step: int, total: float) -> int:
         """Returns the steps that a trainer must skip, and logs them.
 
@@ -54,7 +65,9 @@ class StepSkipper:
             step: the trainer's count of steps.
             total: the count at which it ends.
         """
-        position, name = self.rounds.position, self.rounds.runner.group.name
+        if self._scale is None:
+            return 0
+        position, name = self.rounds.position // self._scale, self.rounds.runner.group.name
         skipped = int(max(0, min(position, total) - step))
         begins, self._begins = self._begins, False
         if skipped and position >= total and begins:
@@ -63,7 +76,7 @@ class StepSkipper:
                 "step, and ends with the run's model. To train further, ask for more steps%s",
                 name, position, total, ", or give follow=False" * ("join" not in command_options()),
             )  # fmt: skip
-        elif skipped and self.rounds.worker.site.rank == 0:
+        elif skipped > self._usual and self.rounds.worker.site.rank == 0:
             LOG.info("%s: skips from step %d to %d, where the run is", name, step, step + skipped)
         return skipped
 

@@ -38,7 +38,10 @@ class HookedRounds(LocalSGD):
         is_stepping: whether the inner optimizer is in its step.
         is_idle: whether this rank counts steps that only other ranks take.
         on_detach: undoes all hooks and patches.
+        worth: the local steps that the last step counts; above 1 on a slower machine.
     """
+
+    worth = 1
 
     def __init__(self, given: Given, optimizer: torch.optim.Optimizer, **settings: Any) -> None:
         super().__init__(given, optimizer, **settings)
@@ -70,15 +73,18 @@ class HookedRounds(LocalSGD):
         for hook in hooks:
             self.on_detach.callback(hook.remove)
 
-    def idle_steps(self, steps: float) -> None:
-        """Counts so many local steps without taking them, or fewer if one begins a round."""
+    def idle_steps(self, steps: float, worth: Callable[[], int] = lambda: 1) -> None:
+        """Counts so many local steps without taking them, or fewer if one begins a round.
+
+        `worth` returns what each counts, as `RoundRunner.local_step_done` takes it.
+        """
         for call in self.before_step:
             call()
         begun, self.is_idle = self.runner.begun, True
         try:
-            while self.runner.begun == begun and steps:
-                self.runner.local_step_done()
-                steps -= 1
+            while self.runner.begun == begun and steps > 0:
+                self.runner.local_step_done(counts := worth(), is_idle=True)
+                steps -= counts
         finally:
             self.is_idle = False
         self._agreed.stepped()
@@ -239,7 +245,7 @@ class HookedRounds(LocalSGD):
         self._step_done()
 
     def _step_done(self) -> None:
-        self.runner.local_step_done()
+        self.runner.local_step_done(self.worth)
         self._agreed.stepped()
         for call in self.after_step:
             call()

@@ -22,12 +22,17 @@ _IN_URL = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)\w+=\S+")
 
 def checksum(command: list[str], seed: int) -> int:
     """Returns a number above 0 that changes with the command; too short to find a token by."""
+    return 1 + int.from_bytes(digest(command, seed)[:2], "little")
+
+
+def digest(command: list[str], seed: int) -> bytes:
+    """Returns bytes that change with the command, the files that it names, and a number."""
     hashed = hashlib.sha256(repr((seed, command)).encode(errors="replace"))
     for file in (Path(word) for word in command if word.endswith(SOURCES)):
         with suppress(OSError, ValueError):
             if file.is_file() and file.stat().st_size <= LARGEST:
                 hashed.update(file.read_bytes())
-    return 1 + int.from_bytes(hashed.digest()[:2], "little")
+    return hashed.digest()
 
 
 def without_secrets(text: str, command: list[str], environment: Mapping[str, str]) -> str:

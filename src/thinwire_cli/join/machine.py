@@ -23,7 +23,13 @@ from thinwire.port.address import SCHEME, Address
 from thinwire.script.joined.launcher import RUNNING, Launcher, State
 from thinwire_cli.join import roster as names
 from thinwire_cli.join import slurm
-from thinwire_cli.join.command import checksum, error_in, training_has_failed, without_secrets
+from thinwire_cli.join.command import (
+    checksum,
+    digest,
+    error_in,
+    training_has_failed,
+    without_secrets,
+)
 from thinwire_cli.join.keeper import STOPS
 from thinwire_cli.join.options import ANY_HOST, Joining
 from thinwire_cli.join.record import BY_REQUEST, TEXT, Record
@@ -182,6 +188,7 @@ class _Start:
         environment = dict(os.environ) if is_srun else slurm.alone(os.environ)
         machine, N = joining.machine, joining.machines
         own = {"where": where, "machine": machine, "machines": N, "own_data": joining.own_data}
+        own |= {"speed": joining.speed, "command": digest(self._command, machine).hex()[:16]}
         environment |= self._variables(own | given)
         environment |= {"THINWIRE_MACHINE": str(machine), "THINWIRE_MACHINES": str(N)}
         # Else each machine would order a set of strings, such as its classes, in its own way.

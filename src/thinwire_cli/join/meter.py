@@ -63,7 +63,7 @@ class Meter:
             reached=max(record.reached, status.step * (status.taken > 0)),
             round=status.round,
             losses=[*record.losses, *self._new_loss(status, now)][-RECENT:],
-            speed=_short(speed),
+            speed=_short(speed * status.worth),
             waiting=round(waiting, 3),
             waited=round(waited, 1),
             first_step=status.first_step,

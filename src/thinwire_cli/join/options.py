@@ -37,6 +37,7 @@ class Joining:
         machines: how many the run has.
         own_data: whether each machine has data of its own.
         may_be_host: whether `where` was typed as a bare name, which may be a host's.
+        speed: its steps a second, in any unit that all machines share; None if it was not typed.
     """
 
     where: str
@@ -45,6 +46,7 @@ class Joining:
     machines: int
     own_data: bool
     may_be_host: bool = False
+    speed: float | None = None
 
     @property
     def by_port(self) -> bool:
@@ -112,6 +114,13 @@ def check(joining: Joining, command: list[str], chosen: Mapping[str, Any]) -> No
         raise ConfigError(
             "a port needs --key FILE. `thinwire key run.key` makes one; copy it to each machine"
         )
+    if joining.speed is not None and not 1e-6 <= joining.speed <= 1e6:
+        raise ConfigError(
+            f"--speed {joining.speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
+            "machine whose steps take four times as long"
+        )
+    if joining.speed is not None and isinstance(chosen["arguments"].get("H"), tuple):
+        raise ConfigError("--speed does not go with a schedule for --H; give a number, or auto")
     settings = chosen["settings"]
     for option, given in (
         ("--ranks-per-worker", "ranks_per_worker" in settings),

@@ -314,9 +314,8 @@ class Roster:
         """Adds the small objects that a new machine needs to find its place in the run."""
         store = self.store
         phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
-        inside = [
-            f"{folder}/{n}" for folder in ("machines/ranks", *phases) for n in store.names(folder)
-        ]
+        folders = ("machines/speeds", "machines/plans", "machines/ranks", *phases)
+        inside = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
         for name in (*inside, RUN):
             if name not in copy and (data := self._get(name)):
                 copy[name] = data

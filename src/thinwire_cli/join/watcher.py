@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
@@ -30,6 +31,16 @@ FOR_LAST_ROUND, TO_SAVE = 600.0, 300.0
 """Seconds that `thinwire stop` gives a script for its last round, and then for saving."""
 TO_CATCH_UP = 300.0
 """A script that is behind a finished run is ended, if it needs more seconds to reach its end."""
+GOES_ON = 8
+"""A script that does not show its end is behind if it takes more steps after the run's end."""
+
+
+class _Futile(NamedTuple):
+    """When a script was first seen without a round in a finished run, and its counts then."""
+
+    since: float
+    taken: int
+    rounds: int
 
 
 class Watcher:
@@ -65,6 +76,7 @@ class Watcher:
         self._looked = self._wrote = self._read_all = self._kept = -math.inf
         self._asked = self._signalled = math.inf
         self._has_finisher = self._is_done = False
+        self._futile: _Futile | None = None
         # For each machine, the reason that was logged last, and its last error.
         self._logged: dict[int, str] = {}
         self._errors: dict[int, str] = {}
@@ -174,7 +186,7 @@ class Watcher:
                 self._refill()
             roster.copy_into(self._copy)
         self._read_all = now if whole else self._read_all
-        self._end_if_done(whole)
+        self._end_if_done(whole, now)
 
     def _check_run(self) -> None:
         """Acts if the store has lost this run, or holds another."""
@@ -257,19 +269,27 @@ class Watcher:
         if not has_round or self._is_done or now - self._asked > FOR_LAST_ROUND:
             self._end_command(BY_REQUEST)
 
-    def _end_if_done(self, whole: bool) -> None:
+    def _end_if_done(self, whole: bool, now: float) -> None:
         """Ends a command that can add nothing to a finished run, and would cost much time."""
-        roster, own = self._roster, self.record
+        roster, own, status = self._roster, self.record, self._status
         has_finished = any(seen.record.state == "finished" for seen in roster.seen.values())
         if self.ended_for or not (has_finished and (whole or not self._has_finisher)):
             return
         self._has_finisher = True
         if (finisher := roster.finisher()) is None:
             return
-        self._is_done, last = True, roster.seen[finisher].record.step
-        left = (last - own.step) / own.speed if own.speed and own.holds else 0.0
+        # With a part of the data, a slower machine's script may end at an earlier step.
+        self._is_done, last = True, min(own.steps or math.inf, roster.seen[finisher].record.step)
+        if self._futile is None or self._futile.rounds != status.rounds:
+            self._futile = _Futile(now, status.taken, status.rounds)
+        goes_on = own.holds and not own.idle_at and status.taken > self._futile.taken + GOES_ON
+        left = 0.0
+        if own.speed and own.holds and (own.steps or goes_on):
+            left = (last - own.step) * (1 - own.waiting) / own.speed
         if left > TO_CATCH_UP:
             why = f"this script would need {format_seconds(left)} to reach its end"
+        elif goes_on and now - self._futile.since > TO_CATCH_UP:
+            why = f"this script still takes steps after {format_seconds(TO_CATCH_UP)}"
         elif not self._status.taken and TRAINED not in roster.store.names(""):
             why = "the listener that had its model is lost"
         else:

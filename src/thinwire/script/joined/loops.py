@@ -3,6 +3,7 @@
 It reads `for epoch in range(args.epochs)`, a loop over a loader, `while step < steps`, and
 `if step >= steps: break`. It calls none of the script's functions. Training does not depend on the
 estimate: it is shown by `thinwire status`, and tells a last evaluation from an earlier one.
+`counts_epochs` reads the same loops. It decides how a slower machine's progress is counted.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from thinwire.internals.python import names_of
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.roles import PASS_ON
@@ -26,6 +29,7 @@ _OPERATORS: dict[type, Any] = {
     ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul,
     ast.FloorDiv: operator.floordiv,
 }  # fmt: skip
+PASS_BATCHES_ON = ("enumerate", "tqdm", "track")
 AT_LEAST_EVERY = 1024
 """Steps between two estimates. Early ones come sooner: after 2, 4, 8, ... steps."""
 
@@ -61,6 +65,24 @@ class ExpectedEnd:
                 ends.append(step + left * (step - began) // (before - left))
         self._last = min(ends, default=0)
         return self._last
+
+
+def counts_epochs() -> bool:
+    """Returns whether the script's step lies in a loop over a loader that nothing can leave."""
+    for loop, names in _loops_around(inspect.currentframe()):
+        if isinstance(loop, ast.For) and _reads_loader(loop.iter, names):
+            return not any(isinstance(node, (ast.Break, ast.Return)) for node in ast.walk(loop))
+    return False
+
+
+def _reads_loader(node: ast.expr, names: Mapping[str, Any]) -> bool:
+    if isinstance(node, ast.Call):
+        passes_on = getattr(node.func, "id", getattr(node.func, "attr", "")) in PASS_BATCHES_ON
+        return passes_on and any(_reads_loader(each, names) for each in node.args[:1])
+    with suppress(Exception):
+        held = _value(node, names)
+        return isinstance(held, DataLoader) or isinstance(vars(held)["iterable"], DataLoader)
+    return False
 
 
 def _loops_around(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[str, Any]]]:
@@ -128,17 +150,18 @@ def _limits(loop: Loop, names: Mapping[str, Any], step: int) -> Iterator[int]:
 
 
 def _number(node: ast.expr, names: Mapping[str, Any]) -> int | None:
-    def value(node: ast.expr) -> Any:
-        if isinstance(node, ast.Name):
-            return names[node.id]
-        if isinstance(node, ast.Attribute):
-            return getattr(value(node.value), node.attr)
-        if isinstance(node, ast.Subscript) and type(held := value(node.value)) is dict:
-            return held[value(node.slice)]
-        if isinstance(node, ast.BinOp):
-            return _OPERATORS[type(node.op)](_number(node.left, names), _number(node.right, names))
-        return ast.literal_eval(node)
-
     with suppress(Exception):
-        return found if type(found := value(node)) is int else None
+        return found if type(found := _value(node, names)) is int else None
     return None
+
+
+def _value(node: ast.expr, names: Mapping[str, Any]) -> Any:
+    if isinstance(node, ast.Name):
+        return names[node.id]
+    if isinstance(node, ast.Attribute):
+        return getattr(_value(node.value, names), node.attr)
+    if isinstance(node, ast.Subscript) and type(held := _value(node.value, names)) is dict:
+        return held[_value(node.slice, names)]
+    if isinstance(node, ast.BinOp):
+        return _OPERATORS[type(node.op)](_number(node.left, names), _number(node.right, names))
+    return ast.literal_eval(node)

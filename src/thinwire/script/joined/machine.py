@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import torch.distributed as dist
@@ -23,9 +23,11 @@ from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
 from thinwire.runtime.round import Round
 from thinwire.script.joined.attendance import Attendance, excused, founder_of, holding, just_ended
-from thinwire.script.joined.data.loaders import MachineShape
+from thinwire.script.joined.data.loaders import MachineData, MachineShape
+from thinwire.script.joined.data.split import Plan
 from thinwire.script.joined.launcher import HALTED, STOPPING, Launcher, own_launcher
 from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.speeds.first import Known, fixed_H, plans_at_start
 
 AT_START = 600.0
 """Seconds for which a new run waits for all its machines."""
@@ -51,6 +53,7 @@ class MachineGroup(Bucket):
 
     Attributes:
         on_round_end: functions that are called when a round has ended, in its own thread.
+        left_out: the machines that are too slow to take part.
     """
 
     auto_by_default = True
@@ -69,6 +72,7 @@ class MachineGroup(Bucket):
         self.refills = lambda: is_port or (launcher is not None and launcher.news().was_emptied)
         self._attendance = Attendance(self.rank, self.N)
         self._waited = 0.0
+        self.left_out: set[int] = set()
         self.on_round_end: list[Callable[[], None]] = []
         self.notes.on_notes.append(self._attendance.take)
         if not given["own_data"]:
@@ -77,11 +81,12 @@ class MachineGroup(Bucket):
     def expected(self, ranks: set[int], roll: Roll, waited: float) -> set[int]:
         """Leaves out the machines whose records say that they will not come."""
         if self._launcher is None:
-            return ranks
+            return ranks - self.left_out
         # Machines that evaluate at the same step need not take equally long for it.
         is_long = waited > max(FOR_A_PAUSE, max(self._steps_took, default=0.0) / 4)
         self._waited = waited
-        return self._attendance.expected(self._launcher.news().peers, ranks, roll, is_long)
+        peers = self._launcher.news().peers
+        return self._attendance.expected(peers, ranks, roll, is_long) - self.left_out
 
     def finished(self) -> set[int]:
         """Adds the machines that have finished since this one's last round."""
@@ -91,8 +96,17 @@ class MachineGroup(Bucket):
     def excused(self) -> set[int]:
         """Returns the machines whose absence a record explains."""
         if self._launcher is None:
-            return set()
-        return excused(self._launcher.news().peers, self._waited < USUAL_WAIT / 2)
+            return self.left_out
+        return excused(self._launcher.news().peers, self._waited < USUAL_WAIT / 2) | self.left_out
+
+    def sits_out(self) -> bool:
+        """Returns whether this machine is too slow to take part, and has not been told to stop."""
+        if self.rank not in self.left_out:
+            return False
+        if self._launcher is not None and self._launcher.news().stop:
+            self._launcher.mark(HALTED)
+            self._launcher.mark(STOPPING)
+        return True
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds this machine to the run; it then holds the run's newest model."""
@@ -198,10 +212,22 @@ def shapes_of_machines(batch: int, accumulates: int) -> list[MachineShape]:
     return machine.drive(_shapes(machine.rank, machine.N, rank, own))
 
 
+def plans_of_run(data: MachineData, shapes: Sequence[MachineShape], has_loader: bool) -> list[Plan]:
+    """Returns the run's plans so far, once all machines have a shape."""
+    if data.machines == 1:
+        return [Plan((1,))]
+    data.H = fixed_H()
+    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader)
+    return MachineGroup(Phase()).drive(plans)
+
+
 def _shapes(
     machine: int, N: int, rank: int, own: MachineShape
 ) -> StoreCoroutine[list[MachineShape]]:
     names, text = tuple(f"machines/ranks/{each}" for each in range(N)), " ".join(map(str, own))
+    known = Known.own()
+    if N > 1:
+        yield known.stored(machine)  # First, so that it is there when the shape is.
     yield Create(names[machine], text.encode())
     began, pauses, remind = (yield Pause(0)), doubling(SHORTEST, 1.0), 5.0
     while None in (stored := (yield Get(names))):
@@ -210,6 +236,7 @@ def _shapes(
         will_come = launcher is None or {*missing} - just_ended(launcher.news().peers)
         if (waited := (yield Pause(next(pauses))) - began) > AT_START or not will_come:
             for each in missing:
+                yield known._replace(typed=0.0).stored(each)
                 yield Create(names[each], text.encode())
         elif waited > remind and rank == 0:
             remind += REMINDER

@@ -39,14 +39,11 @@ class Reporter:
     Args:
         launcher: this machine's.
         data: this process's.
-
-    Attributes:
-        last_step: at which a trainer has said that it ends; else 0.
     """
 
     def __init__(self, launcher: Launcher, data: MachineData) -> None:
         self._launcher, self._status, self._losses = launcher, Status(), LossSum()
-        self._end, self.last_step, self._is_first = ExpectedEnd(data), 0, False
+        self._end, self._is_first = ExpectedEnd(data), False
         # The step of each optimizer that has rounds, and that of all before them.
         self._steps: dict[int, int] = {}
         self._earlier = self._since_notice = self._open_rounds = 0
@@ -82,17 +79,24 @@ class Reporter:
         """Takes the scale of a `GradScaler` out of this step's loss."""
         self._losses.unscale(scaler.scale)
 
-    def stepped(self, optimizer: int, taken: int) -> None:
-        """Reports a step, given the number of its optimizer and that one's count."""
+    def stepped(self, optimizer: int, taken: int, last: int, worth: float) -> None:
+        """Reports a step.
+
+        Args:
+            optimizer: the number of its optimizer.
+            taken: that one's count of steps.
+            last: the count at which a trainer has said that it ends; else 0.
+            worth: what a step adds to that count.
+        """
         self._note_signals()
         if not self._is_first:
             return
         status = self._status
-        status.taken += 1
+        status.taken, status.worth = status.taken + 1, worth
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
         own = max(self._steps.values())
-        last = self.last_step or self._end.after_step(own)
+        last = last or self._end.after_step(own)
         status.steps = last and self._earlier + max(last, own)
         self._forget_signals()
         self._wait_ends()
@@ -108,7 +112,7 @@ class Reporter:
 
     def training_ends(self) -> None:
         """Notes that no optimizer has rounds; a further one counts its steps from here."""
-        self._earlier, self._steps, self.last_step = self._status.step, {}, 0
+        self._earlier, self._steps = self._status.step, {}
         self._end.forget()
 
     def _round_ended(self, round: int) -> None:

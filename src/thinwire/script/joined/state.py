@@ -1,14 +1,14 @@
 """Keeps the state of one optimizer's rounds in the run's folder.
 
 The run's model lives there, so a checkpoint of the script needs nothing of the rounds. A script
-that has started again is behind the run, and its loop cannot be moved. It takes the rates of the
-furthest script, and when that one has finished, it keeps the finished model.
+that has started again, or has a slower machine, is behind the run, and its loop cannot be moved. It
+takes the rates of the furthest script, and when that one has finished, it keeps the finished model.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
@@ -30,17 +30,21 @@ from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.launcher import own_launcher
 from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.speeds.pace import Pace
 from thinwire.script.loads import KEY, STEPS
 from thinwire.script.manual_steps import ManualSteps
 from thinwire.script.rounds import ScriptRounds, StateKeeper, switched
 from thinwire.trainers.rollouts import tensors_in
 
 OPTIMIZER, RUN, IN_DATA = "optimizer_of_script", "run_of_script", "position_in_data"
+SPEED = "speed_of_machine"
 """The keys that a checkpoint gains, beside `STEPS`."""
 SELDOM = 64
 """Weights that a script replaces again within so many steps are a part of its training."""
 IN_SITE = 30.0
 """Seconds for which a rank whose weights were replaced waits for the others of its machine."""
+Rates = Sequence[Any]
+"""For each group of parameters, a learning rate or None."""
 
 
 def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
@@ -66,6 +70,7 @@ class StateInStore(StateKeeper):
         in_block: whether the script is inside a `join()` block.
         has_other_weights: whether the run's weights have replaced other ones of the script.
         checks: compares this machine's data with the others'.
+        pace: counts the steps of this machine as those of the fastest.
         on_step: functions that are called after each step of the optimizer, before any round.
         changes_phase: whether these rounds end only to begin anew.
         has_phases: False if the rounds cannot begin anew, as inside an engine of DeepSpeed.
@@ -84,6 +89,7 @@ class StateInStore(StateKeeper):
         self._rounds, self._notes, self.phase = rounds, machine.notes, machine.phase
         self._data, self.checks = data, DataChecks(data, tally, rounds)
         self._notes.on_notes.append(self.checks.compare)
+        self.pace, self._has_own_schedule = Pace(data, machine, rounds), True
         self.on_step: list[Callable[[], None]] = []
         # The `Note.block` of each other machine that has one; None until a round has shown them.
         self._blocks: list[int] | None = None
@@ -133,7 +139,17 @@ class StateInStore(StateKeeper):
     @property
     def is_behind(self) -> bool:
         """Whether the furthest script has taken as many steps as this one, or more."""
-        return self.front is not None and self._rounds.taken <= self.front.step
+        return self.front is not None and (self._follows or self._rounds.taken <= self.front.step)
+
+    @property
+    def _follows(self) -> bool:
+        """Whether this machine is a slower one, and another has the furthest script."""
+        is_other = self.front is not None and self.front.rank != self._data.machine
+        return is_other and self.pace.speed < 1
+
+    def count_step(self) -> tuple[int, int]:
+        """Returns what a step counts for the rounds, and what for the script's progress."""
+        return self.pace.count_step()
 
     def keeps_model(self) -> bool:
         """Also true if the script has saved the model, and another machine will do so later."""
@@ -143,7 +159,10 @@ class StateInStore(StateKeeper):
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with the script's step, its epoch and the run's name."""
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
-        later = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
+        later: dict[str, Any] = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
+        speed = self.pace.speed
+        if 0 < speed < 1 or len(set(self._data.plan.steps)) > 1:
+            later[SPEED] = [speed.numerator, speed.denominator]
         in_data = [*self._data.saved_position()]
         own = {STEPS: self._rounds.taken, RUN: self.origin, IN_DATA: in_data, **later}
         return {**state, KEY: own} if self._rounds.taken else state
@@ -213,14 +232,19 @@ class StateInStore(StateKeeper):
             wish=pacer.take_wish(),
             block=BLOCK_ENDED if self._waits_in_block else IN_BLOCK * self.in_block,
         )
-        self._notes.own, rounds.skips.samples = self.checks.completed(note), 0
+        self._notes.own, rounds.skips.samples = self.pace.completed(self.checks.completed(note)), 0
 
     def _take_news(self) -> None:
         """Takes what the last round has decided; on all ranks of the machine at the same step."""
         news, rounds = self._notes.news, self._rounds
         if news.get("stages") and rounds.worker.settings.auto_stages:
             rounds.runner.pacer.adopt(news["stages"])
-        self.front = front = Front(*news["front"]) if news.get("front") else None
+        before, front = self.front, Front(*news["front"]) if news.get("front") else None
+        if front is not None and front != before:
+            earlier = before.rates if before else [0.0] * len(front.rates)
+            self._has_own_schedule = _lie_between(self._notes.own.rates, earlier, front.rates)
+        self.front = front
+        self.pace.take_news()
         self.next_phase = Phase(*news["next"]) if news.get("next") else None
         self._blocks = news.get("blocks")
         self.checks.note_away(news.get("away", []))
@@ -237,7 +261,7 @@ class StateInStore(StateKeeper):
 
     def begin_block(self) -> None:
         """Notes that the script enters a `join()` block."""
-        self.in_block, self._blocks = True, None
+        self.in_block, self.pace.in_block, self._blocks = True, True, None
 
     def end_block(self) -> None:
         """Takes part in rounds until the `join()` blocks of all other machines have ended."""
@@ -257,10 +281,14 @@ class StateInStore(StateKeeper):
     def step_begins(self) -> None:
         """Gives the optimizer the run's learning rates, while the script is behind."""
         front = self.front
-        if front is None or front.step <= self._rounds.taken or self._own_rates:
+        # The run's rate is as of the last round, so a schedule that keeps up with it is better.
+        keeps_own = self._has_own_schedule if self._follows else not self.is_behind
+        if front is None or keeps_own or self._own_rates:
+            return
+        if front.step == self._rounds.taken and not self._follows:
             return
         is_news, self._was_behind = not (self._was_behind or self.run_has_ended), True
-        if is_news and self._rounds.worker.members.is_first:
+        if is_news and self._rounds.worker.members.is_first and not self._follows:
             LOG.info(
                 "%s: this script is at step %d, and the run at step %d. While it is behind, its "
                 "steps take the run's learning rate",
@@ -281,8 +309,20 @@ class StateInStore(StateKeeper):
         rounds = self._rounds
         # The script that has finished may have taken some steps after its last round.
         spare = H_at(rounds.H, rounds.round)
-        if self.run_has_ended and self.front and rounds.taken >= self.front.step + spare:
+        is_further = self.front and rounds.taken >= self.front.step + spare and not self._follows
+        if self.run_has_ended and is_further:
             self.run_has_ended = self._notes.news["ended"] = False  # This one trains for longer.
+
+
+def _lie_between(own: Rates, earlier: Rates, later: Rates) -> bool:
+    """Returns whether rates are those of a schedule that has gone from some to others.
+
+    Example:
+        >>> _lie_between([0.5], [0.6], [0.4]), _lie_between([0.9], [0.6], [0.4])
+        (True, False)
+    """
+    each = (rates for rates in zip(own, earlier, later, strict=False) if None not in rates)
+    return all(0.99 * min(a, b) <= rate <= 1.01 * max(a, b) for rate, a, b in each)
 
 
 def _lacked_beyond_front(

@@ -32,7 +32,7 @@ from thinwire.script.joined.launcher import own_launcher
 from thinwire.script.joined.machine import MachineGroup, own_ranks
 from thinwire.script.joined.phases import Phase, newest_phase
 from thinwire.script.joined.reporter import Reporter
-from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, StateInStore, training_in
+from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
 from thinwire.script.loads import LOADED, STEPS
 from thinwire.script.manual_steps import PATIENCE
 from thinwire.script.models import models_of
@@ -109,7 +109,10 @@ class JoinedWorld(World):
         self._activity.has_rollouts |= self.follower.evaluation.rollouts.have_trained
         self._activity.stepped(_keeper(rounds).phase.optimizer, rounds.taken)
         if self.reporter is not None:
-            self.reporter.stepped(_keeper(rounds).phase.optimizer, rounds.taken)
+            pace = _keeper(rounds).pace
+            worth = float(pace.scale or 1)
+            last = round(pace.last_step * worth)
+            self.reporter.stepped(_keeper(rounds).phase.optimizer, rounds.taken, last, worth)
 
     def scaler_steps(self, scaler: Any) -> None:
         """Keeps the scaler's factor out of the loss that is reported."""
@@ -232,6 +235,8 @@ class JoinedWorld(World):
             site=site,
         )
         self._numbers.append(phase.optimizer)
+        if RUN in loaded and IN_DATA in loaded:
+            _keeper(rounds).pace.check_checkpoint(loaded.get(SPEED, [1, 1]))
         if self.reporter is not None:
             self.reporter.has_joined(machine, rounds)
         self.wrappers.attach(rounds)
@@ -247,6 +252,7 @@ class JoinedWorld(World):
             _keeper(rounds).checks.training_ends(is_last=not self.follower.rounds)
             if not self.follower.rounds:  # A trainer's fit has ended.
                 self._data.roles.forget_declared()
+                self._data.counts_epochs = None
                 self._activity.evaluation_begins(ends_visibly=False)
                 if self.reporter is not None:
                     self.reporter.training_ends()

@@ -18,6 +18,7 @@ def install(module: Any) -> None:
         loader = prepare(accelerator, *args, **kwargs)
         if isinstance(loader, DataLoader):
             role = machine_data().roles.of(getattr(loader, "base_dataloader", loader))
+            role.reads_ahead = True
             if accelerator.split_batches:
                 role.reading = "split"
             elif type(loader).__name__ == "DataLoaderDispatcher":

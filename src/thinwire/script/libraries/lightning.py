@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 from importlib import import_module
+from math import ceil
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,9 +14,9 @@ from thinwire.internals.lightning import loops_of
 from thinwire.script.libraries.torch import (
     Call,
     after_init,
-    declare_last_step,
     follower,
     machine_data,
+    pace_of,
     patch,
 )
 
@@ -62,6 +63,10 @@ class JoinedCallback:
 
     _pace: Pace | None = None
 
+    def on_train_start(self, trainer: Any, *_: Any) -> None:
+        """Notes what the fit counts."""
+        machine_data().counts_epochs = trainer.max_steps == -1
+
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """Begins to compare the trainer's step with the run's, once there are rounds."""
         from thinwire.trainers.follow import StepSkipper
@@ -70,7 +75,6 @@ class JoinedCallback:
         # Lightning counts the steps of several optimizers together, and the run those of each.
         for rounds in follower().rounds[-1:] if len(trainer.optimizers) == 1 else ():
             if self._pace is None:
-                declare_last_step(trainer.estimated_stepping_batches)
                 self._pace = Pace(trainer, StepSkipper(rounds, 0, False, False))
             elif self._pace.skipper.rounds is not rounds:
                 self._pace.skipper = StepSkipper(rounds, 0, False, False)
@@ -79,9 +83,13 @@ class JoinedCallback:
         """Moves to the run's step, and runs the last round before the last validation."""
         for rounds in follower().rounds[-1:]:
             if self._pace is not None and self._pace.skipper.rounds is rounds:
+                pace = pace_of(rounds)
+                pace.lead(self._pace.skipper, self._pace.total)
                 before = trainer.global_step
                 self._pace.skip()
                 rounds.taken += trainer.global_step - before
+                if (pace.scale or 1) != 1:
+                    rounds.taken = ceil(trainer.global_step * (pace.scale or 1))
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         # A fit that has skipped steps ends in an earlier epoch.
         is_last = self._pace is not None and self._pace.has_reached_end

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import functools
-import math
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
@@ -33,6 +32,8 @@ from thinwire.script.shared import takeover
 if TYPE_CHECKING:
     from thinwire.script.follower import ScriptFollower
     from thinwire.script.joined.data.loaders import MachineData
+    from thinwire.script.joined.speeds.pace import Pace
+    from thinwire.script.joined.state import StateInStore
     from thinwire.script.joined.world import JoinedWorld
 
 Call = Callable[..., Any]
@@ -151,6 +152,11 @@ def machine_data() -> MachineData:
     """Returns what divides this process's data."""
     from thinwire.script.joined.data.loaders import MachineData
 
+    def plans(*given: Any) -> Any:
+        from thinwire.script.joined.machine import plans_of_run
+
+        return plans_of_run(*given)
+
     def shapes(batch: int, accumulates: int) -> Any:
         from thinwire.script.joined.machine import shapes_of_machines
         from thinwire.script.lost import shorten_losses
@@ -159,7 +165,7 @@ def machine_data() -> MachineData:
         return shapes_of_machines(batch, accumulates)
 
     given = command_options()["join"]
-    return MachineData(given["machine"], given["machines"], not given["own_data"], shapes)
+    return MachineData(given["machine"], given["machines"], not given["own_data"], shapes, plans)
 
 
 def join_machines() -> None:
@@ -232,10 +238,9 @@ def _world() -> JoinedWorld:
     return cast("JoinedWorld", follower().world)
 
 
-def declare_last_step(step: float) -> None:
-    """Tells the launcher at which step a trainer will end, if that is a number."""
-    if (reporter := _world().reporter) is not None and 0 < step < math.inf:
-        reporter.last_step = int(step)
+def pace_of(rounds: Any) -> Pace:
+    """Returns what counts the steps of an optimizer's rounds."""
+    return cast("StateInStore", rounds.state_keeper).pace
 
 
 def _wrapper_made(wrapper: Any) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from functools import partial, wraps
+from math import ceil
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
 from thinwire.base.command import command_options
-from thinwire.script.libraries.torch import after_init, declare_last_step, follower, machine_data
+from thinwire.script.libraries.torch import after_init, follower, machine_data, pace_of
 
 if TYPE_CHECKING:
     from thinwire.trainers.huggingface.pace import Pace
@@ -60,6 +61,7 @@ class JoinedCallback:
         from thinwire.trainers.rank_state import own_folder
 
         self._undo.close()
+        machine_data().counts_epochs = args.max_steps <= 0
         self._pace, step, log = None, self._trainer.training_step, self._trainer.log
         if args.should_save and args.save_strategy != "no":
             name = f"machine {command_options()['join']['machine']}"
@@ -86,12 +88,12 @@ class JoinedCallback:
         from thinwire.trainers.follow import StepSkipper
         from thinwire.trainers.huggingface.pace import Pace
 
-        declare_last_step(state.max_steps)
         for rounds in follower().rounds[-1:]:
             if self._pace is None or self._pace.skipper.rounds is not rounds:
                 self._pace = Pace(self._trainer, StepSkipper(rounds, 0, False, False))
+            pace_of(rounds).lead(self._pace.skipper, state.max_steps)
             self._pace.skip(control, taken=1)
-            rounds.taken = state.global_step + 1
+            rounds.taken = ceil((state.global_step + 1) * (pace_of(rounds).scale or 1))
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Runs the last round before the last evaluation and checkpoint."""

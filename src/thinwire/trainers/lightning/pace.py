@@ -22,6 +22,9 @@ class Pace:
     Args:
         trainer: Lightning's, when it begins to train.
         skipper: knows where the run is.
+
+    Attributes:
+        total: the step after which the fit ends; infinite if that is not known.
     """
 
     def __init__(self, trainer: Any, skipper: StepSkipper) -> None:
@@ -31,7 +34,7 @@ class Pace:
         self._counts = loop.manual_optimization.optim_step_progress.total
         if self._automatic:
             self._counts = loop.automatic_optimization.optim_progress.optimizer.step.total
-        self._epoch, self._total = steps_of_epoch(trainer), last_step(trainer)
+        self._epoch, self.total = steps_of_epoch(trainer), last_step(trainer)
         self._by_epochs: list[tuple[Any, int]] = []
         self._seen = trainer.global_step
         # A checkpoint may be of a fit that had skipped steps.
@@ -42,7 +45,7 @@ class Pace:
     def skip(self) -> None:
         """Moves the trainer to the run's position; call it at the start and after each batch."""
         trainer, step = self._trainer, self._trainer.global_step
-        if skipped := self.skipper.behind(step, self._total):
+        if skipped := self.skipper.behind(step, self.total):
             self._take_over()
             self._counts.ready += skipped
             self._counts.completed += skipped
@@ -58,13 +61,13 @@ class Pace:
     @property
     def has_reached_end(self) -> bool:
         """Whether the fit has skipped steps, and has come to the run's last step."""
-        return self._skips and self._seen >= self._total
+        return self._skips and self._seen >= self.total
 
     def end(self) -> None:
         """Gives the schedulers back to Lightning, and notes where a further fit begins."""
         for config, frequency in self._by_epochs:
             config.frequency = frequency
-        self.skipper.end(self._total)
+        self.skipper.end(self.total)
 
     def _take_over(self) -> None:
         if self._skips:

@@ -103,7 +103,8 @@ class DataChecks:
     def step_ends(self) -> None:
         """Notes where the data is, while the pass that has given it is sure to exist."""
         self._in_step = False
-        if (latest := self._data.latest()) is not None and self._rounds.runner.until_meeting == 1:
+        meets = self._rounds.runner.until_meeting <= self._rounds.worth
+        if meets and (latest := self._data.latest()) is not None:
             self._position = [*latest.position()] if latest.is_divided else []
         if self._data.lines and not self._watches_schedulers and self._rounds.taken > 2:
             self._watches_schedulers = True
@@ -142,7 +143,9 @@ class DataChecks:
         if data.lines:
             for rank, note in notes.items():
                 self._tally.trained += note.trained
-                self._tally.repeated += note.trained * (note.step <= self._furthest[rank])
+                # A slower machine may have a round without a step.
+                is_again = note.step + bool(note.slower) <= self._furthest[rank]
+                self._tally.repeated += note.trained * is_again
                 self._furthest[rank] = max(self._furthest[rank], note.step)
             self._tally.expected += own.trained / data.split([*data.lines.values()][-1]).fraction
         for rank, other in notes.items():
@@ -244,7 +247,8 @@ class DataChecks:
     def _compare_rates(self, rank: int, own: Note, other: Note) -> None:
         before = [self._earlier.get(each, Note()).rates for each in (self._data.machine, rank)]
         limit = 1 + 1e-6 if before == [own.rates, other.rates] else APART
-        pairs = zip(own.rates, other.rates, strict=False) if own.step == other.step else ()
+        in_step = own.step == other.step and not (own.slower or other.slower)
+        pairs = zip(own.rates, other.rates, strict=False) if in_step else ()
         apart = [(a, b) for a, b in pairs if a and b and max(a / b, b / a) > limit]
         if apart and (self._lasts("rates", rank, True) or limit < APART):
             self._warn(
@@ -270,16 +274,17 @@ class DataChecks:
 
     def note_away(self, away: list[int]) -> None:
         """Takes the machines that have stopped, and says what becomes of their data."""
+        away = [machine for machine in away if self._data.plan.steps[machine]]
         data, is_more = self._data, bool({*away} - {*self._data.away})
         data.away = away
         if is_more and data.lines and is_first_rank():
             self._tally.was_away = True
-            samples = data.split([*data.lines.values()][-1]).samples
+            shares = data.split([*data.lines.values()][-1]).shares
             LOG.warning(
                 "step %d: while machine%s %s %s away, %.0f %% of each epoch's data is left out. "
                 "The other machines take those samples in later epochs, in place of their own",
                 self._rounds.taken, "s" * (len(away) > 1), ", ".join(map(str, away)),
-                "are" if away[1:] else "is", 100 * sum(samples[m] for m in away) / sum(samples),
+                "are" if away[1:] else "is", 100 * sum(shares[m] for m in away),
             )  # fmt: skip
 
     # What this machine sees by itself.
@@ -306,7 +311,8 @@ class DataChecks:
     def check_schedule(self, scheduler: Mapping[str, Any] | None) -> None:
         """Warns if the rate was cut short; `scheduler` has the attributes of one that has ended."""
         data, rates = self._data, self._rates
-        if not data.lines or self._rounds.state_keeper.run_has_ended:
+        is_slower = data.plan.steps[data.machine] < max(data.plan.steps)  # It has the run's rate.
+        if not data.lines or self._rounds.state_keeper.run_has_ended or is_slower:
             return
         fraction = data.split([*data.lines.values()][-1]).fraction
         total = next((n for name in TOTALS if (n := (scheduler or {}).get(name))), 0)

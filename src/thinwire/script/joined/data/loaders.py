@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,8 +21,10 @@ from thinwire.script.joined.data.roles import (
     LoaderRoles,
     is_first_rank,
     samplers_of,
+    use_of_length,
 )
-from thinwire.script.joined.data.split import Split, fits
+from thinwire.script.joined.data.split import Plan, Split, fits, lengths_in, splits_in
+from thinwire.script.joined.speeds.ratio import SLOWEST, Work
 
 
 class MachineShape(NamedTuple):
@@ -32,6 +33,11 @@ class MachineShape(NamedTuple):
     ranks: int
     batch: int = 0
     accumulates: int = 1
+
+    @property
+    def samples(self) -> int:
+        """A number in proportion to the samples of one of its steps."""
+        return self.ranks * (self.batch or 1) * self.accumulates
 
 
 class DataPosition(NamedTuple):
@@ -42,7 +48,7 @@ class DataPosition(NamedTuple):
         classes: a checksum of the dataset's names of classes.
         batch: the loader's batch size.
         began: the passes that had trained before this one.
-        steps: those in this pass; -1 if it was resumed.
+        steps: those in this pass, as the fastest machine counts them; -1 if it was resumed.
         group: the number of the group of batches that the last one belongs to.
         head: a checksum of that group's first sample; 0 if there is none.
     """
@@ -59,7 +65,18 @@ class DataPosition(NamedTuple):
 class OpenPass(Protocol):
     """What is asked of a `LoaderPass` from outside."""
 
+    role: LoaderRole
+    trains: bool
+    began: int
+
     def verdict(self) -> bool | None: ...
+
+    @property
+    def batches_given(self) -> int: ...
+
+    def batches_of_fastest(self) -> int: ...
+
+    def unread(self, ahead: float) -> list[int]: ...
 
     @property
     def is_divided(self) -> bool: ...
@@ -80,6 +97,7 @@ class MachineData:
         divides: False leaves all data to each machine, in an order of its own.
         shapes: given this machine's batch size and batches in a step, returns the shapes with which
             all machines have begun. Its first call waits for them.
+        plans: returns the run's plans so far, given these shapes, and whether there is a loader.
 
     Attributes:
         trained: the samples that this machine has trained on, until somebody resets the count.
@@ -90,6 +108,13 @@ class MachineData:
         compares_batches: whether nothing is known to give the machines different batches.
         away: the machines that had stopped by the last round.
         turns: by its line, the `Split.turn` of each loader's last pass that has trained.
+        plans: those of the run; none until `shapes` was called.
+        reached: the epoch of the last batch that has trained, and its place there; see `Plan`.
+        H: the steps of a round if the command has fixed them; else 0.
+        has_promised_length: whether the script may count on a divided length.
+        counts_epochs: whether the script is known to end with a loader; None before its first step.
+        has_named_speeds: whether the log has given the right values of `--speed`.
+        on_epoch_end: functions that get each divided pass which has trained to its end.
     """
 
     def __init__(
@@ -98,8 +123,15 @@ class MachineData:
         machines: int,
         divides: bool,
         shapes: Callable[[int, int], Sequence[MachineShape]],
+        plans: Callable[[MachineData, Sequence[MachineShape], bool], list[Plan]],
     ) -> None:
         self.machine, self.machines, self._shapes = machine, machines, shapes
+        self._plans, self.H, self._size = plans, 0, 0
+        self.plans: list[Plan] = []
+        self.reached = 0, 0
+        self.has_promised_length = self.has_named_speeds = False
+        self.counts_epochs: bool | None = None
+        self.on_epoch_end: list[Callable[[OpenPass], None]] = []
         self.divides = divides and machines > 1
         self.activity = Activity(Generators(machine) if machines > 1 else None)
         self.roles = LoaderRoles(self.activity)
@@ -120,22 +152,68 @@ class MachineData:
         if not self._known:
             role = (role or self.roles.largest()) if self.divides else None
             shapes = self._shapes(*((role.batch, role.accumulates) if role else (0, 1)))
-            if not (all(s.batch for s in shapes) and fits([math.prod(s) for s in shapes])):
+            if not (all(s.batch for s in shapes) and fits([s.samples for s in shapes])):
                 shapes = [MachineShape(s.ranks) for s in shapes]
-            if len({s.accumulates for s in shapes}) == 1:
+            self._size = role.size if role and shapes[0].batch else 0
+            for plan in self._plans(self, shapes, self.roles.largest() is not None):
+                self.add_plan(plan)
+            # Machines of unequal speed end an epoch together only if each has whole steps in it.
+            if len({s.accumulates for s in shapes}) == 1 == len(set(self.plans[0].steps)):
                 shapes = [s._replace(accumulates=1) for s in shapes]
             self._known = shapes
         return self._known
 
-    def split(self, role: LoaderRole, turn: int = 0) -> Split:
-        """Returns this machine's part of a loader."""
+    def work(self, shapes: Sequence[MachineShape] = ()) -> Work:
+        """Returns what a plan must suit."""
+        return Work([s.samples for s in shapes or self.shapes()], self._size, self.H)
+
+    @property
+    def plan(self) -> Plan:
+        """The plan of the last batch that has trained."""
+        return [plan for plan in self.plans if (plan.epoch, plan.at) <= self.reached][-1]
+
+    def add_plan(self, plan: Plan) -> None:
+        """Takes a further plan of the run, and logs it."""
+        before = self.plans[-1].steps if self.plans else (1,) * self.machines
+        self.plans.append(plan)
+        if not is_first_rank():
+            return
+        if set(filter(None, plan.steps)) != {1} or max(before) > 1:
+            LOG.info(
+                "by their %s speeds, the machines take steps in the ratio %s",
+                plan.how, ":".join(map(str, plan.steps)),
+            )  # fmt: skip
+        for machine in (m for m, own in enumerate(plan.steps) if before[m] and not own):
+            LOG.warning(
+                "machine %d is slow: by its %s speed, a step takes over %d times as long as on the "
+                "fastest. It would only hold up the others, so it takes no part, and gets their "
+                "model at the end. You may stop it", machine, plan.how, SLOWEST,
+            )  # fmt: skip
+
+    @property
+    def divides_all(self) -> bool:
+        """Whether each loader that has trained is divided."""
+        return self.divides and not any(role.stays_whole for role in self.open)
+
+    def split(self, role: LoaderRole) -> Split:
+        """Returns this machine's part of a loader, where it is now."""
+        return self._equal_split(role, 0).by(self.plan)
+
+    def splits(self, role: LoaderRole, epoch: int, turn: int = 0) -> dict[int, Split]:
+        """Returns this machine's parts in an epoch, each by the batch with which it begins."""
+        return splits_in(self._equal_split(role, turn), self.plans, epoch)
+
+    def length_of(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
+        """Returns this machine's batches in an epoch that has so many alone."""
+        return sum(own for _, own in lengths_in(self.splits(role, epoch), batches, drop_last))
+
+    def _equal_split(self, role: LoaderRole, turn: int) -> Split:
         shapes = self.shapes(role)
         if role.reading == "split":
             return Split(self.machine, [1] * len(shapes), turn=turn)
         own = shapes[self.machine]
         batches = own.accumulates * (own.ranks if role.reading == "dispatched" else 1)
-        samples = [s.ranks * (s.batch or 1) * s.accumulates for s in shapes]
-        return Split(self.machine, samples, max(batches, role.repeats), turn)
+        return Split(self.machine, [s.samples for s in shapes], max(batches, role.repeats), turn)
 
     @property
     def is_nested(self) -> bool:
@@ -170,8 +248,12 @@ class MachineData:
         if self.divides and not self.is_nested:
             role = self.roles.of(loader)
             begun = self.open[role]() if role in self.open else None
-            if self.roles.divides_length(role, None if begun is None else begun.verdict()):
-                batches = self.split(role).length(batches, drops_last(loader))
+            trains = None if begun is None else begun.verdict()
+            if self.roles.divides_length(role, trains):
+                use = "count" if self.roles.declaring else use_of_length(role)
+                self.has_promised_length |= use == "count"
+                epoch = begun.began if begun and trains else self.activity.epochs - (use == "mean")
+                batches = self.length_of(role, max(0, epoch), batches, drops_last(loader))
         return max(0, batches - skips)
 
     def open_passes(self) -> list[OpenPass]:
@@ -198,11 +280,11 @@ class MachineData:
             text = (
                 f"an epoch has {split.length(whole, drop_last):,} batches here, and {whole:,} alone"
             )
-        if role.batch:
+        if role.batch and len(set(self.plan.steps)) == 1:
             together = round(role.batch * readers_of(role) / split.fraction)
             text += f"; a batch of all machines together has {together:,} samples"
         LOG.info("the loader of %s trains, so it is divided: %s", role.line, text)
-        if 0 < whole * split.fraction < 1:
+        if 0 < whole * split.fraction < 1 and self.plan.steps[self.machine]:
             text = f"has %d batches, too few to divide. Use a smaller batch size. {WAY_OUT}"
             self.roles.warn(role, text, whole)
 

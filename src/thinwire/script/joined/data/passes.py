@@ -19,8 +19,8 @@ from thinwire.internals.torch import cloned, is_restoring_loader
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.generators import ON_HOST, PrivateDraws, Seeds, mixed
 from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, readers_of
-from thinwire.script.joined.data.roles import WAY_OUT, stack_of_script
-from thinwire.script.joined.data.split import Dealer, rotated
+from thinwire.script.joined.data.roles import WAY_OUT, LoaderRole, stack_of_script
+from thinwire.script.joined.data.split import Dealer, Split, lengths_in, rotated
 
 HEAD = 4
 """A saved pass holds its first so many batches, from which a sampler's own state continues."""
@@ -120,6 +120,7 @@ class LoaderPass(Iterator[Any]):
             self._whole = len(loader) if self.role.is_stream else length_hint(source)
         self.trains = self._has_begun = self._has_ended = self._is_rotated = False
         self._issued = self._fetches = self._samples = 0
+        self._counted = -1, 0  # The number of plans with which its length was counted, and that.
         self._then, self._had_grad, self._skips = self._activity.counts, True, skips
         # A script that resumes amid an epoch gets that epoch's order again.
         self._resumed, self.began = self._activity.loaded(), self._activity.epochs
@@ -135,8 +136,9 @@ class LoaderPass(Iterator[Any]):
         self._dealer = self._new_dealer(self._expected)
 
     def _new_dealer(self, expected: bool) -> Dealer:
-        split, role = functools.partial(self._data.split, self.role, self._turn), self.role
-        patience = HELD if role.is_stream else math.inf
+        # Not a method: the dealer would keep this pass alive, whose end `__del__` notes.
+        split = functools.partial(_split_at, self._data, self.role, self.began, self._turn)
+        patience = HELD if self.role.is_stream else math.inf
         return Dealer(self._reader, split, self._drop_last, expected and self.is_divided, patience)
 
     @property
@@ -323,6 +325,9 @@ class LoaderPass(Iterator[Any]):
         # The batches before a pass is seen to train count when it is.
         samples = role.batch * readers_of(role)
         self._samples = (self._samples + samples) * (self._resumed is None) or samples
+        last = self._dealer.last
+        if len(data.plans) > 1 and last.is_own and last.number >= 0:
+            data.reached = self.began, int(last.number / data.split(role).unit)
         if not self.trains:
             return
         data.latest = ref(self)
@@ -332,11 +337,15 @@ class LoaderPass(Iterator[Any]):
         if self._fetches + self._skips == self._length:
             activity.epoch_ends(at_once=False)
 
-    @functools.cached_property
+    @property
     def _length(self) -> int:
-        if self.is_divided:
-            return self._data.split(self.role).length(self._whole, self._drop_last)
-        return self._whole
+        data = self._data
+        if not self.is_divided:
+            return self._whole
+        if self._counted[0] != len(data.plans):
+            length = data.length_of(self.role, self.began, self._whole, self._drop_last)
+            self._counted = len(data.plans), length
+        return self._counted[1]
 
     def _look_for_repeat(self) -> None:
         """Warns if a stream that was resumed comes to batches that have trained already."""
@@ -360,6 +369,8 @@ class LoaderPass(Iterator[Any]):
             data.epochs += is_complete
             if is_complete or self._fetches > 1:
                 self._activity.epoch_ends(at_once=True)
+            for call in tuple(data.on_epoch_end) if is_complete and self.is_divided else ():
+                call(self)
         elif self._dealer.trains:  # It was skipped, and the next may be the one to resume.
             self._activity.reuse_seeds(role.size, self.began)
         elif is_complete or self._fetches > BETWEEN:
@@ -381,15 +392,34 @@ class LoaderPass(Iterator[Any]):
         role, last, split = self.role, self._dealer.last, self._data.split(self.role)
         # Batches of a stream look different if they have other sizes.
         is_alike = not role.is_stream or len(set(self._data.shapes())) == 1
+        steps = self._activity.counts.steps - self._steps_before
         return DataPosition(
             role.size * is_alike,
             self._classes,
             role.batch,
             self.began,
-            -1 if self._resumed else self._activity.counts.steps - self._steps_before,
+            -1 if self._resumed else steps * max(split.steps) // split.steps[split.machine],
             last.number // split.period,
             checksum_of(last.head, 64 if role.is_stream else 1) * (is_alike and last.number >= 0),
         )
+
+    @property
+    def batches_given(self) -> int:
+        """How many batches the script has had of it."""
+        return self._fetches
+
+    def batches_of_fastest(self) -> int:
+        """Returns how many batches the fastest machine has had, once this pass has ended."""
+        splits = self._data.splits(self.role, self.began)
+        each = lengths_in(splits, self._dealer.read, self._drop_last)
+        return sum(n * max(s.steps) // s.steps[s.machine] for s, n in each)
+
+    def unread(self, ahead: float) -> list[int]:
+        """Returns the epoch and the place of the first batch that so many further ones leave."""
+        split = self._data.split(self.role)
+        read = self._dealer.read + ahead / split.fraction
+        epochs, read = divmod(read, self._whole) if self._whole else (0, read)
+        return [self.began + int(epochs), math.ceil(read / split.unit)]
 
     def batches(self) -> tuple[int, int]:
         """Returns the batches that this pass has left, and those that it has in all; or zeros."""
@@ -425,6 +455,10 @@ class LoaderPass(Iterator[Any]):
             self._divide(at_once=True)
         self._skips = state["yielded"]
         self._pass_over(self._skips)
+
+
+def _split_at(data: MachineData, role: LoaderRole, epoch: int, turn: int, read: int) -> Split:
+    return [split for first, split in data.splits(role, epoch, turn).items() if first <= read][-1]
 
 
 def _ascends(batches: list[Any]) -> bool:

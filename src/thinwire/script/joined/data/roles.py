@@ -61,6 +61,7 @@ class LoaderRole:
         declared: what a trainer has said of that, if anything.
         accumulates: the batches of a step, if a trainer has said so.
         reading: how the ranks of this machine read it.
+        reads_ahead: whether it ends before the script has had its last batch, as Accelerate's does.
         stays_whole: whether it trains undivided, since the script has had its whole length.
         last_whole: if its last pass has not trained: the steps before its end, and its callers.
         trained_in: the script's functions that were running when it trained.
@@ -81,6 +82,7 @@ class LoaderRole:
     declared: bool | None = None
     accumulates: int = 1
     reading: Reading = "own"
+    reads_ahead: bool = False
     stays_whole: bool = False
     last_whole: tuple[int, Stack] | None = None
     trained_in: set[CodeType] = field(default_factory=set)
@@ -339,6 +341,15 @@ def _uses_length(frame: FrameType) -> bool:
     source = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
     asks = "len" in source if source else "len" in frame.f_code.co_names
     return asks and _package_of(frame) not in BARS and not PRINTS.match(source)
+
+
+def use_of_length(role: LoaderRole) -> Literal["bar", "mean", "count"]:
+    """Returns why the script asks for a length: to draw it, to divide by it, or for anything."""
+    frame = frame_of_script()
+    if frame is not None and _package_of(frame) in BARS:
+        return "bar"
+    is_after = frame is not None and role.trains and role.trained_in and divides_by_result(frame)
+    return "mean" if is_after else "count"
 
 
 def samplers_of(holder: Any) -> list[Any]:
