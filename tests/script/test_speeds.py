@@ -73,7 +73,10 @@ def test_plans_that_change_amid_an_epoch_cover_it_and_keep_machines_level(sizes,
     for steps in ratios[1:]:
         plans.append(next_plan(plans[-1], steps, [0, draw.randint(1, total)], work))
     for machine, size in enumerate(sizes):
-        splits, source = splits_in(Split(machine, sizes), plans, 0), iter(range(total // size))
+        splits, source = (
+            splits_in(Split(machine, (*sizes,)), (*plans,), 0),
+            iter(range(total // size)),
+        )
         dealer = Dealer(
             lambda n, source=source: list(islice(source, n)),
             lambda read, splits=splits: [s for first, s in splits.items() if first <= read][-1],

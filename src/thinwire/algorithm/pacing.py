@@ -28,6 +28,8 @@ HURRY_FROM = 6.0
 """If even a settled round takes more steps on a slow line, the dense first rounds end sooner."""
 NEAR = 1.05
 """Stages within this factor of the fastest count as equally fast."""
+NEAR_IF_UNEQUAL = 1.015
+"""The same for machines of unequal speed, where the slower ones may add only a few percent."""
 PATIENCE = (8, 500)
 """A stage that is fast enough stays for a quarter of the rounds so far, within these limits."""
 MARGIN = 1.1
@@ -84,7 +86,9 @@ def ladder(position: int) -> list[int]:
     return [H for H in LADDER if max(8, position // ROUNDS) >= H]
 
 
-def choose(now: Stage, first: int, cost: Cost, Hs: Sequence[int], overlaps: bool = True) -> Stage:
+def choose(
+    now: Stage, first: int, cost: Cost, Hs: Sequence[int], overlaps: bool = True, near: float = NEAR
+) -> Stage:
     """Returns the stage from a round on; `now` if that is still good enough.
 
     Args:
@@ -93,6 +97,7 @@ def choose(now: Stage, first: int, cost: Cost, Hs: Sequence[int], overlaps: bool
         cost: how long that round will take.
         Hs: the values of H to choose from.
         overlaps: False if the program would wait for a late round at once.
+        near: stages within this factor of the fastest count as equally fast.
 
     Example:
         >>> start = Stage(0, H=8, late=0)
@@ -104,13 +109,13 @@ def choose(now: Stage, first: int, cost: Cost, Hs: Sequence[int], overlaps: bool
     needs = math.ceil(MARGIN * (cost.coding + cost.slow)) * (overlaps and not cost.line_is_fast)
     stages = [Stage(first, H, late, now.hurry) for H in Hs for late in (0, min(H, needs))]
     fastest = min(slowdown(stage, cost) for stage in stages)
-    near = (stage for stage in stages if slowdown(stage, cost) <= NEAR * fastest)
+    fast = (stage for stage in stages if slowdown(stage, cost) <= near * fastest)
     # A late round also takes memory, so one on time wins a tie.
-    best = min(near, key=lambda stage: (delay(stage), stage.late))
+    best = min(fast, key=lambda stage: (delay(stage), stage.late))
     # Times vary, and each change is a line in the log and an entry in the schedule.
     recent = first - now.first < min(max(PATIENCE[0], first // 4), PATIENCE[1])
     short = recent or (delay(now) <= 1.5 * delay(best) and bool(now.late) <= bool(best.late))
-    good = short and slowdown(now, cost) <= NEAR**2 * fastest
+    good = short and slowdown(now, cost) <= near**2 * fastest
     return now if good and (overlaps or not now.late) else best
 
 

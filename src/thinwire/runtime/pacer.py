@@ -11,11 +11,21 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import median_low
 from typing import Any, NamedTuple
 
-from thinwire.algorithm.pacing import COSTLY, Cost, choose, delay, hurries, ladder, slowdown
+from thinwire.algorithm.pacing import (
+    COSTLY,
+    NEAR,
+    NEAR_IF_UNEQUAL,
+    Cost,
+    choose,
+    delay,
+    hurries,
+    ladder,
+    slowdown,
+)
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at, Stage, Stages, density_turn
 from thinwire.base.streams import has_streams, mark, memory_of
@@ -93,7 +103,7 @@ class Pacer:
         self._agreed: deque[Times] = deque(maxlen=16)
         self._bytes: dict[tuple[Compressor, int], int] = {}
         self._warned_of_loss = self._warned_of_time = False
-        self.overlaps, self.speed, self._multiple = True, 1.0, 1
+        self.overlaps, self.speed, self._multiple, self._near = True, 1.0, 1, NEAR
         # For late="auto", where H is the program's. A resumed run measures its line anew.
         self._lateness = Stages((Stage(0, H_at(worker.settings.H, 0), 1),))
         self._saw_first_round = False
@@ -107,9 +117,10 @@ class Pacer:
             return None
         return self._lateness if settings.late == "auto" else settings.auto_stages
 
-    def follow_speed(self, speed: float, multiple: int) -> None:
-        """Takes this worker's speed, and the steps after which all workers end one together."""
-        self.speed, self._multiple = speed, multiple
+    def follow_ratio(self, steps: Sequence[int], own: int) -> None:
+        """Takes the steps that each worker takes in the same time, and those of this one."""
+        self._multiple, self.speed = max(steps), own / max(steps) or 1.0
+        self._near = NEAR if len(set(steps)) == 1 else NEAR_IF_UNEQUAL
 
     def _whole(self, H: int) -> int:
         """Returns the nearest H with which a round ends with a step of every worker."""
@@ -212,7 +223,7 @@ class Pacer:
         if settings.auto_stages:
             H, Hs = self._whole(now.H), [*map(self._whole, ladder(position))]
             kept = now._replace(H=H, late=min(now.late, H))
-            stage = choose(kept, first, cost, Hs, overlaps=not times.blocks)
+            stage = choose(kept, first, cost, Hs, not times.blocks, self._near)
             if times.next_size > times.settled_size:
                 stage = stage._replace(hurry=hurries(now, self._cost(times.settled_size, first)))
         else:

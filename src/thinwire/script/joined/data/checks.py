@@ -140,13 +140,13 @@ class DataChecks:
         machine, data = self._data.machine, self._data
         if (own := notes.get(machine)) is None:
             return
+        for rank, note in notes.items():
+            self._tally.trained += note.trained
+            # A slower machine may have a round without a step.
+            is_again = note.step + bool(note.slower) <= self._furthest[rank]
+            self._tally.repeated += note.trained * is_again
+            self._furthest[rank] = max(self._furthest[rank], note.step)
         if data.lines:
-            for rank, note in notes.items():
-                self._tally.trained += note.trained
-                # A slower machine may have a round without a step.
-                is_again = note.step + bool(note.slower) <= self._furthest[rank]
-                self._tally.repeated += note.trained * is_again
-                self._furthest[rank] = max(self._furthest[rank], note.step)
             self._tally.expected += own.trained / data.split([*data.lines.values()][-1]).fraction
         for rank, other in notes.items():
             if rank == machine:

@@ -201,7 +201,7 @@ class MachineData:
 
     def splits(self, role: LoaderRole, epoch: int, turn: int = 0) -> dict[int, Split]:
         """Returns this machine's parts in an epoch, each by the batch with which it begins."""
-        return splits_in(self._equal_split(role, turn), self.plans, epoch)
+        return splits_in(self._equal_split(role, turn), tuple(self.plans), epoch)
 
     def length_of(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
         """Returns this machine's batches in an epoch that has so many alone."""
@@ -210,10 +210,12 @@ class MachineData:
     def _equal_split(self, role: LoaderRole, turn: int) -> Split:
         shapes = self.shapes(role)
         if role.reading == "split":
-            return Split(self.machine, [1] * len(shapes), turn=turn)
+            return Split(self.machine, (1,) * len(shapes), turn=turn)
         own = shapes[self.machine]
         batches = own.accumulates * (own.ranks if role.reading == "dispatched" else 1)
-        return Split(self.machine, [s.samples for s in shapes], max(batches, role.repeats), turn)
+        return Split(
+            self.machine, tuple(s.samples for s in shapes), max(batches, role.repeats), turn
+        )
 
     @property
     def is_nested(self) -> bool:

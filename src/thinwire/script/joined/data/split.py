@@ -10,6 +10,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
 from itertools import count, islice
 from typing import Any, NamedTuple
 
@@ -86,11 +87,11 @@ class Split:
         """This machine's batches in a unit of `group_size`."""
         return self.batches / self._weights[self.machine]
 
-    @property
+    @cached_property
     def _weights(self) -> list[int]:
         return [each // math.gcd(*self.samples) for each in self.samples]
 
-    @property
+    @cached_property
     def period(self) -> int:
         """This machine's batches in a group, which covers the same samples on all machines."""
         return self.batches * group_size(self.samples, self._steps) // self._weights[self.machine]
@@ -168,7 +169,8 @@ def fits(samples: Sequence[int], steps: Sequence[int] = ()) -> bool:
     return Split(samples.index(min(samples)), samples, steps=steps).period <= LONGEST
 
 
-def splits_in(split: Split, plans: Sequence[Plan], epoch: int) -> dict[int, Split]:
+@lru_cache(64)  # Each group of batches asks.
+def splits_in(split: Split, plans: tuple[Plan, ...], epoch: int) -> dict[int, Split]:
     """Returns the splits of an epoch, each by the number of the batch with which it begins."""
     begun = (plan for plan in plans if plan.epoch <= epoch)
     return {round(p.at * split.unit) * (p.epoch == epoch): split.by(p) for p in begun}
@@ -180,7 +182,7 @@ def lengths_in(
     """Yields each of the `splits_in` a pass of so many batches, with this machine's batches in it.
 
     Example:
-        >>> plans = [Plan((1, 1)), Plan((4, 1), epoch=0, at=10)]
+        >>> plans = Plan((1, 1)), Plan((4, 1), epoch=0, at=10)
         >>> [n for _, n in lengths_in(splits_in(Split(0, (8, 8)), plans, 0), 100, False)]
         [5, 72]
     """

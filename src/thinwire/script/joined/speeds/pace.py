@@ -103,7 +103,7 @@ class Pace:
         # Rounded up: a machine that is ahead in its count cannot end before the others.
         self._steps, self._rest = steps, max(0, steps[data.machine] - 1)
         self._machine.left_out = {machine for machine, own in enumerate(steps) if not own}
-        self._rounds.runner.pacer.follow_speed(float(self.speed) or 1.0, max(steps))
+        self._rounds.runner.pacer.follow_ratio(steps, steps[data.machine])
         samples = [own * each for own, each in zip(steps, data.work().samples, strict=True)]
         mean = sum(own * each for own, each in zip(steps, samples, strict=True)) / sum(samples)
         self._rounds.worker.drift.stretch = mean / (steps[data.machine] or mean)
