@@ -21,6 +21,7 @@ import torch
 sys.path.append(str(Path(__file__).parent.parent))
 import stored
 import suite_tasks
+import suite_unequal
 from suite_page import page
 from suite_pretrained import pythia
 from suite_small import small_tasks
@@ -56,6 +57,7 @@ def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
         return
     if name.startswith("one-"):
         yield from (Run("alone", 1, 1), Run("joined", 4), Run("joined", 4, late=8))
+        yield from (Run("unequal", len(speeds)) for speeds in suite_unequal.SPEEDS)
         return
     yield from (Run("ddp", N, 1) for N in (WORKERS if task.has_statistics else (1,)))
     yield from (Run("isoloco", N, late=late) for N in WORKERS for late in (0, 8))
@@ -67,10 +69,12 @@ def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
 
 def train(task: Task, run: Run, seed: int, **changed: Any) -> dict[str, float]:
     """Returns the scores of a run in this process; `changed` replaces settings of its preset."""
+    if run.method == "unequal":
+        return {**suite_unequal.train(task, run.workers, run.H, seed), "before": task.before(seed)}
     if run.method in ("alone", "joined"):
         run = run._replace(method="isoloco" if run.workers > 1 else "ddp")
         found = train(suite_tasks.on_machines(task, run.workers), run, seed, **changed)
-        return {**found, "before": task.score(task.model(seed))["loss"]}
+        return {**found, "before": task.before(seed)}
     first, N, draws = task.model(seed), run.workers, torch.Generator().manual_seed(seed)
     models = [copy.deepcopy(first) for _ in range(1 if run.method == "ddp" else N)]
     inner = [task.optimizer(model) for model in models]

@@ -46,7 +46,8 @@ ABOUT_ONE = """\
 Under `--join` each machine keeps the script's batch and rate, so four machines take a quarter of
 the steps on as much data. Alone, the fine-tunings take 384 steps of 8 windows. The wide GPT has one
 layer, and learns code from scratch in 256 steps. Figures are the held-out loss, and the share of
-one machine's fall in loss, with the lowest and the highest of the seeds."""
+one machine's fall in loss, with the lowest and the highest of the seeds. Machines of unequal speed
+run under `thinwire run --join --H 8 --speed`, and the fastest takes 80 % and 53 % of the steps."""
 WORKERS = (2, 4, 16)
 
 
@@ -105,8 +106,8 @@ def beside_one(rows: Sequence[Row]) -> str:
     def of_one(task: str, score: str) -> str:
         return f"{mean(row[score] for row in find(rows, task=task, method='alone')):.3f}"
 
-    def joined(task: str, late: int) -> str:
-        own = find(rows, task=task, method="joined", late=late)
+    def joined(task: str, **run: object) -> str:
+        own = find(rows, task=task, **run)
         shares = [
             100 * (row["before"] - row["loss"]) / (one["before"] - one["loss"])
             for row in own
@@ -121,8 +122,10 @@ def beside_one(rows: Sequence[Row]) -> str:
     lines = [
         ["before training", *(of_one(task, "before") for task in tasks)],
         ["one machine alone", *(of_one(task, "loss") for task in tasks)],
-        ["4 machines", *(joined(task, 0) for task in tasks)],
-        ["4 machines, late", *(joined(task, 8) for task in tasks)],
+        ["4 machines", *(joined(task, method="joined", late=0) for task in tasks)],
+        ["4 machines, late", *(joined(task, method="joined", late=8) for task in tasks)],
+        ["speeds 1, 1/4", *(joined(task, method="unequal", workers=2) for task in tasks)],
+        ["1, 1/2, 1/4, 1/8", *(joined(task, method="unequal", workers=4) for task in tasks)],
     ]
     return table(["run", *map(OF_ONE.get, tasks)], lines)
 

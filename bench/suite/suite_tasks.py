@@ -41,6 +41,7 @@ class Task:
         clip: the longest gradient; None for no limit.
         has_statistics: whether it has BatchNorm, so that DDP's result depends on the workers.
         falls: False keeps the rate constant after the warm-up.
+        name: under which a process of its own finds it, if it is a script for one machine.
     """
 
     model: Callable[[int], nn.Module]
@@ -53,6 +54,11 @@ class Task:
     clip: float | None = 1.0
     has_statistics: bool = False
     falls: bool = True
+    name: str = ""
+
+    def before(self, seed: int) -> float:
+        """Returns the loss of a seed's first model."""
+        return self.score(self.model(seed))["loss"]
 
     def rate(self, step: int) -> float:
         """Returns the factor on the peak learning rate."""
@@ -216,13 +222,14 @@ def tasks_of_one_machine() -> dict[str, Task]:
     def whole(_: int) -> nn.Module:
         return copy.deepcopy(pretrained())
 
-    return {
+    made = {
         "one-lora": tuning(8e-3, with_adapters),
         "one-lora-low": tuning(8e-4, with_adapters),
         "one-fine-tuning": tuning(2e-3, whole),
         "one-fine-tuning-low": tuning(2e-4, whole),
         "one-wide": replace(language(code, 1e-3, 256), model=lambda seed: GPT(WIDE, seed)),
     }
+    return {name: replace(task, name=name) for name, task in made.items()}
 
 
 def on_machines(task: Task, N: int) -> Task:

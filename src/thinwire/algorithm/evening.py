@@ -49,28 +49,31 @@ class Gain(NamedTuple):
     Args:
         factor: by which it lengthens it.
         evenness: how far it evens it out, from 0 to 1.
+        boost: the part of the factor that makes up for a low learning rate.
     """
 
     factor: float = 1.0
     evenness: float = 0.0
+    boost: float = 1.0
 
     @staticmethod
-    def of(braked: float, risen: float, hidden: bool) -> Gain:
+    def of(braked: float, risen: float, hidden: bool, boost: float = 1.0) -> Gain:
         """Returns the gain that the brake and the first rounds allow.
 
         Evening lengthens the weak directions, so it fades out as the brake takes the gain to 1.
 
         Example:
-            >>> Gain.of(3.0, 2.0, hidden=True), Gain.of(0.5, 2.0, hidden=True)
-            (Gain(factor=2.0, evenness=1.0), Gain(factor=0.5, evenness=0.0))
+            >>> Gain.of(3.0, 2.0, hidden=True)[:2], Gain.of(0.5, 2.0, hidden=True)[:2]
+            ((2.0, 1.0), (0.5, 0.0))
         """
-        return Gain(min(braked, risen), hidden * min(1.0, max(0.0, (braked - 1) / 0.75)))
+        return Gain(min(braked, risen), hidden * min(1.0, max(0.0, (braked - 1) / 0.75)), boost)
 
     @property
     def lead(self) -> float:
         """The share of its pending updates by which a worker trains ahead of the anchor."""
         # Never further than its own steps have gone: else workers would swing against each other.
-        return 1 / max(2.0, self.factor)
+        # The boost counts as steps, or a late round would add them again before it shows them.
+        return 1 / max(2.0, self.factor / self.boost)
 
 
 class Team(NamedTuple):

@@ -36,9 +36,13 @@ def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None
     if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
     usual = np.where(_hidden(worker, outer), *outer.gains(worker.present, inner.adaptive, turn))
+    return usual * _boost(worker)
+
+
+def _boost(worker: Worker) -> float:
     # Shifts by gradients move many workers' mean in a straight line, too, at any learning rate.
     shifts = worker.monitor.data_differs and not worker.gathers
-    return usual if shifts else usual * worker.monitor.boost
+    return 1.0 if shifts else worker.monitor.boost
 
 
 def _hidden(worker: Worker, outer: Evened) -> tuple[bool, ...]:
@@ -52,7 +56,8 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
     if full is None or risen is None or not isinstance(outer, Evened):
         return None
     braked = (full * worker.monitor.factors).tolist()
-    return list(map(Gain.of, braked, risen.tolist(), _hidden(worker, outer)))
+    boosted = partial(Gain.of, boost=_boost(worker))
+    return list(map(boosted, braked, risen.tolist(), _hidden(worker, outer)))
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:

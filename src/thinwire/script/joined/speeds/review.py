@@ -142,10 +142,10 @@ class Review:
         if data.has_named_speeds:
             return
         data.has_named_speeds, lags = True, lag(data.plans[-1].steps, speeds)
-        typed = (f"--speed {s:.2g} on machine {m}" for m, s in enumerate(speeds) if 0 < s < 1)
+        typed = [f"--speed {s:.2g} on machine {m}" for m, s in enumerate(speeds) if 0 < s < 1]
         LOG.warning(
             "machine %d is slow for its part of the steps, so the others wait, and the run takes "
             "%.2g times as long as it could. %s. For a new run, give %s",
             lags.index(max(lags)), verdict.gain, hindrance,
-            ", and ".join(typed) or "--speed 1 on all machines",
+            f"{', '.join(typed)}, and none on the others" if typed else "--speed 1 on all machines",
         )  # fmt: skip
