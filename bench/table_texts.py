@@ -214,13 +214,27 @@ the most. At that commit, the wait for the dead machine also made later rounds s
 TRL saved the same model on both machines, bit for bit. The other two scripts save before the run's
 last round, so the machine that was behind ends with a newer model: 2.884 for torchtitan.
 
-## The speed of an epoch
+## Beside the fastest machine alone
 
-An MLP of 0.15 M parameters sleeps until the passes of a step have taken 0.1 s. The line has a round
-trip of 50 ms. With so small a model, a round costs round trips and coding, but hardly bytes. The
-clock runs from the end of the first step to the end of the last round.
+An MLP of 0.15 M parameters learns from 600 batches. Its steps are paced: it sleeps until their
+passes have taken 0.1 s, divided by the machine's speed. The line has 100 Mbit/s and a round trip of
+50 ms. With so small a model, a round costs round trips and coding, but hardly bytes. The clock runs
+on the fastest machine, from the end of its first step to the end of its last round, plus one step.
+All machines of a run have saved the same model. One seed.
 
 {speed}
+
+"Known" says [how the speeds were found](../../docs/speeds.md#how-speeds-are-found). The script that
+counts steps takes 600 on the fastest machine, so a second machine can only add data.
+
+### A pretrained model
+
+[An unchanged `Trainer` script](../netlab/joined_trainer.py) fine-tunes all 82 M weights of
+distilgpt2, for one epoch of 168 windows of 64 tokens. The line is the same, and speeds are typed.
+Steps are paced, but rounds are not: they run on the two cores that all machines share. Seconds
+include the start of the run, at which the first machine sends its model. One seed.
+
+{pretrained}
 
 ## The commands
 

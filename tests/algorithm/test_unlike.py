@@ -114,8 +114,9 @@ def test_gradients_that_are_still_scaled_get_a_scaled_shift() -> None:
     assert torch.equal(found[1], 4 * found[0])
 
 
-def test_a_bound_is_not_corrected() -> None:
+def test_with_a_bound_the_log_names_what_is_not_corrected(caplog) -> None:
     assert Pair(N=3, exchange=tw.Gather(bound=2.0)).train(48).corrects == [False] * 3
+    assert caplog.text.count("cannot correct with a bound") == 1
 
 
 def test_noise_does_not_last_however_few_the_entries() -> None:

@@ -55,7 +55,7 @@ def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> Non
 
 @pytest.mark.in_ci("bucket-0")
 @pytest.mark.parametrize(
-    ("way", "late"), [("bucket", 0), (variant(2), 2), (variant(2, "bucket"), 2)]
+    ("way", "late"), [("bucket", 0), ("elastic", 0), (variant(2), 2), (variant(2, "bucket"), 2)]
 )
 def test_adam_learns_the_classes_of_all_workers(run, late) -> None:
     first, second = run.values(own_classes, late=late)

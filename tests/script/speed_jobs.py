@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, DistributedSampler
 
+from tests.optimizers import KINDS, classifier, noise
 from tests.script.join_jobs import BATCH, ROWS, Stream, X, Y, enter, saved, step, wrapped
 from thinwire.runtime.pacer import Pacer
 from thinwire.script.joined.speeds import probe
@@ -124,6 +125,24 @@ def steps(me, data="drawn", **given):
         step(model, optimizer, rows := next(batches))
         schedule.step()
     return found(model, rates=rates, seen=seen)
+
+
+def own_classes(me, **given):
+    """Each machine has classes of its own; returns the loss on all."""
+    machine, model = begin(me, own_data=True, **given), classifier()
+    optimizer = KINDS["AdamW"](model.parameters())
+
+    def loss_on(seed, labels):
+        x = noise(seed, len(labels), 32) + 0.6 * noise(3, 10, 32)[labels]
+        return nn.functional.cross_entropy(model(x), labels)
+
+    for number in range(2 * STEPS):
+        optimizer.zero_grad()
+        loss_on(100 + 2 * number + machine, torch.arange(30) % 5 + 5 * machine).backward()
+        optimizer.step()
+    with torch.no_grad():
+        model.eval()
+        return found(model, loss=float(loss_on(7, torch.arange(2000) % 10)))
 
 
 def trainer(me, name, most, **given):

@@ -259,3 +259,13 @@ def test_trainers_end_together_by_epochs_and_by_steps(train, name, most, lasts) 
     assert len({*fast["seen"], *slow["seen"]}) == 288
     assert logs[1].count("skips from step") <= 1
     assert name == "Lightning" or max(fast["rate"], slow["rate"]) < 0.001
+
+
+@network
+@pytest.mark.in_ci("(0.1, 0.4)")
+@pytest.mark.parametrize("seconds", [(0.1, 0.1), QUARTER], ids=str)
+def test_the_classes_of_all_machines_are_learned(train, seconds) -> None:
+    ends, logs = train(jobs.own_classes, seconds=seconds)
+    assert ends[0]["corrects"]
+    assert all(log.count("data differs") == 1 for log in logs)
+    assert ends[0]["loss"] < 0.35

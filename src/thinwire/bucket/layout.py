@@ -15,9 +15,9 @@
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
 
 A run begins in format 7 under `thinwire run --join`. Its objects end with a note (notes.py), and
-`machines/` has each machine's record, and its ranks and batches. Format 6 has heartbeats in place
-of records. In format 5 notes say nothing of the data, and `machines/` nothing of batches; format 4
-is that without pieces.
+`machines/` has each machine's record, its ranks and batches, and the plans of their steps. Format 6
+has heartbeats in place of records, and no plans. In format 5 notes say nothing of the data, and
+`machines/` nothing of batches; format 4 is that without pieces.
 A run whose first worker has several ranks begins in format 5. From that format on, updates may be
 in parts, one of each rank, and large objects in pieces.
 Any other run begins in format 3 if its model has running statistics, such as BatchNorm's, and else

@@ -488,6 +488,13 @@ class Worker:
         return self.members.has_peers and isinstance(self.settings.outer, Evened) and not bounded
 
     @property
+    def compares_updates(self) -> bool:
+        """Whether it looks for unlike data in the updates that a round brings."""
+        evens = self.members.has_peers and isinstance(self.settings.outer, Evened)
+        in_step = self.is_synchronous or not self.members.fixed
+        return evens and in_step and not self.sends_gradients
+
+    @property
     def gathers(self) -> bool:
         """Whether it receives each worker's whole update, in a process group or over a bucket."""
         exchange = self.settings.exchange

@@ -46,7 +46,6 @@ from thinwire.exchange.chain import average
 from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
 from thinwire.exchange.outcome import Outcome
-from thinwire.exchange.partial_gather import GatherListed
 from thinwire.internals.torch import zero_each
 from thinwire.outer import Evened
 from thinwire.replica.drift import drift_beside
@@ -414,8 +413,7 @@ class Round:
             pending = yield from confirm(pending)
         with self.coding.running():
             self.report = yield from self._conclude(pending, share, before, replays)
-            if self.worker.is_synchronous or isinstance(exchange, GatherListed):
-                yield from self._follow_updates(pending)
+            yield from self._follow_updates(pending)
         return self.report
 
     def _conclude(
@@ -440,7 +438,7 @@ class Round:
     def _follow_updates(self, pending: PendingRound) -> CommCoroutine[None]:
         worker, outcome = self.worker, pending.exchanged and pending.exchanged.result
         usable = len(worker.parts) == 1 and not pending.dropped and isinstance(outcome, Outcome)
-        if usable and worker.may_correct and not worker.sends_gradients:
+        if usable and worker.compares_updates:
             assert isinstance(outcome, Outcome)
             at = replace(worker.at_site, round=pending.began.round)
             yield from follow_updates(worker, outcome, self.lengths, at)

@@ -2,7 +2,8 @@
 
 It compares the updates that it has received. If each worker has received all, they all come to the
 same verdict, and correct their gradients by these updates. Else a worker knows only a segment, and
-tells the others what it has found in its next round; then they send their gradients.
+tells the others what it has found in its next round; then they send their gradients. With a
+bound, or among many workers that come and go, the log only says what they have found.
 """
 
 from __future__ import annotations
@@ -35,15 +36,18 @@ def follow_updates(
         at: this rank's address in its site, in that round.
     """
     monitor, gathers, ctx = worker.monitor, worker.gathers, outcome.ctx
-    steps = H_at(ctx.H, ctx.turn)
+    steps, has_all = H_at(ctx.H, ctx.turn), len(outcome.results) == 1
+    corrects = worker.may_correct and (has_all or worker.is_synchronous)
     if not monitor.data_differs:
         signs = None
         if monitor.comparison.needs_signs:
             signs = yield from _of_site(worker, signs_in(outcome, Sample.of(worker.spans)), at)
         monitor.compare(signs, steps)
-        if gathers and monitor.comparison.found:
+        if monitor.comparison.found and not corrects:
+            _warn_of_unlike_data(worker, at.round)
+        elif monitor.comparison.found and gathers:
             note_unlike_data(worker, at.round)
-    if monitor.data_differs and gathers:
+    if monitor.data_differs and gathers and corrects:
         yield from worker.drift.follow(outcome, lengths, steps, at)
 
 
@@ -58,6 +62,16 @@ def note_unlike_data(worker: Worker, round: int) -> None:
             "The loss may still stay behind that of mixed data: if you can, shuffle the data "
             "across workers, or lower H",
             round, "" if worker.gathers else ", and sends a second update to all others",
+        )  # fmt: skip
+
+
+def _warn_of_unlike_data(worker: Worker, round: int) -> None:
+    worker.monitor.note_unlike_data()
+    if worker.members.is_first:
+        LOG.warning(
+            "round %d: the workers' data differs, which thinwire cannot correct %s. The loss may "
+            "stay far behind that of mixed data: shuffle the data across workers, or lower H",
+            round, "in this group, with so many workers" if worker.may_correct else "with a bound",
         )  # fmt: skip
 
 

@@ -104,9 +104,6 @@ class Pace:
         self._steps, self._rest = steps, max(0, steps[data.machine] - 1)
         self._machine.left_out = {machine for machine, own in enumerate(steps) if not own}
         self._rounds.runner.pacer.follow_ratio(steps, steps[data.machine])
-        samples = [own * each for own, each in zip(steps, data.work().samples, strict=True)]
-        mean = sum(own * each for own, each in zip(steps, samples, strict=True)) / sum(samples)
-        self._rounds.worker.drift.stretch = mean / (steps[data.machine] or mean)
 
     def _epoch_ends(self, ended: OpenPass) -> None:
         """Evens out the steps that machines round differently, if a step takes several batches."""
@@ -154,12 +151,29 @@ class Pace:
         steps = H_at(rounds.H, begun) / 4 + 1.5 * rounds.runner.pacer.late_at(begun)
         return latest.unread(steps * float(self.speed) * self._batches_a_step)
 
+    def _weight(self, samples: int) -> int:
+        """Returns what this machine's update counts, given its samples.
+
+        A slower machine's is shorter, and has fewer samples. If its data is of its own kind, the
+        others would so outvote it twice. It then counts as if it had taken all steps.
+        """
+        data, worker, speed = self._data, self._rounds.worker, self.speed
+        if not (speed and worker.monitor.data_differs):
+            return samples
+        power = 1 if data.lines else -1
+        speeds = [Fraction(own, max(self._steps)) for own in self._steps]
+        each = [(n * s**power, s) for n, s in zip(data.work().samples, speeds, strict=True) if s]
+        mean = sum(weight * s for weight, s in each) / sum(weight for weight, _ in each)
+        worker.drift.stretch = float(mean / speed)
+        return round(samples * speed ** (power - 1))
+
     def completed(self, note: Note) -> Note:
         """Returns this machine's note with what it says of its speed."""
         unread, self._unread = self._unread, []
         strain, is_slower = self._review.strain, self.speed < 1
         return replace(
             note,
+            samples=self._weight(note.samples),
             plan=len(self._data.plans) - 1,
             slower=2 * max(self._steps) * is_slower,
             last=self.last_step * (not is_slower and len(set(self._steps)) > 1),
