@@ -7,8 +7,8 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu dist lint warm table clean
 
-demo: .venv/demo ## a plain DDP script, under DDP and under `thinwire run`: accuracy and bytes
-	@$(BIN)/python -m thinwire_cli.demos.demo.script examples/ddp.py
+demo: .venv/demo ## a plain script alone, and on two machines with a slow line: time, accuracy and bytes
+	@$(BIN)/python -m thinwire_cli.demos.demo.script examples/train.py
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger
 	$(BIN)/thinwire demo-hub
@@ -103,10 +103,12 @@ define install
 endef
 
 # What the demos need, which is a quarter of what developers do.
-.venv/demo: EXTRAS := demo,hub
+.venv/demo: EXTRAS := demo,hub,port
 .venv/demo: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	$(install)
+	@echo "Compiling the kernels, once; else that would take a core from the demo."
+	@$(BIN)/thinwire doctor --warm > /dev/null
 
 .venv/ready: EXTRAS := dev
 .venv/ready: pyproject.toml constraints.txt

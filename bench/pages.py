@@ -1,11 +1,10 @@
-"""Writes every page in bench/results from its stored rows, and the README's table and picture.
+"""Writes every page in bench/results from its stored rows, and the README's picture.
 
 python bench/pages.py      # after a measurement, or after a page's text was changed
 """
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -34,22 +33,11 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
 }
 
 
-def readme(text: str) -> str:
-    """Returns the README with the stored figures in its table."""
-    table = scoreboard_page.summary(stored.rows_of("scoreboard"))
-    new, found = re.subn(r"^\| model \| line \|.*(\n\|.*)*", lambda _: table, text, flags=re.M)
-    if found != 1:
-        raise SystemExit('README.md must have one table that begins with "| model | line |"')
-    return new
-
-
 def main() -> None:
     from scoreboard_picture import draw
 
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))
-    file = stored.ROOT / "README.md"
-    file.write_text(readme(file.read_text(encoding="utf-8")), encoding="utf-8")
     draw(stored.rows_of("scoreboard"), stored.FOLDER / "scoreboard.png")
 
 

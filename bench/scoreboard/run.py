@@ -44,7 +44,7 @@ def measure(asked: argparse.Namespace) -> None:
                 job |= {"images": images, "out": str(asked.out.resolve())}
                 with Lab(HOSTS, rate, trip=trip) as lab:
                     lab.job([CONTEST, json.dumps(job)], QUIET, torchrun=False)
-    print("`python bench/pages.py` writes the page, and the README's table and picture")
+    print("`python bench/pages.py` writes the page, and the README's picture")
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""The scoreboard's page, and its table for the README, from the stored rows."""
+"""The scoreboard's page, from the stored rows."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from collections.abc import Sequence
 from standings import FIELDS, HOSTS, LINES, OUTER, PARAMETERS, TASKS, Entry, best_other, fastest
 from stored import Row, find, source, table
 
+STARS = """\
+The shortest time of a row is bold, and a star marks an extrapolated one. The last column says where
+thinwire ends if the script keeps its number of steps."""
 ABOUT = f"""\
 {HOSTS} hosts train [the suite's](suite.md) GPT with AdamW, and its ResNet on CIFAR-10 with SGD. The
 target is what DDP ends at with its best learning rate. Every method may run longer or shorter than
@@ -76,7 +79,7 @@ def of_task(rows: Sequence[Row], task: str) -> str:
 
 
 def summary(rows: Sequence[Row]) -> str:
-    """Returns the README's table, with the shortest time of each row in bold."""
+    """Returns the first table, with the shortest time of each row in bold."""
     lines = []
     for task, name in TASKS.items():
         ddp = ddps_run(rows, task)
@@ -99,7 +102,8 @@ def summary(rows: Sequence[Row]) -> str:
 
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
-    parts = ["# Time and bytes to DDP's quality, beside tuned peers", source(rows), ABOUT]
+    parts = ["# Time and bytes to DDP's quality, beside tuned peers", source(rows)]
+    parts += [summary(rows), STARS, ABOUT]
     for task, name in TASKS.items():
         parts += [f"## {name}, to {score(ddps_run(rows, task))}", of_task(rows, task)]
     return parts

@@ -12,7 +12,7 @@ import atexit
 import gc
 import sys
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -34,7 +34,7 @@ from thinwire_cli.status import status, stop
 FAILED = 2
 
 app = typer.Typer(
-    help="Training over thin wires.",
+    help="Train PyTorch models over slow links.",
     invoke_without_command=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -80,6 +80,7 @@ app.add_typer(bench.app, name="bench", rich_help_panel=DEVELOPERS)
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command line and exits: 0; 2 and one line after an error; 130 after Ctrl-C."""
     command = typer.main.get_command(app)
+    _hide_types_of_flags(command)
     args = None if arguments is None else list(arguments)
     try:
         with interruptible():
@@ -97,6 +98,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
             raise
         _print_error(_usage_error(error, error.format_message()))
     sys.exit(FAILED)
+
+
+def _hide_types_of_flags(command: Any) -> None:
+    """Keeps typer from showing `<bool>` behind options that take no value."""
+    for option in command.get_params(typer.Context(command)):
+        if getattr(option, "is_flag", False):
+            option.metavar = ""
+    for inside in getattr(command, "commands", {}).values():
+        _hide_types_of_flags(inside)
 
 
 def _usage_error(error: Exception, message: str) -> str:

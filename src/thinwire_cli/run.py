@@ -39,11 +39,13 @@ LAUNCHERS = {
 def run(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="COMMAND", help="What you run for DDP, with its arguments."),
+        typer.Argument(metavar="COMMAND", help="Your command, with its arguments."),
     ],
     preset: Annotated[
         str | None,
-        typer.Option(help='The method, with its own H. By default isoloco with H="auto".'),
+        typer.Option(
+            metavar="NAME", help='The method, with its own H. By default isoloco with H="auto".'
+        ),
     ] = None,
     H: Annotated[
         str | None,
@@ -66,17 +68,24 @@ def run(
         int | None,
         typer.Option(
             min=1,
+            metavar="RANKS",
             help="How many ranks are one worker, with DDP among them. By default those of a "
             "machine; on a single machine 1.",
         ),
     ] = None,
     key: Annotated[
         Path | None,
-        typer.Option(help="A file from `thinwire key`, with which the rounds are encrypted."),
+        typer.Option(
+            metavar="FILE", help="A file from `thinwire key`, with which the rounds are encrypted."
+        ),
     ] = None,
     log: Annotated[
         Path | None,
-        typer.Option(help="A file that gets a line for each round, for `thinwire report`."),
+        typer.Option(
+            metavar="FILE",
+            help="A file that gets a line for each round, for `thinwire report`. The "
+            "screen then also shows each change of H.",
+        ),
     ] = None,
     join: Annotated[
         str | None,
@@ -118,16 +127,15 @@ def run(
         ),
     ] = None,
 ) -> None:
-    """Run a script that was written for DDP, with compressed rounds.
-
-    Put it before the command on each machine, as in
-    thinwire run torchrun --nnodes 2 ... train.py
+    """Train an unchanged script on several machines, with compressed rounds.
 
     With --join or --listen, each machine runs the command that works on it alone:
     thinwire run --join s3://team/run --machine 0/2 python train.py
 
-    DDP wrappers in the command's processes train with rounds, and the
-    trainers of Hugging Face and Lightning get their plug-in. Exit code,
+    Without them, put it before a command that already runs DDP across machines:
+    thinwire run torchrun --nnodes 2 ... train.py
+
+    Both work with the trainers of Hugging Face and Lightning. Exit code,
     signals and output are the command's own. But a joined machine exits with 0
     only if the run is done, or after `thinwire stop`: a loop can keep it going.
     """

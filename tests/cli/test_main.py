@@ -44,6 +44,7 @@ def test_help_names_every_command_and_fits_80_columns(run):
     ("command", "options"),
     [
         ("demo", ["--workers", "--seed", "--epochs", "--json", "--picture", "--log"]),
+        ("run", ["--join", "--listen", "--speed", "--own-data", "torchrun"]),
         ("doctor", ["--json", "--warm", "--node-rank", "--master-addr"]),
     ],
 )
@@ -51,6 +52,7 @@ def test_help_of_a_command_names_its_options(run, command, options):
     code, out, _ = run(command, "--help")
     assert code == 0
     assert [option for option in options if option not in out] == []
+    assert "<bool>" not in out
 
 
 def test_help_of_every_command_has_lines_as_they_were_written():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ def wide() -> nn.Module:
 
 def dictate_times(me: Me) -> None:
     """A step takes a second. The line is slow until round 9, then fast; ranks measure unequally."""
+    logging.getLogger("thinwire").setLevel(logging.DEBUG)  # Only that level shows the stages.
     ended, ticks = Pacer.round_ended, itertools.count()
 
     def round_ended(self: Pacer, round: int, coding: float, waited: float) -> None:

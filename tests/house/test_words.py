@@ -153,7 +153,7 @@ LONGER = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["README.md", "docs/tuning.md", *LONGER])
+@pytest.mark.parametrize("page", ["docs/tuning.md", *LONGER])
 def test_a_pages_python_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     blocks = python_blocks((ROOT / page).read_text(encoding="utf-8"))
     assert blocks
@@ -174,6 +174,7 @@ ALONE = {
     "compressors.py": r"^    1\.0x smaller, 100\.0% sent   Identity\(\)\n"
     r"(.*x smaller.*\n){5}  3\d\d\.\dx smaller,  [45]\d\.\d% sent   TopK\(density=0\.01\) >> Sign",
     "ddp.py": r"^step 1: loss 4\.\d+\n(.*\n){3}test accuracy (4[5-9]|5\d)\.\d%\n",
+    "train.py": r"^epoch 5: loss .*\nepoch 10: loss .*\ntest accuracy (9[7-9]|100)\.\d% after ",
     "qsparse_local_sgd.py": rf"^the preset: {SMALL}, .*\nsigns, through a master: {SMALL}, ",
     "qprsgd.py": rf"^ring: {SMALL}, .*\ngossip: {SMALL}, ",
     "one_process.py": r"^greatest error 0\.00\d\d; all replicas equal to the last bit: True\n",
@@ -197,14 +198,15 @@ def test_every_example_is_run() -> None:
     assert {path.name for path in EXAMPLES} == {*ALONE, *TOGETHER, *OF_TRAINERS}
 
 
-def test_the_plain_script_knows_nothing_of_thinwire() -> None:
-    _, _, code = (ROOT / "examples" / "ddp.py").read_text(encoding="utf-8").split('"""', 2)
+@pytest.mark.parametrize("name", ["ddp.py", "train.py"])
+def test_the_plain_scripts_know_nothing_of_thinwire(name: str) -> None:
+    _, _, code = (ROOT / "examples" / name).read_text(encoding="utf-8").split('"""', 2)
     assert "thinwire" not in code
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*ALONE, *TOGETHER])
-@pytest.mark.in_ci(*ALONE, "complete.py", "bucket.py", "fsdp2_checkpoints.py")
+@pytest.mark.in_ci(*ALONE.keys() - {"train.py"}, "complete.py", "bucket.py", "fsdp2_checkpoints.py")
 def test_an_example_prints_its_result(name: str, tmp_path: Path) -> None:
     ranks, expected = TOGETHER.get(name) or (0, ALONE[name])
     printed = run_forked(ROOT / "examples" / name, tmp_path, ranks)

@@ -39,17 +39,23 @@ def test_a_page_is_generated_from_rows_that_name_their_origin(name: str) -> None
 
 def test_the_readme_has_the_stored_figures() -> None:
     text = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert pages.readme(text) == text
-    assert pages.readme(re.sub(r"\*\*\d+ s", "**1 s", text)) == text
+    claims = re.findall(r"\[(\d[^]]*)\]\((bench/results/\w+\.md)", text)
+    assert len(claims) >= 4
+    for claim, page in claims:
+        held = set(re.findall(r"\d+(?:\.\d+)?", (ROOT / page).read_text(encoding="utf-8")))
+        assert set(re.findall(r"\d+(?:\.\d+)?", claim)) <= held, claim
+    summary = pages.scoreboard_page.summary(stored.rows_of("scoreboard")).splitlines()[2]
+    (picture,) = re.findall(r"!\[.*", text)
+    assert re.findall(r"(\d+) s\b", picture) == re.findall(r"(\d+) s\b", summary)[:3]
 
 
-def test_the_readmes_table_has_the_shortest_time_in_bold() -> None:
+def test_the_scoreboards_summary_has_the_shortest_time_in_bold() -> None:
     for row in pages.scoreboard_page.summary(stored.rows_of("scoreboard")).splitlines()[2:]:
         times = re.findall(r"\| (\**)(\d+) s", row)
         assert [int(s) for bold, s in times if bold] == [min(int(s) for _, s in times)]
 
 
-def test_the_readmes_table_has_the_sizes_of_the_models() -> None:
+def test_the_scoreboards_summary_has_the_sizes_of_the_models() -> None:
     tasks = importlib.import_module("suite_tasks").tasks(Path())
     for name, size in standings.PARAMETERS.items():
         assert sum(p.numel() for p in tasks[name].model(0).parameters()) == size

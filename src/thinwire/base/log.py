@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import warnings
+from contextlib import ExitStack, suppress
 
 from thinwire.base.command import command_options
 
@@ -17,6 +18,11 @@ def warn(text: str) -> None:
     while frame.f_back is not None and _is_library(frame.f_globals.get("__name__", "")):
         frame, level = frame.f_back, level + 1
     warnings.warn(text, UserWarning, stacklevel=level + 1)
+
+
+def detail(text: str, *values: object) -> None:
+    """Logs what few readers need: at the debug level, unless the command has `--log`."""
+    LOG.log(logging.INFO if command_options().get("log") else logging.DEBUG, text, *values)
 
 
 def show_log() -> None:
@@ -35,7 +41,13 @@ class _Screen(logging.StreamHandler):  # type: ignore[type-arg]
     """Writes to standard error until the program sets up logging of its own."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not logging.getLogger().handlers:
+        if logging.getLogger().handlers:
+            return
+        with ExitStack() as bars:
+            # Progress bars are cleared, and drawn again below. Another thread may be ending one.
+            with suppress(AttributeError, KeyError, RuntimeError):
+                tqdm = sys.modules["tqdm"].tqdm
+                bars.enter_context(tqdm.external_write_mode(self.stream, nolock=True))
             super().emit(record)
 
 

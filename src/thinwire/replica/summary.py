@@ -15,6 +15,7 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base.command import SETTINGS, command_options
 from thinwire.base.ending import ending_error, is_lost_rank
 from thinwire.base.flat import Spans
+from thinwire.base.log import detail
 from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Stages, Timed
 from thinwire.base.units import format_size
 from thinwire.compress import ByTensor, Compressor, Identity, RandK, Sign, TopK, TwoLevel
@@ -226,7 +227,7 @@ class Summary:
             text = stats.traffic + saving * (machines > 1 and not stats.unknown)
         LOG.info("%s %s after %s", self.what, "ended" if error is None else "was cut short", text)
         if self.stages is not None:
-            LOG.info("to repeat this run bit for bit, give this as H: %s", self.stages.text)
+            detail("to repeat this run bit for bit, give this as H: %s", self.stages.text)
         if self._problem is not None and error is None:
             LOG.warning(self._problem)
 

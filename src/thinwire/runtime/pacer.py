@@ -26,7 +26,7 @@ from thinwire.algorithm.pacing import (
     ladder,
     slowdown,
 )
-from thinwire.base.log import LOG
+from thinwire.base.log import LOG, detail
 from thinwire.base.schedules import H_at, Stage, Stages, density_turn
 from thinwire.base.streams import has_streams, mark, memory_of
 from thinwire.base.units import format_size
@@ -278,7 +278,7 @@ class Pacer:
             overlap = (
                 f"runs beside the next {stage.late}" if stage.late else "training waits for it"
             )
-            LOG.info(
+            detail(
                 "from round %d on, a round begins every %d steps, and %s%s. Measured: a step takes "
                 "%.2g s, and a round %.2g s of coding and up to %.2g s on the wire",
                 stage.first, stage.H, overlap, sparser,

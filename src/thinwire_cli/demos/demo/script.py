@@ -1,4 +1,4 @@
-"""`make demo`: runs examples/ddp.py under DDP, then under `thinwire run`, and compares the two."""
+"""`make demo`: runs a script alone, then on two joined machines with a slow line between them."""
 
 from __future__ import annotations
 
@@ -8,102 +8,132 @@ import shlex
 import socket
 import subprocess
 import sys
+import tempfile
 import textwrap
 from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import NamedTuple
 
+from thinwire.base import units
+from thinwire.base.encryption import make_key_file
+from thinwire.base.link import Link
 from thinwire.errors import ConfigError, ThinwireError
+from thinwire_cli.demos.demo.line import SlowLine
 from thinwire_cli.launcher import Launcher, environment
 from thinwire_cli.signals import run_program
 
-RANKS = ("--nproc-per-node", "2")
+LINK = Link(bandwidth=20e6, latency=0.025)
+LINE = f"{units.format_rate(LINK.bandwidth or 0)} and a round trip of {2e3 * LINK.latency:g} ms"
 GRACE = 10.0
-"""Seconds that torchrun gets to end its ranks: they have sessions of their own."""
-SIZE = r"[\d.]+ [kMGT]?B"
+"""Seconds that a machine gets to end its script."""
+RESULT = r"test accuracy (\S+%) after ([\d.]+) s"
 SUMMARY = """\
-                        DDP   thinwire run
-test accuracy    {accuracies[0]:>10}   {accuracies[1]:>12}
-a worker sent    {ddp:>10}   {sent:>12}   {saving}
+                        time   accuracy   bytes on the line
+one machine        {alone.seconds:7.1f} s   {alone.accuracy:>8}
+two, thinwire      {joined.seconds:7.1f} s   {joined.accuracy:>8}   {sent:>17}
+two, DDP         {ddp_time:>9} s              {ddp_sent:>17}
 
-thinwire's bytes are counted. DDP's are computed: the model once, and the gradients of each step.
-Fewer bytes save time on a slow link; on one machine they do not.
+Measured: the first two rows. Each machine is a process with one thread, so two cores must be free.
+Paced: the line, to {line}. Its bytes are those of the busier way, with the start.
+Computed: DDP's row, as the bytes of its gradients, and the time that this line needs for them.
 
-To run it yourself, with this script or your own:
+To run it on two real machines, see the commands at the top of README.md."""
 
-{commands}
 
-docs/two-machines.md adds a second machine, and `thinwire demo` compares more methods."""
+class Result(NamedTuple):
+    """What a script has printed at its end."""
+
+    accuracy: str
+    seconds: float
+
+    @staticmethod
+    def of(printed: str) -> Result:
+        """Returns it; raises a ThinwireError if there is no such line."""
+        accuracy, seconds = _found(RESULT, printed, "accuracy and time").groups()
+        return Result(accuracy, float(seconds))
 
 
 def compare(script: Sequence[str]) -> None:
-    """Runs a script twice, and prints accuracy and bytes of both runs.
+    """Runs a script alone and joined, and prints time, accuracy and bytes beside DDP's.
 
     Args:
-        script: its file and its arguments. It must print "test accuracy 53.2%".
+        script: its file and its arguments. It must print "test accuracy 98.3% after 21.4 s".
 
     Raises:
         ThinwireError: there is no such file, or a run has failed.
     """
     if not Path(script[0]).is_file():
         raise ConfigError(f"there is no file {script[0]}; run `make demo` in a clone of thinwire")
-    # By module, since the environment need not be on the PATH.
-    torchrun = ["-m", "torch.distributed.run", *RANKS, *script]
-    command = shlex.join(["torchrun", *RANKS, *script])
-    plain = _run(f"1. With DDP: {command}", torchrun)
-    prefixed = _run(
-        f"2. The same script with the prefix: thinwire run {command}",
-        ["-m", "thinwire_cli", "run", sys.executable, *torchrun],
-    )
-    print(summary(plain, prefixed, f"thinwire run {command}"))
-
-
-def summary(plain: str, prefixed: str, command: str) -> str:
-    """Returns the comparison, given the output of both runs and the second one's command."""
-    in_venv = Path(sys.prefix).resolve() == Path(".venv").resolve()
-    return SUMMARY.format(
-        accuracies=[_last(r"test accuracy (\S+%)", text, "accuracy") for text in (plain, prefixed)],
-        sent=_last(rf"sent ({SIZE})", prefixed, "bytes sent"),
-        ddp=_last(rf"DDP \(({SIZE})", prefixed, "bytes of DDP"),
-        saving=_last(r"([\d.]+ times \w+ bytes|as many bytes)", prefixed, "saving"),
-        commands=textwrap.indent(". .venv/bin/activate\n" * in_venv + command, "    "),
-    )
-
-
-def _last(pattern: str, printed: str, what: str) -> str:
-    if not (found := re.findall(pattern, printed)):
-        raise ThinwireError(f"a run has printed no {what}, so there is nothing to compare")
-    return str(found[-1])
-
-
-def _run(title: str, arguments: Sequence[str]) -> str:
-    """Runs Python, shows its output line by line, and returns that output."""
-    print(title, flush=True)
-    # torchrun's usual port may belong to a real run on this machine.
+    command = shlex.join(["python", *script])
+    alone = _run(f"1. On one machine: {command}", script)
     with socket.create_server(("127.0.0.1", 0)) as free:
-        more = {"PET_MASTER_PORT": str(free.getsockname()[1]), "PYTHONUNBUFFERED": "1"}
-    launcher, lines = Launcher(), []
-    try:
+        port = free.getsockname()[1]
+    with tempfile.TemporaryDirectory() as folder, closing(SlowLine(port, LINK)) as line:
+        make_key_file(key := Path(folder, "run.key"))
+        places = (
+            ["--listen", f"127.0.0.1:{port}", "--join", f"{folder}/run", "--machine", "0/2"],
+            ["--join", f"127.0.0.1:{line.port}", "--machine", "1/2"],
+        )
+        # Typed, so that a busy core makes no machine remember that it was slow.
+        prefix = ["-m", "thinwire_cli", "run", "--key", str(key), "--speed", "1"]
+        first, second = ([*prefix, *place, sys.executable, *script] for place in places)
+        title = f"2. On two machines, with {LINE} between them: thinwire run ... {command}"
+        joined = _run(title, first, second)
+    print(summary(alone, joined, max(line.carried)))
+
+
+def summary(alone: str, joined: str, sent: int) -> str:
+    """Returns the comparison, given the output of both runs and the bytes on the line."""
+    of_ddp = units.size(_found(r"would have sent ([\d.]+ \w+)", joined, "bytes of DDP")[1])
+    return SUMMARY.format(
+        alone=Result.of(alone),
+        joined=Result.of(joined),
+        sent=units.format_size(sent),
+        ddp_sent=units.format_size(of_ddp),
+        ddp_time=f"over {LINK.seconds(of_ddp):.0f}",
+        line=LINE,
+    )
+
+
+def _found(pattern: str, printed: str, what: str) -> re.Match[str]:
+    if (found := re.search(pattern, printed)) is None:
+        raise ThinwireError(f"a run has printed no {what}, so there is nothing to compare")
+    return found
+
+
+def _run(title: str, shown: Sequence[str], beside: Sequence[str] = ()) -> str:
+    """Runs Python, shows its output line by line, and returns that; a second one may run beside."""
+    print(title, flush=True)
+    launcher, lines, env = Launcher(), [], environment() | {"PYTHONUNBUFFERED": "1"}
+    with tempfile.TemporaryFile("w+") as hidden, ExitStack() as ending:
+        ending.callback(launcher.close, GRACE)
         process = launcher.spawn(
-            arguments, env=environment() | more, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            text=True,
-        )  # fmt: skip
+            shown, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+        others = [launcher.spawn(beside, env=env, stdout=hidden, stderr=hidden)] if beside else []
         assert process.stdout is not None
         for line in process.stdout:
             lines.append(line)
-            shown = textwrap.fill(line, 100, initial_indent="   ", subsequent_indent="     ")
-            print(shown, flush=True)
-        if code := process.wait():
-            raise ThinwireError(f"this run failed with exit code {code}; its error is above")
-    finally:
-        launcher.close(GRACE)
+            _show(line)
+        for each in (process, *others):
+            if code := each.wait():
+                hidden.seek(0)
+                for line in hidden if each is not process else ():
+                    _show(line)
+                raise ThinwireError(f"this run failed with exit code {code}; its error is above")
     print()
     return "".join(lines)
+
+
+def _show(line: str) -> None:
+    print(textwrap.fill(line, 100, initial_indent="   ", subsequent_indent="     "), flush=True)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(
         "python -m thinwire_cli.demos.demo.script", description=__doc__
     )
-    parser.add_argument("script", help="the file examples/ddp.py; its own arguments may follow")
+    parser.add_argument("script", help="the file examples/train.py; its own arguments may follow")
     given, its_own = parser.parse_known_args()
     sys.exit(run_program("demo", lambda: compare([given.script, *its_own])))

@@ -1,68 +1,80 @@
-"""`make demo`: the plain script learns as much with the prefix as with DDP, and sends far less."""
+"""`make demo`: a plain script alone, and on two machines with a slow line between them."""
 
 from __future__ import annotations
 
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tests import forked
 from tests.cli.launcher_jobs import alive
+from thinwire.base.link import Link
 from thinwire.errors import ThinwireError
 from thinwire_cli.demos.demo import script
+from thinwire_cli.demos.demo.line import SlowLine
 
 ROOT = Path(__file__).parents[4]
 
 
 def test_make_demo_runs_the_plain_script() -> None:
-    assert f"python -m {script.__name__} examples/ddp.py\n" in (ROOT / "Makefile").read_text()
+    assert f"python -m {script.__name__} examples/train.py\n" in (ROOT / "Makefile").read_text()
 
 
 @pytest.mark.network
-def test_accuracy_and_bytes_stand_side_by_side_with_the_command(monkeypatch, capsys) -> None:
-    run, pythons = script._run, iter([forked.python(), sys.executable])
-
-    def only_the_prefix_starts_anew(title: str, arguments: list[str]) -> str:
-        with monkeypatch.context() as patch:
-            patch.setattr("sys.executable", next(pythons))
-            return run(title, arguments)
-
-    monkeypatch.setattr(script, "_run", only_the_prefix_starts_anew)
+def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, capsys) -> None:
     monkeypatch.chdir(ROOT)
-    script.compare(["examples/ddp.py", "--steps", "200"])
+    script.compare(["examples/train.py", "--epochs", "2"])
     out = capsys.readouterr().out
     print(out)
-    ((ddp, thin),) = re.findall(r"^test accuracy +(\S+)% +(\S+)%$", out, re.MULTILINE)
-    assert float(thin) > float(ddp) - 3 > 35
-    ((dense, sent, times),) = re.findall(r"a worker sent +(\S+) MB +(\d+) kB +(\d+) times few", out)
-    # The model and 200 gradients of 272 kB, less the steps of a last round that is still late.
-    assert 50.2 <= float(dense) <= 54.6
-    assert 100 < int(times) == pytest.approx(1000 * float(dense) / int(sent), rel=0.02)
-    assert "\n    thinwire run torchrun --nproc-per-node 2 examples/ddp.py --steps 200\n" in out
+    ((_, alone),) = re.findall(r"^one machine +(\S+) s +(\S+)%$", out, re.MULTILINE)
+    ((_, joined, sent),) = re.findall(r"^two, thinwire +(\S+) s +(\S+)% +(\S+) MB$", out, re.M)
+    ((seconds, dense),) = re.findall(r"^two, DDP +over (\d+) s +(\S+) MB$", out, re.MULTILINE)
+    assert min(float(alone), float(joined)) > 50
+    # The model of 1.8 MB once, and three updates; and 24 gradients at 20 Mbit/s.
+    assert 1.8 < float(sent) < 2.4
+    assert (float(dense), int(seconds)) == (pytest.approx(43.2, abs=0.2), 18)
+    assert "a round begins every" not in out
+
+
+def test_the_line_delays_by_its_rate_and_counts_both_ways() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        line = SlowLine(server.getsockname()[1], Link(bandwidth=8e6, latency=0.05))
+        with closing(line), socket.create_connection(("127.0.0.1", line.port)) as near:
+            began = time.monotonic()
+            near.sendall(data := bytes(range(250)) * 200)
+            near.shutdown(socket.SHUT_WR)
+            with server.accept()[0] as far, far.makefile("rb") as coming:
+                assert coming.read() == data
+                assert time.monotonic() - began > 0.1
+                far.sendall(b"done")
+                assert near.recv(9) == b"done"
+    assert line.carried == [len(data), 4]
 
 
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_a_run_that_fails_ends_the_demo_and_shows_its_error(capsys) -> None:
-    with pytest.raises(ThinwireError, match="this run failed with exit code 1"):
-        script.compare([str(ROOT / "examples" / "ddp.py"), "--steps", "0"])
-    assert "--steps must be at least 1, not 0" in capsys.readouterr().out
+    with pytest.raises(ThinwireError, match="this run failed with exit code 2"):
+        script.compare([str(ROOT / "examples" / "train.py"), "--epochs", "0"])
+    assert "--epochs must be at least 1, not 0" in capsys.readouterr().out
 
 
 def test_without_a_script_or_its_figures_nothing_is_compared() -> None:
     with pytest.raises(ThinwireError, match=r"there is no file none\.py"):
         script.compare(["none.py"])
-    with pytest.raises(ThinwireError, match="has printed no bytes sent"):
-        script.summary("test accuracy 50.0%", "test accuracy 50.0%", "")
+    with pytest.raises(ThinwireError, match="has printed no bytes of DDP"):
+        script.summary("test accuracy 50.0%", "test accuracy 50.0%", 0)
 
 
 @pytest.mark.network
-def test_ctrl_c_ends_the_ranks_with_one_line(tmp_path: Path) -> None:
+def test_ctrl_c_ends_the_script_with_one_line(tmp_path: Path) -> None:
     waits = tmp_path / "waits.py"
     waits.write_text("import os, time; os.write(1, b'rank %d\\n' % os.getpid()); time.sleep(120)")
     with subprocess.Popen(
@@ -70,7 +82,7 @@ def test_ctrl_c_ends_the_ranks_with_one_line(tmp_path: Path) -> None:
         stdout=subprocess.PIPE, stderr=subprocess.PIPE,
     ) as demo:  # fmt: skip
         ranks = (int(line.split()[1]) for line in demo.stdout if line.startswith("   rank "))
-        pids = next(ranks), next(ranks)
+        pids = [next(ranks)]
         os.killpg(demo.pid, signal.SIGINT)
         _, err = demo.communicate(timeout=60)
     assert (demo.returncode, err) == (130, "demo: interrupted\n")

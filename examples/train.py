@@ -1,0 +1,50 @@
+"""An ordinary script for one machine: a small convolutional network learns handwritten digits.
+
+python examples/train.py      # alone; `make demo` also runs it on two joined machines
+"""
+
+import argparse
+import time
+
+import torch
+from sklearn.datasets import load_digits
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--epochs", type=int, default=10)
+if (epochs := parser.parse_args().epochs) < 1:
+    parser.error(f"--epochs must be at least 1, not {epochs}")
+
+torch.manual_seed(0)
+pixels, digits = map(torch.tensor, load_digits(return_X_y=True))
+order = torch.randperm(len(digits))
+images, digits = (pixels[order] / 8 - 1).float().view(-1, 1, 8, 8), digits[order]
+loader = DataLoader(TensorDataset(images[:1440], digits[:1440]), batch_size=60, shuffle=True)
+
+
+def block(inputs: int, outputs: int) -> nn.Module:
+    convolution = nn.Conv2d(inputs, outputs, 3, padding=1)
+    return nn.Sequential(convolution, nn.GroupNorm(8, outputs), nn.ReLU())
+
+
+head = nn.AvgPool2d(4), nn.Flatten(), nn.Linear(512, 10)
+model = nn.Sequential(block(1, 128), block(128, 128), block(128, 128), block(128, 128), *head)
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
+
+began = time.monotonic()
+for epoch in range(1, epochs + 1):
+    for x, y in loader:
+        loss = nn.functional.cross_entropy(model(x), y)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        schedule.step()
+    if epoch % 5 == 0:
+        print(f"epoch {epoch}: loss {loss.item():.3f}")
+
+model.eval()
+with torch.no_grad():
+    accuracy = (model(images[1440:]).argmax(1) == digits[1440:]).float().mean().item()
+print(f"test accuracy {accuracy:.1%} after {time.monotonic() - began:.1f} s")
