@@ -161,7 +161,7 @@ class StateInStore(StateKeeper):
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
         later: dict[str, Any] = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
         speed = self.pace.speed
-        if 0 < speed < 1 or len(set(self._data.plan.steps)) > 1:
+        if len(set(self._data.plan.steps)) > 1:
             later[SPEED] = [speed.numerator, speed.denominator]
         in_data = [*self._data.saved_position()]
         own = {STEPS: self._rounds.taken, RUN: self.origin, IN_DATA: in_data, **later}

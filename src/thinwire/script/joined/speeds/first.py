@@ -111,7 +111,7 @@ def plans_at_start(
             "--speed %g is ignored, since this run has begun with another speed for this machine. "
             "It holds for a new run", given["speed"],
         )  # fmt: skip
-    if plans := (yield from read_plans([], work)):
+    if plans := (yield from _read_plans([], work)):
         return plans
     seconds, how = [1.0] * len(shapes), ""
     if SETTINGS in (yield Names("")):
@@ -131,7 +131,7 @@ def plans_at_start(
     if how != "remembered":
         seconds = [own / min(seconds) for own in seconds]
     speeds = speeds_of(seconds, 1.0 if how == "typed" else EQUAL_BEFORE)
-    return (yield from add_plan([], Plan(steps_for(speeds, work), how), work))
+    return (yield from store_plans([Plan(steps_for(speeds, work), how)], work))
 
 
 def _are_alike(known: Sequence[Known]) -> bool:
@@ -152,13 +152,13 @@ def _probes(machine: int, N: int) -> StoreCoroutine[list[Known]]:
     return (yield from _of_all("probes", N))
 
 
-def add_plan(plans: Sequence[Plan], new: Plan, work: Work) -> StoreCoroutine[list[Plan]]:
-    """Stores a plan after these, unless another machine was first; returns all of the run."""
-    yield Create(f"machines/plans/{len(plans)}", json.dumps(new).encode())
-    return (yield from read_plans(plans, work))
+def store_plans(plans: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
+    """Stores the last of these plans, unless another machine was first; returns all of the run."""
+    yield Create(f"machines/plans/{len(plans) - 1}", json.dumps(plans[-1]).encode())
+    return (yield from _read_plans(plans[:-1], work))
 
 
-def read_plans(known: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
+def _read_plans(known: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
     """Returns all plans of the run, given its first ones.
 
     Raises:

@@ -49,6 +49,8 @@ class Pace:
         self._batches: Counter[int] = Counter()
         self._fetched = 0
         self._unread: list[int] = []
+        # Copies, since a late round runs in a thread, and ends at another step on each rank.
+        self._why_fixed, self._last_of_fastest = "", 0
         machine.notes.on_notes.append(self._take_notes)
         data.on_epoch_end.append(self._epoch_ends)
         rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
@@ -67,8 +69,7 @@ class Pace:
             return Fraction(1)
         if self.last_step:
             # Not by the speed: its last step may be a number, or come from the length of a loader.
-            fastest = self._machine.notes.news.get("last")
-            return Fraction(fastest, self.last_step) if fastest else None
+            return Fraction(self._last_of_fastest, self.last_step) or None
         return 1 / self.speed if data.counts_epochs and data.divides_all else Fraction(1)
 
     def lead(self, skipper: StepSkipper, last_step: float) -> None:
@@ -102,7 +103,6 @@ class Pace:
             return
         # Rounded up: a machine that is ahead in its count cannot end before the others.
         self._steps, self._rest = steps, max(0, steps[data.machine] - 1)
-        self._machine.left_out = {machine for machine, own in enumerate(steps) if not own}
         self._rounds.runner.pacer.follow_ratio(steps, steps[data.machine])
 
     def _epoch_ends(self, ended: OpenPass) -> None:
@@ -170,7 +170,7 @@ class Pace:
     def completed(self, note: Note) -> Note:
         """Returns this machine's note with what it says of its speed."""
         unread, self._unread = self._unread, []
-        strain, is_slower = self._review.strain, self.speed < 1
+        strain, is_slower, self._why_fixed = self._review.strain, self.speed < 1, self._hindrance()
         return replace(
             note,
             samples=self._weight(note.samples),
@@ -178,23 +178,26 @@ class Pace:
             slower=2 * max(self._steps) * is_slower,
             last=self.last_step * (not is_slower and len(set(self._steps)) > 1),
             strain=[*strain] if strain.rounds else [],
-            unread=[] if self._hindrance() or self._data.machines == 1 else unread,
+            unread=[] if self._why_fixed or self._data.machines == 1 else unread,
         )
 
     def _take_notes(self, notes: Mapping[int, Note]) -> None:
         rounds, news = self._rounds, self._machine.notes.news
         H = H_at(rounds.H, rounds.worker.round - 1)
-        plans = self._review.take(notes, H, self._hindrance())
+        plans = self._review.take(notes, H, self._why_fixed)
         if len(plans) > 1:
             news["plans"] = [list(plan) for plan in plans]
         if last := max((note.last for note in notes.values()), default=0):
             news["last"] = last
 
     def take_news(self) -> None:
-        """Takes the plans that a round has added; on all ranks of the machine at the same step."""
-        data, work = self._data, self._data.work()
-        for held in self._machine.notes.news.get("plans", ())[len(data.plans) :]:
-            data.add_plan(plan_of(held, work))
+        """Takes what the last round has decided; on all ranks of the machine at the same step."""
+        data, news = self._data, self._machine.notes.news
+        for held in news.get("plans", ())[len(data.plans) :]:
+            data.add_plan(plan_of(held, data.work()))
+        self._last_of_fastest = news.get("last", 0)
+        # At once, since machines may come to the plan's first batch in different rounds.
+        self._machine.left_out = {m for m, own in enumerate(data.plans[-1].steps) if not own}
 
     def check_checkpoint(self, saved: list[int]) -> None:
         """Warns if a checkpoint has counted steps at another speed; it has `Fraction(*saved)`."""

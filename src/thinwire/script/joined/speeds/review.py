@@ -16,7 +16,7 @@ from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.notes import Note
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.split import Plan, group_size
-from thinwire.script.joined.speeds.first import add_plan, read_plans, remember
+from thinwire.script.joined.speeds.first import remember, store_plans
 from thinwire.script.joined.speeds.ratio import (
     Work,
     lag,
@@ -118,9 +118,9 @@ class Review:
         """
         data, plans, self._rounds = self._data, self._data.plans, self._rounds + 1
         work, own = data.work(), notes.get(data.machine, Note())
-        if len(known := {note.plan for note in notes.values()}) > 1 or own.plan < len(plans) - 1:
+        if any(note.plan != len(plans) - 1 for note in notes.values()):
             self.strain = Strain()
-            return self._drive(read_plans(plans, work)) if max(known) >= len(plans) else plans
+            return self._drive(store_plans(plans, work))  # A new listener may lack the last one.
         verdict = verdict_of(notes, plans[-1].steps, work, H)
         self.strain = verdict.strain
         if verdict.steps:
@@ -132,7 +132,7 @@ class Review:
         if changes:
             unread = max(note.unread for note in notes.values())
             new = next_plan(plans[-1], verdict.steps, unread, work)
-            return self._drive(add_plan(plans, new, work))
+            return self._drive(store_plans([*plans, new], work))
         if verdict.steps and verdict.gain >= WARNS and verdict.strain.rounds >= ROUNDS:
             self._warn(verdict, hindrance or "Another machine's script holds the plan")
         return plans
