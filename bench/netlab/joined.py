@@ -150,7 +150,7 @@ def pretrained(home: str, seconds: float, speeds: Sequence[float]) -> list[str]:
 
     script, model = Path(__file__).with_name("joined_trainer.py"), f"{home}/model"
     for kind in (AutoModelForCausalLM, AutoTokenizer):  # The hosts have no way to the hub.
-        kind.from_pretrained("distilbert/distilgpt2").save_pretrained(model)
+        kind.from_pretrained("EleutherAI/pythia-14m").save_pretrained(model)
     lines = ["| speeds | steps | seconds | loss before | loss after | bytes on the first link |"]
     for each in ((1,), speeds):
         found = run([sys.executable, str(script), model], [seconds / s for s in each], home, True)
@@ -172,12 +172,12 @@ def main() -> None:
     parser.add_argument(
         "--runs", type=int, nargs="+", default=[*range(len(RUNS))], help="by number"
     )
-    parser.add_argument("--pretrained", action="store_true", help="fine-tune distilgpt2 instead")
+    parser.add_argument("--pretrained", action="store_true", help="fine-tune Pythia-14m instead")
     asked = parser.parse_args()
     jobs.compile_kernels()
     with tempfile.TemporaryDirectory() as home:
         if asked.pretrained:
-            lines = pretrained(home, 2.0, (1, 1 / 2, 1 / 4))
+            lines = pretrained(home, 0.5, (1, 1 / 2, 1 / 4))
             stored_tables.record("join", "pretrained", f"{COMMAND} --pretrained", lines)
         elif asked == parser.parse_args([]):
             stored_tables.record("join", "speed", COMMAND, paced(asked.batches, home, asked.runs))

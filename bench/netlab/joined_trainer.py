@@ -20,7 +20,7 @@ from transformers import (
     TrainingArguments,
 )
 
-TOKENS, WINDOWS, HELD_OUT = 64, 168, 24
+TOKENS, WINDOWS, HELD_OUT = 64, 336, 48
 FOUND = Path(os.environ["FOUND"])
 
 
@@ -45,7 +45,7 @@ windows = tokens.unfold(0, TOKENS, TOKENS)
 windows = windows[torch.randperm(len(windows), generator=torch.Generator().manual_seed(0))]
 rows = [{"input_ids": window, "labels": window} for window in windows[: HELD_OUT + WINDOWS]]
 
-model, card = AutoModelForCausalLM.from_pretrained(sys.argv[1]), AsOnACard()
+model, card = AutoModelForCausalLM.from_pretrained(sys.argv[1], dtype=torch.float32), AsOnACard()
 arguments = TrainingArguments(
     f"{FOUND}-out", per_device_train_batch_size=1, num_train_epochs=1, learning_rate=2e-4,
     warmup_steps=4, use_cpu=True, save_strategy="no", report_to=[], disable_tqdm=True,

@@ -134,8 +134,7 @@ class Evened(Outer):
     The gain is 2 N^(1/4) with an optimizer that normalizes its steps, such as AdamW or Muon, and
     N^(1/4) for vectors, embeddings and narrow matrices, which are not evened out. With SGD the two
     are 1.5 N^(1/4) and 1. A single worker sends its update as it is. `Isotropic` says which
-    matrices are narrow. Experts that are stacked in one tensor count as a matrix each. A rank that
-    holds only a shard, as with FSDP2, evens out that shard.
+    matrices are narrow. Experts that are stacked in one tensor count as a matrix each.
 
     thinwire tries the optimizer on a small copy of the model. If its steps depend on where the
     weights are, as Prodigy's do, it gets the plain mean, and the log says so.

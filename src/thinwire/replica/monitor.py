@@ -199,6 +199,9 @@ class Monitor:
             if settings.fragments == 1:
                 boost = self._boost or Boost.at(brake.values)
                 self._boost = boost.after(values, sample, H_at(settings.H, at.round), lr, N)
+                # Both answer the same overshoot, and together they would all but stop a tensor.
+                fell = max(1.0, boost.factor / self._boost.factor)
+                self._brake = replace(self._brake, factors=(self._brake.factors * fell).clip(max=1))
         if checks:
             steps = H_at(settings.H, turns - 1)
             self._trend, found = self._trend.after(values, sample, turns, steps)
