@@ -42,6 +42,9 @@ def _show_values(holder: griffe.Object) -> None:
         _show_values(member)
         for parameter in member.parameters if member.is_function else ():
             if isinstance(parameter.default, griffe.ExprName) and parameter.default.name.isupper():
-                constant = holder.modules_collection[parameter.default.canonical_path]
+                try:
+                    constant = holder.modules_collection[parameter.default.canonical_path]
+                except KeyError:  # Griffe does not see the names of `A, B = 1, 2`.
+                    continue
                 if number := NUMBER.fullmatch(str(constant.value)):
                     parameter.default = number[1]
