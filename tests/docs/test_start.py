@@ -1,0 +1,70 @@
+"""The commands of docs/start.md run as they are printed; two namespaces are its rented machines."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+import typer
+
+from tests.docs.test_two_machines import ADDRESSES, ended, joined, machines  # noqa: F401
+from thinwire_cli import app
+from thinwire_cli.join.options import check, joining_of
+
+PAGE = (Path(__file__).parents[2] / "docs" / "start.md").read_text(encoding="utf-8")
+
+
+def blocks(heading: str, language: str = "sh") -> list[str]:
+    (section,) = (part for part in PAGE.split("\n## ") if part.startswith(heading))
+    found = re.findall(rf"^```{language}\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
+    return [block.strip() for block in found]
+
+
+@pytest.fixture
+def with_script(machines):  # noqa: F811
+    (script,) = blocks("On a laptop", "python")
+    (machines.folder / "train.py").write_text(script)
+    return machines
+
+
+def assert_one_trained_model(text: str) -> None:
+    first, second = re.findall(r"loss (\d\.\d{6})", text)
+    assert first == second, text
+    assert float(first) < 0.5, text  # A model that has learned nothing has 1.39.
+
+
+@pytest.mark.network
+def test_two_processes_of_a_laptop_train_one_model(with_script) -> None:
+    (commands,) = blocks("On a laptop")
+    result = ended(with_script.start("attic", f"({commands})"))
+    assert_one_trained_model(result.text)
+
+
+@pytest.mark.network
+def test_two_rented_machines_train_one_model(with_script) -> None:
+    key, first, second = blocks("Two rented machines")
+    with (with_script.folder / "cellar").open("a") as hosts:
+        hosts.write(f"{ADDRESSES['attic']} first.example\n")
+    assert ended(with_script.start("attic", key)).code == 0
+    started = with_script.start("attic", first), with_script.start("cellar", second)
+    results = [ended(process) for process in started]
+    assert [result.code for result in results] == [0, 0], results
+    assert_one_trained_model(" ".join(result.text for result in results))
+
+
+def options_of(command: str) -> dict:
+    words = shlex.split(command.replace("\\\n", "").partition("thinwire run ")[2])
+    return typer.main.get_command(app).commands["run"].make_context("run", words).params
+
+
+def test_the_commands_for_a_cluster_are_taken_and_slurm_numbers_the_machines(monkeypatch) -> None:
+    under_slurm, prefix = map(options_of, blocks("A cluster"))
+    for name, value in (("STEP_NUM_NODES", "4"), ("STEP_NUM_TASKS", "4"), ("NODEID", "2")):
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    command = list(under_slurm["command"])
+    joining = joining_of(under_slurm["join"], None, under_slurm["machine"], False, command)
+    check(joining, command, {"key": None, "arguments": {}, "settings": {}})
+    assert (joining.machine, joining.machines) == (2, 4)
+    assert (prefix["join"], prefix["command"][0]) == (None, "torchrun")
