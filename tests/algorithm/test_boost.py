@@ -103,3 +103,17 @@ def test_a_resume_is_bit_identical_while_the_boost_acts(settings) -> None:
     second.step = first.step
     assert second.workers[0].worker.monitor.boost > 1
     assert torch.equal(*(each.train(23).workers[1].worker.anchor for each in (first, second)))
+
+
+@pytest.mark.slow
+def test_after_an_overshoot_the_brake_and_the_boost_do_not_both_lower_the_gain() -> None:
+    late = Workers(4, late=8)
+    for each in late.workers:
+        each.param_groups[0]["lr"] = 4e-3
+    monitor, found = late.workers[0].worker.monitor, []
+    for _ in range(24):
+        late.train(8)
+        found.append((monitor.boost, monitor.factors[0]))
+    assert max(found)[0] > 2
+    # A gain of 1 is the factor 0.35. Both together would take it far below.
+    assert next(factor for boost, factor in found[found.index(max(found)) :] if boost == 1) > 0.35
