@@ -231,8 +231,8 @@ counts steps takes 600 on the fastest machine, so a second machine can only add 
 
 [An unchanged `Trainer` script](../netlab/joined_trainer.py) fine-tunes all weights of EleutherAI's
 Pythia-14m, for one epoch of 336 windows of 64 tokens. The line is the same, and speeds are typed.
-Steps are paced to 0.5 s, but rounds are not: they run on the two cores that all machines share. Seconds
-include the start of the run, at which the first machine sends its model. One seed.
+Steps are paced to 0.5 s, but rounds are not: they run on the two cores that all machines share.
+Seconds include the start of the run, at which the first machine sends its model. One seed.
 
 {pretrained}
 

@@ -179,6 +179,7 @@ def slow_line(me, sizes):
 
     ended = Pacer.round_ended
     Pacer.step_seconds = 0.03 if me.rank >= sum(sizes[:-1]) else 0.01
+    Pacer.quick_step_seconds = Pacer.step_seconds
     Pacer.round_ended = lambda self, round, *_: ended(self, round, 0.001, 0.2)
     return loop(me, sizes, H=None)
 

@@ -26,6 +26,7 @@ def begin(me, seconds, sizes=None, typed=False, wire=1e-4, H=None, cards=None, *
     sizes = sizes or (1,) * len(seconds)
     machine = [m for m, size in enumerate(sizes) for _ in range(size)][me.rank]
     ended, Pacer.step_seconds = Pacer.round_ended, seconds[machine]
+    Pacer.quick_step_seconds = seconds[machine]
     Pacer.round_ended = lambda self, round, *_: ended(self, round, 1e-4, wire)
     if cards:
         probe.hardware, probe.measured = lambda: "", lambda: (f"card {machine}", cards[machine])

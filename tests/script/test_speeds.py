@@ -103,7 +103,7 @@ def test_a_verdict_needs_lasting_evidence_of_time_that_matters() -> None:
         return None
 
     assert rounds_until(0.1, 0.4) == (1, (4, 1))
-    assert rounds_until(0.1, 0.15) == (4, (3, 2))
+    assert rounds_until(0.1, 0.15) == (6, (3, 2))
     assert rounds_until(0.1, 0.108) is rounds_until(0.001, 0.004) is rounds_until(0.1, 0) is None
     assert rounds_until(0.1, 9.0) == (1, (16, 1))
 

@@ -184,6 +184,11 @@ class Pacer:
         """What a local step takes; 0 before one is measured."""
         return median_low(self._steps) if self._steps else 0.0
 
+    @property
+    def quick_step_seconds(self) -> float:
+        """What a step takes that neither a round nor another program holds up; 0 at first."""
+        return sorted(self._steps)[len(self._steps) // 8] if self._steps else 0.0
+
     def round_ended(self, round: int, coding: float, waited: float) -> None:
         """Notes the seconds for which a round has computed, and has waited for other workers."""
         self._last = round, coding, waited

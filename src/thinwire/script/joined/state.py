@@ -228,7 +228,7 @@ class StateInStore(StateKeeper):
             rates=[
                 None if g.get("lr") is None else float(g["lr"]) for g in rounds.inner.param_groups
             ],
-            seconds=float(f"{pacer.step_seconds:.3g}"),
+            seconds=float(f"{pacer.quick_step_seconds:.3g}"),
             wish=pacer.take_wish(),
             block=BLOCK_ENDED if self._waits_in_block else IN_BLOCK * self.in_block,
         )

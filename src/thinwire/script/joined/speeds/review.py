@@ -25,10 +25,11 @@ from thinwire.script.joined.speeds.ratio import (
     steps_for,
 )
 
-GAIN, LOST = 1.1, 300
-"""Another ratio must be so many times faster, and must have saved so many milliseconds by now."""
-ROUNDS, CLEAR = 4, 1.8
-"""That must hold for so many rounds in a row, unless it is at least so many times faster."""
+GAIN, ROUNDS, LOST = 1.1, 4, 2000
+"""Another ratio must be so many times faster, for so many rounds in a row, in which it would have
+saved so many milliseconds."""
+CLEAR, CLEARLY_LOST = 1.8, 300
+"""If it is at least so many times faster, one round and so many milliseconds suffice."""
 WARNS = 1.25
 """If the plan cannot change, the log warns from this gain on."""
 
@@ -77,7 +78,7 @@ def verdict_of(notes: Mapping[int, Note], steps: Sequence[int], work: Work, H: i
         return Verdict(speeds=speeds)
     lost = 1e3 * min(seconds) * now * H * (1 - 1 / gain)
     strain = Strain(before.rounds + 1, before.lost + int(lost))
-    is_enough = strain.lost >= LOST and (is_sure or gain >= CLEAR)
+    is_enough = strain.lost >= CLEARLY_LOST if gain >= CLEAR else is_sure and strain.lost >= LOST
     if not is_sure:  # A machine that is left out stays out, so a slow start must not be enough.
         better = steps_for(speeds, work, leaves_out=False)
     return Verdict(strain, speeds, gain, better if is_enough and better != tuple(steps) else ())
