@@ -35,7 +35,7 @@ two, thinwire      {joined.seconds:7.1f} s   {joined.accuracy:>8}   {sent:>17}
 two, DDP         {ddp_time:>9} s              {ddp_sent:>17}
 
 Measured: the first two rows. Each machine is a process with one thread, so two cores must be free.
-Paced: the line, to {line}. Its bytes are those of the busier way, with the start.
+Paced: the line, to {line}. Bytes are counted the busier way.
 Computed: DDP's row, as the bytes of its gradients, and the time that this line needs for them.
 
 To run it on two real machines, see the commands at the top of README.md."""
