@@ -225,7 +225,8 @@ All machines of a run have saved the same model. One seed.
 {speed}
 
 "Known" says [how the speeds were found](../../docs/speeds.md#how-speeds-are-found). The script that
-counts steps takes 600 on the fastest machine, so a second machine can only add data.
+counts steps takes 600 on the fastest machine, so a second machine can only add data. The slower
+script then still has its remaining steps to take, which are not timed here.
 
 ### A pretrained model
 
