@@ -43,6 +43,7 @@ def test_two_processes_of_a_laptop_train_one_model(with_script) -> None:
 
 
 @pytest.mark.network
+@pytest.mark.exhaustive  # CI runs the same commands from the README.
 def test_two_rented_machines_train_one_model(with_script) -> None:
     key, first, second = blocks("Two rented machines")
     with (with_script.folder / "cellar").open("a") as hosts:

@@ -72,7 +72,7 @@ def trains(
 def layouts(me: Me) -> dict[str, Any]:
     """Returns how far late rounds move tensors of several dtypes that are sharded in each way."""
     # No brake: of shards that are not rows it samples other entries, and so gives other gains.
-    Gain.of = lambda braked, risen, hidden: Gain(risen, float(hidden))
+    Gain.of = lambda braked, risen, hidden, boost: Gain(risen, float(hidden))
     me.group()
     mesh = init_device_mesh("cpu", (2, me.each), mesh_dim_names=("sites", "gpus"))
     kinds = [((33, 40), way, torch.float32) for way in (Shard(0), Shard(1), Replicate())]
