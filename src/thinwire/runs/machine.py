@@ -17,7 +17,7 @@ def machine() -> dict[str, Any]:
         ['cores', 'cpu', 'memory_bytes', 'numba', 'platform', 'python', 'torch']
     """
     return {
-        "cpu": _cpu(),
+        "cpu": processor(),
         "cores": cores(),
         "memory_bytes": _memory(),
         "python": platform.python_version(),
@@ -46,7 +46,8 @@ def _version(package: str) -> str | None:
         return None
 
 
-def _cpu() -> str:
+def processor() -> str:
+    """Returns the name of this machine's processor."""
     if sys.platform == "linux":
         with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
             for line in lines:

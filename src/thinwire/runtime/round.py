@@ -246,7 +246,11 @@ class Round:
         self.note, self.has_times = [*times, *numbers] or None, bool(times)
 
     def count_step(self, has_run: bool = True) -> None:
-        """Counts a local step since it began; unless it `has_run` meanwhile, it gets one more."""
+        """Counts a local step since it began.
+
+        Args:
+            has_run: False if the step took no time. It then brings the round's end no nearer.
+        """
         self.taken, self.left = self.taken + 1, self.left - has_run
         self.is_delayed |= not has_run
 

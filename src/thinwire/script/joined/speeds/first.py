@@ -27,6 +27,7 @@ from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoro
 from thinwire.bucket.layout import SETTINGS
 from thinwire.errors import ConfigError
 from thinwire.resolve import resolve
+from thinwire.runs.machine import processor
 from thinwire.script.joined.data.loaders import MachineShape
 from thinwire.script.joined.data.roles import is_first_rank
 from thinwire.script.joined.data.split import Plan, fits
@@ -75,7 +76,7 @@ def _memory() -> Path | None:
     if not (command := command_options()["join"].get("command")):
         return None
     # Machines of other kinds may share a home folder.
-    name = f"{command} {probe.processor()} {torch.cuda.device_count()}"
+    name = f"{command} {processor()} {torch.cuda.device_count()}"
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return Path(cache, "thinwire", "speeds", hashlib.sha256(name.encode()).hexdigest()[:32])
 

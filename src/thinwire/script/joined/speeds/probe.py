@@ -8,26 +8,17 @@ from __future__ import annotations
 import json
 import math
 import os
-import platform
-import re
 import subprocess
 import sys
 import time
 from contextlib import suppress
-from pathlib import Path
 
 import torch
 
+from thinwire.runs.machine import processor
+
 SECONDS, PATIENCE = 1.0, 90.0
 """How long the products run, and how long their process may take."""
-
-
-def processor() -> str:
-    """Returns the name of this machine's processor."""
-    with suppress(OSError):
-        if found := re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text()):
-            return found[1]
-    return platform.machine()
 
 
 def hardware() -> str:
