@@ -23,7 +23,7 @@ METHODS = {
     "IsoLoCo": "--preset isoloco",
 }
 """The options of `thinwire run`."""
-SLOW = next(iter(standings.LINES))
+SLOW = standings.SLOW
 DIFFERENCES = f"""\
 The papers' figures come from their abstracts and from public accounts of them.
 

@@ -19,34 +19,51 @@ import torch
 import torch.distributed as dist
 
 sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab", "suite", "papers")]
+import paced_gpt
 import stored
 from contestants import METHODS, Setting
 from lab import own_counters
-from standings import COMMAND, NAME, OUTER, PEERS, entries, quality, steps_to
+from standings import (
+    ALONE,
+    COMMAND,
+    NAME,
+    OUTER,
+    PACED,
+    PEERS,
+    RACES,
+    SLOW,
+    entries,
+    quality,
+    steps_to,
+)
 from suite_tasks import Task, tasks
 from tuning import climb
 
 from thinwire.kernels import cpu
 
 RATES = {
+    PACED: tuple(0.000125 * 2**n for n in range(7)),
     "gpt-adamw": tuple(0.001 * 2**n for n in range(7)),
     "resnet-sgd": tuple(0.025 * 2**n for n in range(7)),
 }
 LOCAL, DILOCO = "post-local SGD", "torchft DiLoCo"
 SIZES = {
+    PACED: {DILOCO: (16, 128), ALONE: (1,), "PowerSGD": (4,)},
     "gpt-adamw": {"PowerSGD": (4, 16), LOCAL: (8, 32, 128), DILOCO: (8, 32, 128)},
     "resnet-sgd": {"PowerSGD": (8,), LOCAL: (16, 64), DILOCO: (16, 64), "QPRSGD": (5,)},
 }
 """The values of H, or the ranks, that each method tries."""
-AS_DDP = {("resnet-sgd", "PowerSGD"), ("resnet-sgd", "QPRSGD")}
+AS_DDP = {(PACED, "PowerSGD"), ("resnet-sgd", "PowerSGD"), ("resnet-sgd", "QPRSGD")}
 """These keep DDP's learning rate: their runs are costly, and follow DDP's closely."""
+UNTUNED = ("DDP", "DDP, fp16 hook", ALONE, "thinwire")
+"""These run with DDP's learning rate, and no further setting."""
 STRIDE, LONGEST = 1.5, 6
 """The next run of a setting is so many times as long or as short; up to so many times DDP's."""
 PROBE = 3.0
 """The least seconds of a probe."""
 DOUBT = 1.3
 """So short a probe can overstate a run's time by this factor, on a shared machine."""
-WARM = 4
+WARM = 2
 """Steps of a probe that are not timed: DDP builds its buckets in them, and PowerSGD starts."""
 
 
@@ -57,9 +74,11 @@ def check_replicas(model: torch.nn.Module, setting: Setting) -> None:
     torch.testing.assert_close(own, first, equal_nan=True, msg=f"the replicas of {setting} differ")
 
 
-def train(task: Task, setting: Setting, timed_from: int = 0) -> stored.Row:
+def train(task: Task, setting: Setting, pace: float, timed_from: int = 0) -> stored.Row:
     """Returns the scores of rank 0's saved model, the seconds, and the busiest link's bytes."""
     rank, N, draws = dist.get_rank(), dist.get_world_size(), torch.Generator().manual_seed(0)
+    parts = 1 if (setting.method, setting.size) == (ALONE, 0) else N
+    is_idle = setting.method == ALONE and rank > 0
     # torchft cannot flatten weights that are channels-last.
     raw = task.model(0).to(memory_format=torch.contiguous_format)
     inner = task.optimizer(raw)
@@ -72,11 +91,16 @@ def train(task: Task, setting: Setting, timed_from: int = 0) -> stored.Row:
             if step == timed_from:
                 dist.barrier()
                 began, before = time.monotonic(), own_counters()
-            x, y = (each.chunk(N)[rank] for each in task.batch(draws))
+            if is_idle:
+                continue
+            until = time.monotonic() + pace * N / parts
+            x, y = (each.chunk(parts)[rank] for each in task.batch(draws))
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(x).flatten(0, -2), y.flatten()).backward()
             if task.clip is not None:
                 torch.nn.utils.clip_grad_norm_(raw.parameters(), task.clip, foreach=True)
+            # DDP's exchange counts towards this time, as it overlaps with the passes on a GPU.
+            time.sleep(max(0.0, until - time.monotonic()))
             optimizer.step()
             schedule.step()
         (saved := task.model(0)).load_state_dict(raw.state_dict())
@@ -101,6 +125,10 @@ class Contest:
     line: str
     out: Path
 
+    @property
+    def pace(self) -> float:
+        return RACES[self.name].pace if self.line else 0.0
+
     def rows(self, **wanted: Any) -> list[stored.Row]:
         return stored.find(stored.rows_of(NAME, self.out), task=self.name, **wanted)
 
@@ -115,7 +143,7 @@ class Contest:
         steps = setting.H * max(1, round(steps / setting.H))
         key = {"kind": "run", "line": self.line, **setting._asdict(), "steps": steps}
         if not self.rows(**key):
-            found = train(replace(self.task, steps=steps), setting)
+            found = train(replace(self.task, steps=steps), setting, self.pace)
             timed = ("seconds", "bytes") if not self.line else ()
             self.store(key, {name: v for name, v in found.items() if name not in timed})
         return self.rows(**key)[0]
@@ -123,9 +151,9 @@ class Contest:
     def probe(self, setting: Setting) -> None:
         """Stores the seconds and the bytes of some whole rounds."""
         key = {"kind": "probe", "line": self.line, **setting._asdict()}
-        steps, first = max(8, setting.H), WARM if setting.H == 1 else setting.H
+        steps = max(2 if self.pace else 8, setting.H)
         while not self.rows(**key):
-            found = train(replace(self.task, steps=first + steps), setting, first)
+            found = train(replace(self.task, steps=WARM + steps), setting, self.pace, WARM)
             if found["seconds"] >= PROBE:
                 self.store(key, {"steps": steps, **found})
             steps *= min(16, int(1.3 * PROBE / found["seconds"]) + 1)
@@ -179,11 +207,13 @@ class Contest:
             for row in self.rows(kind="tuned", method=method)
             if method != "DDP"
         ]
-        for setting in tuned or [Setting(method, lr)]:
+        if method in UNTUNED:
+            tuned.append(Setting(method, lr))
+        for setting in tuned:
             if method in ("thinwire", "QPRSGD"):
                 # A process loads its kernels once, which is start-up, as imports are.
                 cpu.warm()
-                train(replace(self.task, steps=32), setting, 1)
+                train(replace(self.task, steps=32), setting, 0.0, 1)
             self.bracket(setting) if method == "thinwire" else self.probe(setting)
 
     def confirm(self) -> None:
@@ -200,7 +230,7 @@ def main() -> None:
     asked = json.loads(sys.argv[1])
     dist.init_process_group("gloo")
     stored.origin()
-    task = tasks(Path(asked["images"]))[asked["task"]]
+    task = {**tasks(Path(asked["images"])), PACED: paced_gpt.task()}[asked["task"]]
     task.batch(torch.Generator())  # Reads the data.
     contest = Contest(asked["task"], task, asked["line"], Path(asked["out"]))
     for method in asked["methods"]:
@@ -208,7 +238,8 @@ def main() -> None:
             contest.race(method)
         elif method == "DDP" or method in SIZES[contest.name]:
             contest.tune(method)
-    if contest.line:
+    # Paced steps take a known time, so one line is enough to check the extrapolation.
+    if contest.line and (not contest.pace or contest.line == SLOW):
         contest.confirm()
     dist.barrier()
     os._exit(0)  # torchft leaves threads that would keep the interpreter alive.

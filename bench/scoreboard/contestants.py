@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from standings import OUTER
+from standings import ALONE, OUTER
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -30,7 +30,8 @@ class Setting(NamedTuple):
     Args:
         method: a key of `METHODS`.
         lr: the peak learning rate.
-        size: H, or PowerSGD's rank; 0 if the method has neither.
+        size: H, or PowerSGD's rank; 0 if the method has neither. One machine alone takes the
+            batch of all hosts for 0, and that of one host for 1.
         outer: the place of DiLoCo's outer step in `OUTER`.
     """
 
@@ -47,9 +48,14 @@ class Setting(NamedTuple):
 
 def _wrapped(model: nn.Module) -> nn.parallel.DistributedDataParallel:
     # Shared BatchNorm statistics, or a second bucket, would cost more round trips in every step.
+    # All hosts have made the same model, so it is not sent.
     return nn.parallel.DistributedDataParallel(
-        model, bucket_cap_mb=1000, forward_sync_buffers=False
+        model, bucket_cap_mb=1000, forward_sync_buffers=False, init_sync=False
     )
+
+
+def alone(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    yield model, optimizer
 
 
 def ddp(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
@@ -139,6 +145,7 @@ def qprsgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
 
 
 METHODS: dict[str, Callable[[nn.Module, Optimizer, Setting], Trained]] = {
+    ALONE: alone,
     "DDP": ddp,
     "DDP, fp16 hook": fp16,
     "PowerSGD": power_sgd,

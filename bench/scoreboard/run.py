@@ -20,12 +20,12 @@ sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab", "s
 import jobs
 import stored
 from lab import Lab
-from standings import HOSTS, LINES, NAME, PEERS, TASKS
+from standings import ALONE, LINES, NAME, PEERS, RACES
 from suite_tasks import decode
 
 from thinwire_cli.signals import run_program
 
-METHODS = (*PEERS, "QPRSGD", "thinwire")
+METHODS = (*PEERS, ALONE, "QPRSGD", "thinwire")
 CONTEST = str(Path(__file__).with_name("contest.py"))
 QUIET = {"RUST_LOG": "off", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 
@@ -37,12 +37,10 @@ def measure(asked: argparse.Namespace) -> None:
             decode(asked.data, Path(images))
         for line in ("", *asked.lines):
             rate, trip = LINES.get(line, (None, None))
-            for task in asked.tasks:
-                # The second paper's claim is about an image classifier.
-                methods = [m for m in asked.methods if m != "QPRSGD" or task == "resnet-sgd"]
-                job = {"task": task, "line": line, "methods": methods}
+            for task in (t for t in asked.tasks if line in ("", *RACES[t].lines)):
+                job = {"task": task, "line": line, "methods": asked.methods}
                 job |= {"images": images, "out": str(asked.out.resolve())}
-                with Lab(HOSTS, rate, trip=trip) as lab:
+                with Lab(RACES[task].hosts, rate, trip=trip) as lab:
                     lab.job([CONTEST, json.dumps(job)], QUIET, torchrun=False)
     print("`python bench/pages.py` writes the page, and the README's picture")
 
@@ -50,7 +48,7 @@ def measure(asked: argparse.Namespace) -> None:
 def main() -> int:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--data", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
-    p.add_argument("--tasks", nargs="*", choices=TASKS, default=list(TASKS))
+    p.add_argument("--tasks", nargs="*", choices=RACES, default=list(RACES))
     p.add_argument("--lines", nargs="*", choices=LINES, default=list(LINES), metavar="LINE")
     p.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS, metavar="NAME")
     p.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from standings import FIELDS, HOSTS, LINES, OUTER, PARAMETERS, TASKS, Entry, best_other, fastest
+from standings import ALONE, FIELDS, OUTER, RACES, Entry, best_other, fastest
 from stored import Row, find, source, table
 
 STARS = """\
 The shortest time of a row is bold, and a star marks an extrapolated one. The last column says where
 thinwire ends if the script keeps its number of steps."""
-ABOUT = f"""\
-{HOSTS} hosts train [the suite's](suite.md) GPT with AdamW, and its ResNet on CIFAR-10 with SGD. The
+ABOUT = """\
+4 hosts train [the suite's](suite.md) GPT with AdamW, and its ResNet on CIFAR-10 with SGD. The
 target is what DDP ends at with its best learning rate. Every method may run longer or shorter than
 DDP to get there, with the schedule of the learning rate stretched to fit. The batch is the same for
 all. There is one seed, and the machine is shared: an hour later, the same run can take half as
@@ -60,13 +60,15 @@ def ddps_run(rows: Sequence[Row], task: str) -> Row:
 def settings(entry: Entry) -> str:
     method, lr, size, outer = entry.setting
     more = [f"{'rank' if method == 'PowerSGD' else 'H'} {size}"] * bool(size)
+    if method == ALONE:
+        more = ["the batch of one host" if size else "the batch of all hosts"]
     more += ["outer rate {:g}, momentum {:g}".format(*OUTER[outer])] * ("DiLoCo" in method)
     return ", ".join([f"lr {lr:g}", *more])
 
 
 def of_task(rows: Sequence[Row], task: str) -> str:
     lines = []
-    for line in LINES:
+    for line in RACES[task].lines:
         found = fastest(rows, task, line)
         for n, entry in enumerate(e for e in found.values() if e.method != "QPRSGD"):
             figures = [f"{entry.steps:.0f}", seconds(entry), f"{entry.bytes / 1e6:.3g}"]
@@ -81,22 +83,22 @@ def of_task(rows: Sequence[Row], task: str) -> str:
 def summary(rows: Sequence[Row]) -> str:
     """Returns the first table, with the shortest time of each row in bold."""
     lines = []
-    for task, name in TASKS.items():
+    for task, race in RACES.items():
         ddp = ddps_run(rows, task)
-        for n, line in enumerate(LINES):
+        for n, line in enumerate(race.lines):
             found = fastest(rows, task, line)
             own, other = found["thinwire"], best_other(found)
             key = {"kind": "run", "method": "thinwire", "steps": ddp["steps"]}
             (whole,) = find(rows, task=task, line=line, **key)
-            shown = found["DDP"], other, own
+            shown = found["DDP"], found[ALONE], other, own
             least = min(entry.seconds for entry in shown if entry.seconds)
             times = [f"**{seconds(e)}**" if e.seconds == least else seconds(e) for e in shown]
             lines.append([
-                f"{name} of {PARAMETERS[task]:,} parameters, to {score(ddp)}" * (n == 0), line,
-                times[0], f"{times[1]}, {other.method}", times[2],
+                f"{race.model} of {race.parameters:,} parameters, to {score(ddp)}" * (n == 0),
+                line, *times[:2], f"{times[2]}, {other.method}", times[3],
                 f"{score(whole)} in {whole['seconds']:.0f} s",
             ])  # fmt: skip
-    head = "model", "line", "DDP", "the best other choice", "thinwire", "with DDP's steps"
+    head = "model", "line", "DDP", ALONE, "the best other choice", "thinwire", "with DDP's steps"
     return table(head, lines)
 
 
@@ -104,6 +106,6 @@ def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     parts = ["# Time and bytes to DDP's quality, beside tuned peers", source(rows)]
     parts += [summary(rows), STARS, ABOUT]
-    for task, name in TASKS.items():
-        parts += [f"## {name}, to {score(ddps_run(rows, task))}", of_task(rows, task)]
+    for task, race in RACES.items():
+        parts += [f"## The {race.model}, to {score(ddps_run(rows, task))}", of_task(rows, task)]
     return parts

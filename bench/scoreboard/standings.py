@@ -10,19 +10,40 @@ from typing import NamedTuple
 from stored import Row, find
 
 NAME, COMMAND = "scoreboard", "python bench/scoreboard/run.py"
-HOSTS = 4
-TASKS = {"gpt-adamw": "GPT", "resnet-sgd": "ResNet"}
-PARAMETERS = {"gpt-adamw": 117_376, "resnet-sgd": 70_378}
-LINES = {
-    "20 Mbit/s, 50 ms": (20e6, 0.05),
-    "100 Mbit/s, 50 ms": (100e6, 0.05),
-    "1 Gbit/s": (1e9, None),
-}
+SLOW, MIDDLE, FAST = "20 Mbit/s, 50 ms", "100 Mbit/s, 50 ms", "1 Gbit/s"
+LINES = {SLOW: (20e6, 0.05), MIDDLE: (100e6, 0.05), FAST: (1e9, None)}
 """Bits a second, and seconds of a round trip."""
+ALONE = "one machine alone"
 PEERS = ("DDP", "DDP, fp16 hook", "PowerSGD", "post-local SGD", "torchft DiLoCo")
 OUTER = ((1.0, 0.2), (1.0, 0.5), (0.9, 0.7), (0.7, 0.9), (0.4, 0.9))
 """Pairs of outer learning rate and Nesterov momentum. DiLoCo's paper has (0.7, 0.9)."""
 FIELDS = ("method", "lr", "size", "outer")
+
+
+class Race(NamedTuple):
+    """Where a task is timed.
+
+    Args:
+        model: its name on the page.
+        parameters: of that model.
+        hosts: that share each batch.
+        lines: keys of `LINES`.
+        pace: the seconds that a host takes for its part of a batch; 0 for as fast as it can.
+    """
+
+    model: str
+    parameters: int
+    hosts: int
+    lines: tuple[str, ...]
+    pace: float = 0.0
+
+
+PACED = "gpt-paced"
+RACES = {
+    PACED: Race("GPT", 10_737_408, 2, (SLOW, MIDDLE, FAST), pace=0.2),
+    "gpt-adamw": Race("tiny GPT", 117_376, 4, (SLOW, FAST)),
+    "resnet-sgd": Race("tiny ResNet", 70_378, 4, (SLOW, FAST)),
+}
 
 
 class Entry(NamedTuple):

@@ -57,8 +57,9 @@ def test_the_scoreboards_summary_has_the_shortest_time_in_bold() -> None:
 
 def test_the_scoreboards_summary_has_the_sizes_of_the_models() -> None:
     tasks = importlib.import_module("suite_tasks").tasks(Path())
-    for name, size in standings.PARAMETERS.items():
-        assert sum(p.numel() for p in tasks[name].model(0).parameters()) == size
+    tasks[standings.PACED] = importlib.import_module("paced_gpt").task()
+    for name, race in standings.RACES.items():
+        assert sum(p.numel() for p in tasks[name].model(0).parameters()) == race.parameters
 
 
 def test_every_experiment_has_stored_a_result() -> None:
