@@ -179,8 +179,11 @@ class MovedModules:
         """Puts today's module in place of the empty one, or fills it from several."""
         name, homes = module.__name__, today(module.__name__)
         if not name.startswith(COMMANDS):
+            from thinwire.base.warning import with_name
+
+            text = f"{name} is now {', '.join(homes)}"
             # Python leaves the frames of its import system out when it counts.
-            warnings.warn(f"{name} is now {', '.join(homes)}", DeprecationWarning, stacklevel=2)
+            warnings.warn(with_name("older-version", text), DeprecationWarning, stacklevel=2)
         if len(homes) == 1:
             sys.modules[name] = import_module(homes[0])
             return

@@ -21,8 +21,8 @@ from thinwire.algorithm.stats import RoundReport, Stats
 from thinwire.base import flat
 from thinwire.base.arguments import known_names
 from thinwire.base.command import ON_ROUNDS
-from thinwire.base.log import LOG, warn
 from thinwire.base.schedules import HSchedule
+from thinwire.base.warning import log_warning, warn
 from thinwire.base.watch import Watch
 from thinwire.compress import Compressor
 from thinwire.errors import ConfigError
@@ -621,7 +621,8 @@ def _name_machines(members: Membership) -> None:
     """Logs the line to change if several workers are behind one machine's link."""
     machines = members.machines
     if members.is_first and 1 < len(set(machines)) < len(machines):
-        LOG.warning(
+        log_warning(
+            "worker-layout",
             "%d workers run on %d machines: each machine's link carries the updates of up to %d, "
             "and more workers learn less from the same data. To make each machine one worker, "
             "replace LocalSGD(model, optimizer, ...) or attach() by `model = "
@@ -700,6 +701,7 @@ def _stepped(shown: ref[LocalSGD], inner: torch.optim.Optimizer, _args: Any, _kw
     if members.has_peers and not members.is_simulated and not optimizer._warned_of_inner:
         optimizer._warned_of_inner = True
         warn(
+            "no-rounds",
             "the inner optimizer's step() was called: LocalSGD counts no local step, and runs no "
-            "round. Call step() of the optimizer that LocalSGD returned"
+            "round. Call step() of the optimizer that LocalSGD returned",
         )

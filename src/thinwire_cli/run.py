@@ -18,6 +18,7 @@ from thinwire.base.command import SETTINGS, VARIABLE
 from thinwire.base.encryption import read_key_file
 from thinwire.base.files import check_writable, encoding_of
 from thinwire.base.text import brief
+from thinwire.base.warning import WarningName, with_name
 from thinwire.errors import ConfigError
 from thinwire.script import prefix
 from thinwire_cli.join.child import cannot_run, exit_like
@@ -161,8 +162,9 @@ def run(
         _check(chosen)
     if way_out := _loses_environment(command):
         _warn(
+            "plain-ddp",
             f"{Path(command[0]).name} may start ranks without this environment. Those would run "
-            f"plain DDP{', unencrypted' * bool(key)}. {way_out}"
+            f"plain DDP{', unencrypted' * bool(key)}. {way_out}",
         )
     if joining is None:
         _start(command, chosen)
@@ -180,8 +182,8 @@ def run(
     )
 
 
-def _warn(text: str) -> None:
-    print(f"thinwire: {text}", file=sys.stderr, flush=True)
+def _warn(name: WarningName, text: str) -> None:
+    print(f"thinwire: {with_name(name, text)}", file=sys.stderr, flush=True)
 
 
 def _once(typed: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -270,9 +272,10 @@ def _check(chosen: dict[str, Any]) -> None:
         name = min(chosen["arguments"].keys() - {"H"})
         sparse = ", one bit an entry, no denser first rounds" * ("density" in chosen["arguments"])
         _warn(
+            "preset-changed",
             f"--set {name} selects the preset {preset} in place of the default: "
             f"H={options['H']}{sparse}, and no evened updates. That can cost loss. If you want "
-            f"it, add --preset {preset}"
+            f"it, add --preset {preset}",
         )
 
 

@@ -91,12 +91,15 @@ def test_it_tells_coding_and_a_slower_rank_from_the_wire(
     worker = cluster_of(2, **tw.isoloco())[0][0].worker
     worker.follow(Stages())
     monkeypatch.setattr(type(worker.members), "is_simulated", False)
+    caplog.set_level("INFO", "thinwire")
     pacer, times = Pacer(worker), Times(10, 10 * coding, 10 * waits[1], -10 * waits[0], 1, 1, 1)
     for round in range(200, 204):
         pacer.decide(list(times), round, 8 * round)
     assert worker.settings.H.chosen[-1][1:3] == (16, late)
     assert caplog.text.count("of the time") == caplog.text.count(f"workers {blamed}") == 1
     assert caplog.text.count("That can cost a few percent of loss") == bool(late)
+    # Microseconds of coding are no fault.
+    assert caplog.text.count("give a larger H [slow-rounds]") == bool(late)
 
 
 def test_a_stopwatch_stands_still_while_a_round_waits() -> None:

@@ -71,7 +71,7 @@ def test_the_log_says_how_late_and_whom_this_rank_waits_for(caplog) -> None:
     watchdog(clock, awaited=None).past.append(1)
     assert caplog.messages == [
         "rank 1, round 17 is late: 12.3 s so far, usually 3.0 s, deadline 6.2 s; "
-        "this rank waits for rank 2"
+        "this rank waits for rank 2 [waiting]"
     ]
 
 

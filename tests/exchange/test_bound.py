@@ -177,7 +177,7 @@ def test_who_is_held_back_is_named_and_after_ten_rounds_its_machine(caplog):
     said = [record.getMessage() for record in caplog.records if "longer" in record.getMessage()]
     assert len(said) == 4  # rank 0 and rank 3, twice
     assert said[0].startswith("rank 0, round 0: the update of rank 3 counts 0.0")
-    assert said[-1].endswith("for the 10th round in a row. Look at that machine and its data")
+    assert "for the 10th round in a row. Look at that machine and its data" in said[-1]
 
 
 def test_two_workers_and_a_bound_below_the_median_are_refused():

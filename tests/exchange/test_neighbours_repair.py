@@ -85,8 +85,9 @@ def test_a_loss_and_its_repair_are_counted_reported_and_logged(exchange, C, capl
         assert stats.as_dict()["repairs"] == stats.repairs
     told = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert told == [
-        "rank 3, round 1: 1 frames never came; it will ask its neighbours for full replicas",
-        "rank 3, round 3: repaired by one dense round with its neighbours",
+        "rank 3, round 1: 1 frames never came; it will ask its neighbours for full replicas "
+        "[missed-round]",
+        "rank 3, round 3: repaired by one dense round with its neighbours [missed-round]",
     ]
 
 

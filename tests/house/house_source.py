@@ -12,6 +12,7 @@ SRC = Path(__file__).parents[2] / "src"
 COMMANDS = "thinwire_cli"
 
 ROOMS = (
+    ("warning",),
     ("moved", "errors", "version"),
     ("internals",),
     ("base",),
@@ -49,6 +50,8 @@ def module_of(path: Path) -> str:
 
 
 def room_of(module: str) -> str:
+    if module == "base.warning":  # Every room may warn, also those below `base`.
+        return "warning"
     return module.split(".", maxsplit=1)[0] or "door"
 
 

@@ -59,8 +59,8 @@ def test_the_log_names_the_worker_and_says_when_the_hub_is_found(clock, caplog) 
         waits.found()
     assert caplog.messages == [
         "worker 'berlin-3': the hub at hub:1 cannot be reached: the hub ended the stream "
-        "(UNAVAILABLE); trying again for up to 10 s",
-        "worker 'berlin-3': connected to the hub at hub:1 again after 3 s",
+        "(UNAVAILABLE); trying again for up to 10 s [unreachable]",
+        "worker 'berlin-3': connected to the hub at hub:1 again after 3 s [unreachable]",
     ]
 
 

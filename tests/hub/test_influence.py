@@ -150,7 +150,7 @@ def test_the_log_names_who_counts_less_and_after_ten_times_its_machine(caplog):
     said = [record.getMessage() for record in caplog.records]
     assert len(said) == 2
     assert said[0].startswith("the update of worker 'd' counts 0.0")
-    assert said[1].endswith("for the 10th time in a row. Look at that machine and its data")
+    assert "for the 10th time in a row. Look at that machine and its data" in said[1]
 
 
 def test_an_owner_is_the_listed_name_of_a_certificate():

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from thinwire.internals import reads, warn_once
+from thinwire.base.warning import warn_once
+from thinwire.internals import reads
 
 
 @pytest.fixture(autouse=True)

@@ -66,11 +66,13 @@ def test_what_takes_longer_than_compiling_it_is_compiled_here_and_the_log_says_s
     waiting: Waiting, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, ran = calls("decode_codes")
+    caplog.set_level("INFO", "thinwire")
     for n in (1000, 10**8, 10**8):
         first(torch.empty(0), n, 4, 14)
     assert ran == ["plain", "fast", "fast"]
     (record,) = caplog.records
     assert "the first rounds are slower" in record.getMessage()
+    assert record.levelname == "INFO"
 
 
 def test_an_operation_that_has_taken_long_in_all_is_compiled_here(

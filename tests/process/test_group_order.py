@@ -178,7 +178,7 @@ def test_who_waits_long_for_others_to_make_theirs_says_so_once(caplog, monkeypat
     vars(meeting).update(over=clock, awaited=1, error=None)
     meeting.finish(Progress("", "", 0, [0, 1]), None, lambda: None)
     assert [record.message for record in caplog.records] == [
-        "rank 0 makes a LocalSGD, and has waited 5 s for rank 1 to make it too"
+        "rank 0 makes a LocalSGD, and has waited 5 s for rank 1 to make it too [waiting]"
     ]
 
 

@@ -62,4 +62,4 @@ def test_under_thinwire_run_it_learns_and_saves_what_it_scored(tmp_path) -> None
     found = cifar_model.score(model, cifar_data.load(tmp_path / "test"))
     assert found == pytest.approx((loss, right), abs=1e-3)
     assert right > 90
-    assert "with evened updates" in done.stderr
+    assert "Method: isoloco" in done.stderr

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 from types import SimpleNamespace
 
+import pytest
 import torch
 
 import thinwire as tw
@@ -40,6 +42,25 @@ def test_a_form_that_was_asked_for_is_said_so(caplog) -> None:
 
 def test_an_exchange_that_decides_nothing_says_nothing(caplog) -> None:
     assert join(caplog, **tw.qsparse_local_sgd(exchange=tw.Gather())) == []
+
+
+@pytest.mark.parametrize(
+    ("options", "method"),
+    [
+        ({}, "isoloco, the largest 5 % of entries in 2 bits each, with evened updates"),
+        ({"join": {"machine": 0}}, "isoloco"),
+        ({"join": {"machine": 1}}, None),
+    ],
+)
+def test_the_command_names_the_method_briefly_and_on_one_machine(
+    options, method, caplog, monkeypatch
+) -> None:
+    model = torch.nn.Linear(64, 64)
+    shell = tw.LocalSGD(model, torch.optim.SGD(model.parameters(), lr=0.1), **tw.isoloco(H=8))
+    monkeypatch.setenv("THINWIRE_RUN", json.dumps(options))
+    with caplog.at_level("INFO", "thinwire"):
+        shell.worker.announce("2 machines")
+    assert [line.partition("Method: ")[2] for line in caplog.messages] == [method] * bool(method)
 
 
 def test_a_run_that_could_not_learn_says_so_when_it_ends(caplog) -> None:

@@ -28,7 +28,7 @@ def test_it_names_the_ranks_that_are_elsewhere_and_again_after_twice_the_time(ca
         for rank, call in zip(ranks, calls, strict=True):
             rank.look(call, 1.0, 30.0)
     assert caplog.messages == [
-        f"rank {rank} is in barrier(), and has waited {seconds} s for rank 2"
+        f"rank {rank} is in barrier(), and has waited {seconds} s for rank 2 [waiting]"
         for seconds in (30, 60)
         for rank in (0, 1)
     ]
@@ -52,7 +52,9 @@ def test_a_wait_is_logged_though_the_store_is_lost(caplog, monkeypatch, hangs) -
         rank.look(("in barrier()", 1), 1.0, 30.0)
     over.set()
     (line,) = caplog.messages
-    assert line.endswith("has waited 30 s for rank 1; the rendezvous store does not answer")
+    assert line.endswith(
+        "has waited 30 s for rank 1; the rendezvous store does not answer [waiting]"
+    )
 
 
 def test_many_short_waits_are_no_long_one(caplog) -> None:
@@ -90,5 +92,5 @@ def test_a_real_barrier_is_seen_by_the_thread_that_watches_runs(caplog, monkeypa
     assert caplog.records[0].levelno == logging.WARNING
     assert (
         caplog.messages[0]
-        == "rank 0 is in torch.distributed.barrier, and has waited 0 s for rank 1"
+        == "rank 0 is in torch.distributed.barrier, and has waited 0 s for rank 1 [waiting]"
     )

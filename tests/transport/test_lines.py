@@ -55,7 +55,7 @@ def test_a_dead_line_is_named_within_a_minute_and_again_when_it_returns(watched,
     for now in range(200, 300, 2):
         watcher.look([Connection(HERE, THERE, silent=now, resent=9), idle(now)], now)
         assert watcher.fault(peers) is None
-    assert caplog.messages == ["rank 0: 10.0.0.2 answers again"]
+    assert caplog.messages == ["rank 0: 10.0.0.2 answers again [unreachable]"]
 
 
 def test_a_connection_that_is_stuck_while_others_answer_points_to_the_mtu(watched, caplog):
@@ -125,4 +125,4 @@ def test_a_long_wait_is_named_although_the_store_never_answers(monkeypatch, capl
     for _ in range(int(waits.LONG) + 1):
         watcher.look()
     back.set()
-    assert caplog.messages == [f"rank 0 {progress.place}, and has waited 30 s for rank 1"]
+    assert caplog.messages == [f"rank 0 {progress.place}, and has waited 30 s for rank 1 [waiting]"]

@@ -32,7 +32,7 @@ def test_a_long_wait_is_named_and_again_after_twice_as_long(caplog, rank, whom) 
     waited(progress, rank, 29)
     assert caplog.messages == []
     waited(progress, rank, 119)
-    line = "rank 6 is in a round, and has waited {} s for " + whom
+    line = "rank 6 is in a round, and has waited {} s for " + whom + " [waiting]"
     assert caplog.messages == [line.format(30), line.format(60)]
 
 
@@ -53,7 +53,7 @@ def test_a_trainers_wait_is_named_once_with_the_rank_that_is_missing(caplog, mon
         for _ in range(31):
             own.look()
             other.look()
-    line = "rank {} is in log(), and has waited 30 s for rank 2"
+    line = "rank {} is in log(), and has waited 30 s for rank 2 [waiting]"
     assert caplog.messages == [line.format(0), line.format(1)]
 
 
@@ -69,6 +69,6 @@ def test_a_trainers_wait_is_watched_without_a_run_and_then_taken_back(caplog, mo
     with waits.waiting("in barrier()"):
         until(lambda: caplog.messages, 30.0)
         assert store.get("thinwire/barriers/0") == b"in barrier()"
-    assert caplog.messages[0] == "rank 0 is in barrier(), and has waited 0 s for rank 1"
+    assert caplog.messages[0] == "rank 0 is in barrier(), and has waited 0 s for rank 1 [waiting]"
     until(lambda: not own._looks, 30.0)
     assert store.get("thinwire/barriers/0") == b""

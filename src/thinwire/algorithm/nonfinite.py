@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 import torch
 
+from thinwire.base.warning import log_warning
 from thinwire.base.watch import Watch
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
@@ -14,7 +14,6 @@ from thinwire.exchange.consensus import Info, decide
 from thinwire.transport.base import CommCoroutine
 from thinwire.wire.frame import WATCH_PART
 
-LOG = logging.getLogger("thinwire")
 IN_A_ROW = 10
 """Rounds that may fail one after another before the error is raised all the same."""
 
@@ -48,7 +47,8 @@ def apply_policy(
     excluded = ranks if can_exclude and watch.nonfinite == "drop" and len(ranks) < ctx.N else ()
     # Where several ranks hold a replica together, only the first one logs this.
     if ctx.key.shard == 0 and (ctx.rank == 0 or ctx.rank in ranks):
-        LOG.warning(
+        log_warning(
+            "non-finite",
             "rank %d: %s. The round is %s; the inner optimizer's state is reset for %d tensors",
             ctx.rank, str(error).partition(". ")[0],
             f"repeated without ranks {list(excluded)}" if excluded else "skipped", anew,

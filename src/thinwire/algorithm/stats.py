@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,6 +10,7 @@ from typing import Any
 from thinwire.base.busiest import SharedLink, fewer_or_more, format_times, ring_bytes, times_fewer
 from thinwire.base.host import Bytes
 from thinwire.base.units import format_size
+from thinwire.base.warning import log_warning
 from thinwire.exchange.bound import HELD
 from thinwire.transport.base import AllReduceOp, CommResult, CommStep, GroupOp
 from thinwire.wire.frame import BUFFER_PART, REPAIR_PART, Kind, kind_of, part_of
@@ -324,7 +324,6 @@ def category_of(frame: Bytes) -> str:
     return KEYS.get(kind_of(frame), "UNKNOWN")
 
 
-LOG = logging.getLogger("thinwire")
 COUNTED = ("uplink", "sent", "received", "lost", "repair_bytes")
 """The figures of a `RoundReport` that the ranks of one replica add up."""
 
@@ -386,16 +385,20 @@ class RoundReport:
         """Logs what a user should know of the round."""
         where = f"rank {rank}, round {self.round}"
         if self.lost:
-            LOG.warning(
+            log_warning(
+                "missed-round",
                 "%s: %d frames never came; it will ask its neighbours for full replicas",
                 where, self.lost,
             )  # fmt: skip
         for held, share, rounds in self.held:
             # All ranks know it. Rank 0 and the worker itself log it, at first and once it lasts.
             if rank in (0, held) and rounds in (1, LONG_HELD):
-                LOG.warning(
+                log_warning(
+                    "outlier-worker",
                     "%s: the update of rank %d counts %.2g, since it is much longer than the "
                     "others'%s", where, held, share, LOOK if rounds == LONG_HELD else "",
                 )  # fmt: skip
         if self.repaired:
-            LOG.warning("%s: repaired by one dense round with its neighbours", where)
+            log_warning(
+                "missed-round", "%s: repaired by one dense round with its neighbours", where
+            )

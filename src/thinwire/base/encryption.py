@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import hmac
 import importlib.util
-import logging
 import os
 import re
 import stat
@@ -26,6 +25,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.base.files import encoding_of, private
 from thinwire.base.units import LINE
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, FrameError
 
 if TYPE_CHECKING:
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from thinwire.base.host import Bytes
 
-LOG = logging.getLogger("thinwire")
 SECRET = 32
 """Bytes of a shared key, of the random bytes and of the tag."""
 FINGERPRINT = 4
@@ -245,5 +244,5 @@ def read_key_file(path: str | Path) -> SharedKey:
             f"key={str(path)!r} holds no key, or not all of it; `thinwire key` makes a key file"
         )
     if os.name != "nt" and mode & (stat.S_IRWXG | stat.S_IRWXO):
-        LOG.warning("other users of this machine may read %s: chmod 600 %s", path, path)
+        log_warning("security", "other users of this machine may read %s: chmod 600 %s", path, path)
     return SharedKey(bytes.fromhex(found[1]), str(path))

@@ -1,10 +1,9 @@
-"""The log and the warnings that a program sees."""
+"""The log that a program sees; `warning.py` has the warnings."""
 
 from __future__ import annotations
 
 import logging
 import sys
-import warnings
 from contextlib import ExitStack, suppress
 
 from thinwire.base.command import command_options
@@ -12,17 +11,14 @@ from thinwire.base.command import command_options
 LOG = logging.getLogger("thinwire")
 
 
-def warn(text: str) -> None:
-    """Warns, with the line of the user's program that led here."""
-    frame, level = sys._getframe(1), 1
-    while frame.f_back is not None and _is_library(frame.f_globals.get("__name__", "")):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(text, UserWarning, stacklevel=level + 1)
-
-
 def detail(text: str, *values: object) -> None:
     """Logs what few readers need: at the debug level, unless the command has `--log`."""
     LOG.log(logging.INFO if command_options().get("log") else logging.DEBUG, text, *values)
+
+
+def for_own_code(text: str, *values: object) -> None:
+    """Logs a line for a program that calls thinwire itself; under `thinwire run` it is a detail."""
+    (detail if command_options() else LOG.info)(text, *values)
 
 
 def show_log() -> None:
@@ -49,13 +45,3 @@ class _Screen(logging.StreamHandler):  # type: ignore[type-arg]
                 tqdm = sys.modules["tqdm"].tqdm
                 bars.enter_context(tqdm.external_write_mode(self.stream, nolock=True))
             super().emit(record)
-
-
-def _is_library(module: str) -> bool:
-    return module.partition(".")[0] in (
-        "thinwire",
-        "thinwire_cli",
-        "torch",
-        "contextlib",
-        "functools",
-    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 from thinwire.base.backoff import doubling
 from thinwire.base.store import Store, lasts
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     REMINDER,
     Bind,
@@ -27,7 +27,6 @@ from thinwire.bucket.calls import (
 from thinwire.errors import ConfigError, TransportError
 from thinwire.port.messages import Follow
 
-LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
 AT_ONCE = 8
 """Objects that are read or removed at the same time."""
@@ -204,7 +203,8 @@ class Driver:
             if self.store.restarts and isinstance(error, ConnectionError):
                 return False  # The next call reports it, and the next clean-up removes them.
             if not self._keeps_all:
-                LOG.warning(
+                log_warning(
+                    "cannot-write",
                     "%s: old objects such as %s cannot be removed (%s). Training continues, and "
                     "the bucket grows: allow workers to delete, or let old objects expire",
                     self.store, names[0], self.store.explain(error),
@@ -245,11 +245,13 @@ class Driver:
                 )
             if warned is None or now - warned > REMINDER:
                 warned = now
-                LOG.warning("%s: does not answer (%s); trying again", self.store, why)
+                log_warning(
+                    "unreachable", "%s: does not answer (%s); trying again", self.store, why
+                )
             time.sleep(min(next(pauses), self.patience))
             self.store.renew()
         self._reached, self.failed = True, False
         if warned is not None:
             self.outages += 1
-            LOG.warning("%s: answers again", self.store)
+            log_warning("unreachable", "%s: answers again", self.store)
         return result

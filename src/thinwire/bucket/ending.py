@@ -10,13 +10,13 @@ If the same workers end again after the same round, they meet in `ends/130.1`.
 from __future__ import annotations
 
 import json
-import logging
 from contextlib import suppress
 
 from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.backoff import doubling
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoroutine, get
 from thinwire.bucket.layout import RoundList
 from thinwire.bucket.presence import Expected, roll_of
@@ -26,7 +26,6 @@ from thinwire.exchange.consensus import digest
 from thinwire.exchange.outcome import divisor
 from thinwire.runtime.catch_up import StateTransfer
 
-LOG = logging.getLogger("thinwire")
 Sums = dict[int, str]
 
 
@@ -68,7 +67,8 @@ class Ending:
                 checksum = digest(whole.model())
         self._ended = (round, checksum)
         if apart := apart - {self._rank}:
-            LOG.warning(
+            log_warning(
+                "different-weights",
                 "rank %d ends after round %d with the weights that its program has loaded, and "
                 "ranks %s may end with other weights: they loaded none, or did not call finish() "
                 "after that round within %g s. Load the same checkpoint on all workers",
@@ -82,7 +82,8 @@ class Ending:
         ended = {name.partition(".")[0] for name in (yield Names("ends"))}
         if ended & {str(round), str(round - 1)}:
             self._ended = (round, "")
-            LOG.warning(
+            log_warning(
+                "different-weights",
                 "rank %d ends with the run's model, but other workers have ended with other "
                 "weights, which their programs loaded. Load the same checkpoint on all workers",
                 self._rank,
@@ -145,8 +146,11 @@ class Ending:
                     return own, sums.keys() - {self._rank}
                 if waited > self._wait / 2 and not warned:
                     warned = True
-                    LOG.warning(
-                        "rank %d: finish() waits for the weights of rank %d", self._rank, rank
+                    log_warning(
+                        "waiting",
+                        "rank %d: finish() waits for the weights of rank %d",
+                        self._rank,
+                        rank,
                     )
             total += weights
         return total.div_(divisor(len(sums), total)), set()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from thinwire.base.command import key_of_run
+from thinwire.base.log import for_own_code
 from thinwire.base.store import EncryptedStore
 from thinwire.bucket.calls import StoreCoroutine, unless_stopped
 from thinwire.bucket.driver import Driver, followed
@@ -23,7 +23,6 @@ from thinwire.replica.worker import Worker
 from thinwire.runtime.group import Options
 from thinwire.runtime.round import Round
 
-LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
 
 
@@ -102,7 +101,7 @@ class Bucket(ListedRounds):
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds this worker to the run; it then holds the run's newest model."""
         if isinstance(store := self._driver.store, EncryptedStore) and self.rank == 0:
-            LOG.info(
+            for_own_code(
                 "%s: all objects are encrypted and authenticated (%s, fingerprint %s). Not "
                 "private: their names, sizes and times",
                 store, store.key.name, store.key.fingerprint,

@@ -11,13 +11,13 @@ begin the round after it together: they find a common beat, and no clocks are co
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from thinwire.base.backoff import doubling
 from thinwire.base.schedules import H_at, Stages
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     LAG,
     LONGEST,
@@ -39,7 +39,6 @@ from thinwire.errors import ConfigError, FrameError, TransportError
 from thinwire.replica.worker import Worker
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 
-LOG = logging.getLogger("thinwire")
 GRACE = 5.0
 """Seconds after which the next worker in order makes a list that the one before it has not made."""
 USUAL_WAIT = 60.0
@@ -212,8 +211,14 @@ class Lists:
         if terms.closes or terms.wait is None or overdue < 0:
             if silent:
                 word = terms.word
-                LOG.warning(
-                    "%s %d, round %d: waits for %ss %s", word, terms.rank, round, word, silent
+                log_warning(
+                    "waiting",
+                    "%s %d, round %d: waits for %ss %s",
+                    word,
+                    terms.rank,
+                    round,
+                    word,
+                    silent,
                 )
             return
         why = f"{terms.place} has no conditional writes, so rank 0 alone ends rounds"
@@ -222,7 +227,7 @@ class Lists:
                 f"round {round} has waited for rank 0 for over {terms.patience:g} s: {why}. Start "
                 "rank 0, and then this worker again"
             )
-        LOG.warning("rank %d, round %d: waits for rank 0: %s", terms.rank, round, why)
+        log_warning("waiting", "rank %d, round %d: waits for rank 0: %s", terms.rank, round, why)
 
     def _close(
         self, worker: Worker, have: Frames, roll: Roll, took: float
@@ -286,7 +291,9 @@ class Lists:
                 )
             if waited > self.lag / 4 and not warned:
                 warned = True
-                LOG.warning("rank %d: %s; waiting for up to %g s", terms.rank, fault, self.lag)
+                log_warning(
+                    "waiting", "rank %d: %s; waiting for up to %g s", terms.rank, fault, self.lag
+                )
 
     def _whole(
         self,
@@ -309,7 +316,12 @@ class Lists:
                     read_note(note, self._terms.run, round, rank)
             except FrameError as error:
                 if (round, rank) not in self._warned:
-                    LOG.warning("%s is treated as missing: %s", frame_name(round, rank), error)
+                    log_warning(
+                        "damaged-file",
+                        "%s is treated as missing: %s",
+                        frame_name(round, rank),
+                        error,
+                    )
                 self._warned.add((round, rank))
                 continue
             if counts(rank, frame):

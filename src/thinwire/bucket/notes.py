@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.schedules import Stages
+from thinwire.base.warning import log_warning
 from thinwire.bucket.layout import RoundList
 from thinwire.errors import FrameError
 from thinwire.wire.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
@@ -208,7 +209,8 @@ def name_changes(
     """Logs which other machines have come into a round, or have dropped out without a reason."""
     before = set(last.ranks if last else listed.ranks)
     for rank in sorted(before - {*listed.ranks, *listed.left, *excused, own}):
-        LOG.warning(
+        log_warning(
+            "machine-away",
             "round %d: machine %d has sent nothing in time, and the others train on. If it has "
             "stopped, the same command brings it back", round, rank,
         )  # fmt: skip

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from thinwire.base.backoff import doubling
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     LONGEST,
     REMINDER,
@@ -22,7 +22,6 @@ from thinwire.bucket.layout import RoundList, fingerprint, lives_in, marks_in, n
 from thinwire.bucket.opening import Run, find_run, write_settings
 from thinwire.errors import ConfigError, TransportError
 
-LOG = logging.getLogger("thinwire")
 STARTED = b"started; reads updates in parts"
 """What the object of a life holds. Releases that cannot read such updates write "started"."""
 
@@ -93,7 +92,8 @@ class Life:
                 )
             if warned is None or now - warned > REMINDER:
                 warned = now
-                LOG.warning(
+                log_warning(
+                    "unreachable",
                     "rank %d: the run in %s is gone, as when a mount drops; waiting for it for up "
                     "to %g s", self._rank, self._place, patience,
                 )  # fmt: skip

@@ -28,6 +28,8 @@ from thinwire.algorithm.ledger import Entry
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base.arguments import in_range, whole
 from thinwire.base.backoff import doubling
+from thinwire.base.log import for_own_code
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     LAG,
     LONGEST,
@@ -292,16 +294,20 @@ class ListedRounds(Group):
         rested = yield from arrive(self.rank, worker.round, self._lists.last)
         self._lists.lag, self._steps_began = max(LAG, wait), (yield Pause(0))
         if created:
-            LOG.info("%s creates a new run in %s, at round 0", self.name, terms.place)
+            for_own_code("%s creates a new run in %s, at round 0", self.name, terms.place)
             return
         # A script that resumes has loaded other weights, and must not be advised to start anew.
         other = own["start"] != run["start"] and not (self.notes and self.notes.own.step > 1)
-        LOG.log(
-            logging.WARNING if rested and other else logging.INFO,
+        if not (worker.round or (rested and other)):
+            for_own_code("%s joins the run in %s at round 0", self.name, terms.place)
+            return
+        log_warning(
+            "old-run",
             "%s %s the run in %s at round %d%s", self.name,
             "continues" if worker.round else "joins", terms.place, worker.round,
             ". That run began with other weights, and its model replaces this program's; for a "
             "new run, give another folder" * (other and worker.round > 0),
+            mild=not (rested and other),
         )  # fmt: skip
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:
@@ -325,7 +331,8 @@ class ListedRounds(Group):
                     yield from self._follow_to_end(round)
                 lost = yield from self._check_store(worker)
                 if missed := (yield from self._catch_up(round, careful=lost)):
-                    LOG.warning(
+                    log_warning(
+                        "missed-round",
                         "%s: %d round%s ran without this worker; its update counts in the "
                         "next one", self.name, missed, "s" * (missed > 1),
                     )  # fmt: skip
@@ -388,7 +395,8 @@ class ListedRounds(Group):
         state, as after any lost list. If they have got past this worker's round already, with
         other updates, their model holds.
         """
-        LOG.warning(
+        log_warning(
+            "unreachable",
             "%s: %s has lost the run, so this machine stores it again, as of round %d",
             self.name, self._terms.place, worker.round,
         )  # fmt: skip
@@ -423,7 +431,8 @@ class ListedRounds(Group):
             compare(run, own, place)
         exclusive = (yield Probe(f"tried/{self.rank}")) and (run or {}).get("exclusive", True)
         if not exclusive and self.N > 1:
-            LOG.warning(
+            log_warning(
+                "other-writer",
                 "rank %d: the store lets two workers create the same object, so rank 0 alone ends "
                 "rounds, and the others wait while it is away", self.rank,
             )  # fmt: skip
@@ -622,7 +631,8 @@ class ListedRounds(Group):
         self._alone = self._alone + 1 if away and last and last.ranks == [self.rank] else 0
         named = self.notes is not None and self._alone == 1 and round > 0  # By `name_changes`.
         if str(self._alone).rstrip("0") == "1" and not named:
-            LOG.warning(
+            log_warning(
+                "too-few-workers",
                 "%s, round %d: this worker has trained alone for %d round%s; %ss %s have "
                 "written nothing to %s in time. Check that they run, and were given the same place",
                 self.name, round, self._alone, "s" * (self._alone > 1), self.word, away[:16],

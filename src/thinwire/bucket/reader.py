@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import logging
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from thinwire.base.rng import Key
 from thinwire.base.schedules import Stages
 from thinwire.base.store import Store
 from thinwire.base.value import Value
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import Get, Names, StoreCoroutine, get
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.large import get_whole
@@ -44,7 +44,6 @@ from thinwire.runtime.catch_up import StateTransfer
 from thinwire.snapshots.export import Exported
 from thinwire.wire.statistics import split_statistics
 
-LOG = logging.getLogger("thinwire")
 TRIES = 5
 """How often reading starts again if the run removes what is being read."""
 PATIENCE = 30.0
@@ -87,7 +86,8 @@ def latest_phase(opened: Callable[[str], Store], where: str) -> Store:
     """Returns the store with the newest model of a run; joined machines may have begun it anew."""
     names = Driver(store := opened(where), PATIENCE).drive(_folders())
     if others := sorted(name for name in names if name.startswith("optimizer-")):
-        LOG.warning(
+        log_warning(
+            "incomplete-output",
             "%s: this is the run of the script's first optimizer. For a later one, give its "
             "folder inside: %s", store, ", ".join(others),
         )  # fmt: skip
@@ -169,7 +169,9 @@ def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
             lost = fault if anchor is None else "rest/ holds no whole object"
             raise ConfigError(f"{place}: {lost}. Try again when a worker has stored the next state")
         if fault:
-            LOG.warning("%s: %s, so this is the model after %d rounds", place, fault, done)
+            log_warning(
+                "damaged-file", "%s: %s, so this is the model after %d rounds", place, fault, done
+            )
         dtypes = {name: getattr(torch, dtype) for name, _, dtype, *_ in tensors}
         pieces = torch.split(anchor, list(spans.sizes))
         trained = {
@@ -192,7 +194,7 @@ def _newest_rest(place: str) -> StoreCoroutine[dict[str, Any] | None]:
     """Returns the newest whole `rest`, with the frozen tensors that it names."""
     for number in numbers((yield Names("rest")))[::-1]:
         if (rest := _loaded((yield from get(f"rest/{number}")))) is None:
-            LOG.warning("%s: rest/%d is damaged, and is not used", place, number)
+            log_warning("damaged-file", "%s: rest/%d is damaged, and is not used", place, number)
             continue
         if names := rest.get("frozen"):
             if (frozen := _loaded((yield from get_whole(FROZEN)))) is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -13,6 +12,7 @@ from torch import Tensor, nn
 
 from thinwire.base import host, piecewise
 from thinwire.base.host import Bytes
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine
 from thinwire.bucket.large import create_in_pieces, get_whole
 from thinwire.bucket.layout import FROZEN, OF_A_ROUND, WITH_NOTES, fingerprint, numbers
@@ -31,7 +31,6 @@ from thinwire.snapshots.beside import files_beside
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 from thinwire.wire.statistics import split_statistics
 
-LOG = logging.getLogger("thinwire")
 KEPT = 2
 """States that are kept, with the frames since the older one."""
 LARGE = 4096
@@ -63,7 +62,7 @@ def read_state(number: int, like: StateTransfer, run: int) -> StoreCoroutine[Sto
         if state.history.get("round") != number:
             raise FrameError(f"it is the state of round {state.history.get('round')}")
     except FrameError as error:
-        LOG.warning("state/%d is damaged, and is not used: %s", number, error)
+        log_warning("damaged-file", "state/%d is damaged, and is not used: %s", number, error)
         return None
     return Stored(number, state, bytes(statistics))
 

@@ -6,12 +6,12 @@ mean of the same ones. A worker whose statistics have not changed adds nothing t
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 
 from torch import Tensor
 
+from thinwire.base.warning import log_warning
 from thinwire.bucket.notes import frames_in
 from thinwire.errors import FrameError
 from thinwire.exchange.partial_gather import ALL_OTHERS
@@ -20,8 +20,6 @@ from thinwire.replica.worker import Worker
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport.base import CommStep, Recv, Send
 from thinwire.wire.statistics import Layers, seal_layers, unseal_layers
-
-LOG = logging.getLogger("thinwire")
 
 
 class PostedStatistics:
@@ -83,5 +81,9 @@ class PostedStatistics:
         except FrameError as error:
             if not self._warned:
                 self._warned = True
-                LOG.warning("%s. They are not used: build the same model on all workers", error)
+                log_warning(
+                    "own-buffers",
+                    "%s. They are not used: build the same model on all workers",
+                    error,
+                )
             return {}

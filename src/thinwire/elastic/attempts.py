@@ -41,6 +41,7 @@ from torch import Tensor
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind, one_of, whole
+from thinwire.base.warning import log_warning
 from thinwire.elastic.history import Attempt, AttemptLog, History, Sent, TermId
 from thinwire.elastic.meet import (
     DONE_PART,
@@ -234,7 +235,11 @@ class Elastic(Group):
 
         def settle(residual: Tensor | None) -> None:
             if self._is_stale(history) and residual is not None:
-                LOG.warning("%s: its residual is of an older round and is dropped", self.name)
+                log_warning(
+                    "partial-resume",
+                    "%s: its residual is of an older round and is dropped",
+                    self.name,
+                )
                 if books is not None:
                     books.forget(residual)
                 residual.zero_()
@@ -245,7 +250,8 @@ class Elastic(Group):
             self.name, history.round,
         )  # fmt: skip
         if self._changed:
-            LOG.warning(
+            log_warning(
+                "missed-round",
                 "%s: %s, but the others have trained on meanwhile: it continues from their model",
                 self.name, self._changed,
             )  # fmt: skip
@@ -331,7 +337,9 @@ class Elastic(Group):
             try:
                 place = yield from self._ask(worker, QuorumRequest(failed, waiting, leaving))
             except TransportError as error:
-                LOG.warning("%s: round %d again: %s", self.name, worker.round, error)
+                log_warning(
+                    "missed-round", "%s: round %d again: %s", self.name, worker.round, error
+                )
                 failed = error
                 continue
             if leaving and place.size < self.min_replicas:
@@ -345,7 +353,9 @@ class Elastic(Group):
                 refused = refused + 1 if isinstance(error, FrameError) else 0
                 if refused >= FRAMES_REFUSED:
                     raise
-                LOG.warning("%s: round %d again: %s", self.name, worker.round, error)
+                log_warning(
+                    "missed-round", "%s: round %d again: %s", self.name, worker.round, error
+                )
                 failed, waiting = error, False
             except BaseException as error:
                 # Whatever it is, the others may be exchanging messages with this worker: the next
@@ -415,7 +425,8 @@ class Elastic(Group):
         self, worker: Worker, place: QuorumRank, round: Round | None
     ) -> ElasticCoroutine[bool]:
         if place.size < self.min_replicas:
-            LOG.warning(
+            log_warning(
+                "too-few-workers",
                 "%s: no quorum: %d of %d workers are here, and a round needs %d; waiting",
                 self.name, place.size, self.N, self.min_replicas,
             )  # fmt: skip
@@ -488,7 +499,9 @@ class Elastic(Group):
                 raise TransportError("it joins again, with the method of the others")
             raise ConfigError(decision.problems[place.rank])
         for rank, why in decision.problems.items():
-            LOG.warning("%s: %s is left out: %s", self.name, decision.names[rank], why)
+            log_warning(
+                "missed-round", "%s: %s is left out: %s", self.name, decision.names[rank], why
+            )
         if decision.diverged:
             raise DivergedError(list(decision.diverged), "the anchor", history.round)
         self._generation, self._names = decision.generation, decision.names

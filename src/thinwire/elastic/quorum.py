@@ -20,6 +20,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from thinwire.base.arguments import in_range
 from thinwire.base.command import key_of_run
 from thinwire.base.encryption import read_key_file
+from thinwire.base.warning import log_warning
 from thinwire.elastic.address import Address, host_of, in_url, own_address
 from thinwire.elastic.attempts import Elastic, Mean
 from thinwire.elastic.meet import (
@@ -227,7 +228,7 @@ class Quorum(Elastic):
             place = self._next_quorum(ask, worker)
         except (TransportError, RuntimeError, TimeoutError) as error:
             if not ask.leaving:
-                LOG.warning("%s: no quorum: %s; trying again", self.name, error)
+                log_warning("too-few-workers", "%s: no quorum: %s; trying again", self.name, error)
                 self.close()
                 time.sleep(PAUSE)
             return QuorumRank(0, 0, False)
@@ -364,7 +365,9 @@ class Quorum(Elastic):
     @contextlib.contextmanager
     def _warning_of_wait(self) -> Iterator[None]:
         def warn() -> None:
-            LOG.warning("%s: no quorum of %d yet; waiting", self.name, self.min_replicas)
+            log_warning(
+                "too-few-workers", "%s: no quorum of %d yet; waiting", self.name, self.min_replicas
+            )
 
         timer = threading.Timer(self._deadline.total_seconds(), warn)
         timer.daemon = True

@@ -18,6 +18,7 @@ from typing import Generic, TypeVar
 import grpc
 
 from thinwire.base.files import read_text
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.hub.protocol import RejectCode, Rejected
 
@@ -350,10 +351,11 @@ class Renewed(Generic[T]):
         try:
             value = self._read()
         except ConfigError as error:
-            self._log.warning(
+            log_warning(
+                "damaged-file",
                 "%s changed on the disk and cannot be used: %s. The previous content stays in "
                 "use until the files are right",
-                self._what, error,
+                self._what, error, log=self._log,
             )  # fmt: skip
             return
         if value != self._value:

@@ -11,6 +11,7 @@ from isal.isal_zlib import crc32
 
 from thinwire.base.files import write_atomically
 from thinwire.base.host import Bytes
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.runtime.group import warn_of_twins
@@ -42,7 +43,13 @@ class Alike:
         except FileNotFoundError:
             pass
         except (OSError, ValueError, TypeError, AttributeError) as error:
-            LOG.warning("%s cannot be read, and the next worker sets it: %s", self._file, error)
+            log_warning(
+                "damaged-file",
+                "%s cannot be read, and the next worker sets it: %s",
+                self._file,
+                error,
+                log=LOG,
+            )
 
     def check_frozen(self, worker: str, frozen: Any) -> None:
         """Refuses a worker whose frozen weights have other values than the first worker's.
@@ -64,7 +71,7 @@ class Alike:
             try:
                 write_atomically(self._file, json.dumps(self._frozen).encode())
             except (OSError, ConfigError) as error:
-                LOG.warning("%s cannot be written: %s", self._file, error)
+                log_warning("cannot-write", "%s cannot be written: %s", self._file, error, log=LOG)
         known, first = self._frozen.get(layout, (values, worker))
         if known != values:
             raise Rejected(
@@ -81,7 +88,7 @@ class Alike:
             try:
                 write_atomically(file, json.dumps(files).encode())
             except (OSError, ConfigError) as error:
-                LOG.warning("%s cannot be written: %s", file, error)
+                log_warning("cannot-write", "%s cannot be written: %s", file, error, log=LOG)
 
     def note_update(self, worker: str, frame: Bytes) -> None:
         """Warns if a worker's first update is identical to that of another."""

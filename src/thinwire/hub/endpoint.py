@@ -24,6 +24,7 @@ from thinwire import version
 from thinwire.base.arguments import in_range
 from thinwire.base.backoff import doubling
 from thinwire.base.forks import check_not_forked, left_to_parent
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, TransportError
 from thinwire.hub import protocol
 from thinwire.hub.access import (
@@ -650,7 +651,8 @@ class Backoff:
         The waits keep growing, in case the hub accepts each connection and then fails.
         """
         if self._since is not None:
-            LOG.warning(
+            log_warning(
+                "unreachable",
                 "%sconnected to the hub at %s again after %.0f s",
                 self._who, self.endpoint.address, awake() - self._first,
             )  # fmt: skip
@@ -694,7 +696,8 @@ class Backoff:
             self._since, self._first, self._logged = now, now, ""
         if why != self._logged:
             self._logged = why
-            LOG.warning(
+            log_warning(
+                "unreachable",
                 "%s%s: %s; trying again for up to %g s",
                 self._who, where, why, self.endpoint.patience,
             )  # fmt: skip

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 from dataclasses import replace
 from hashlib import sha256
@@ -17,8 +16,9 @@ from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.arguments import of_kind
 from thinwire.base.command import key_of_run
-from thinwire.base.log import show_log, warn
+from thinwire.base.log import show_log
 from thinwire.base.schedules import Stages, Timed, check_schedule, schedule_json, staged
+from thinwire.base.warning import log_warning, warn
 from thinwire.compress import SPARSE, Compressor, compressor_of
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto, Gather, Hub
@@ -52,8 +52,6 @@ from thinwire.wire.statistics import seal_layers, unseal_layers
 
 if TYPE_CHECKING:
     from thinwire.hub.client import HubTransport
-
-LOG = logging.getLogger("thinwire")
 
 
 class HubGroup(Group):
@@ -113,7 +111,8 @@ class HubGroup(Group):
             )
         endpoint = HubEndpoint.with_files(address, token, authority, certificate, key, patience)
         if token is not None and authority is None and not is_loopback(host_and_port(address)[0]):
-            LOG.warning(
+            log_warning(
+                "security",
                 "the token and the model are sent unencrypted to %s; if that hub has TLS, give "
                 "authority=", address,
             )  # fmt: skip
@@ -230,9 +229,10 @@ class HubGroup(Group):
         if self._hub_takes_statistics:
             return self._received(worker, statistics, 0)
         warn(
+            "own-buffers",
             f"worker {self.name!r} keeps its own BatchNorm statistics: the hub holds those of a "
             "model with other normalization layers, or is of an older version. Build the same "
-            "model on all workers, or give buffers='local'"
+            "model on all workers, or give buffers='local'",
         )
         return statistics.agreed
 
@@ -295,7 +295,8 @@ class HubGroup(Group):
             )
         if not self._warned_of_change:
             self._warned_of_change = True
-            LOG.warning(
+            log_warning(
+                "weights-written",
                 "worker %r, round %d: %s. That counts as learned: it is compressed, and averaged "
                 "with the others' updates. To train from other weights, start a new hub from them",
                 self.name, worker.round, what,

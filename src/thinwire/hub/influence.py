@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from thinwire.algorithm.stats import LONG_HELD
+from thinwire.base.warning import log_warning
 from thinwire.exchange.bound import FEWEST, HELD, median_of
 from thinwire.hub.state import Member
 
@@ -113,11 +114,12 @@ class Influence:
         own.held = own.held + 1 if share < HELD else 0
         if own.held in (1, LONG_HELD):
             why = "longer" if long < often else "more frequent"
-            LOG.warning(
+            log_warning(
+                "outlier-worker",
                 "the update of worker %r counts %.2g, since its updates are much %s than the "
                 "others'%s", worker, share, why,
                 f", for the {LONG_HELD}th time in a row. Look at that machine and its data"
-                if own.held == LONG_HELD else "",
+                if own.held == LONG_HELD else "", log=LOG,
             )  # fmt: skip
         return share
 

@@ -32,6 +32,7 @@ from thinwire.base.files import (
     whole,
     written,
 )
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 
 LOG = logging.getLogger("thinwire.hub")
@@ -119,10 +120,11 @@ class Journal:
 
     def _lock_here(self, error: NoLocks) -> bool:
         """Locks the folder on this machine alone; returns whether no other hub here uses it."""
-        LOG.warning(
+        log_warning(
+            "other-writer",
             "the disk of %s has no file locks (%s), so a hub on another machine could open this "
             "state, too, and damage it: make sure that none does",
-            self.folder, error.strerror,
+            self.folder, error.strerror, log=LOG,
         )  # fmt: skip
         # If that fails, too, the warning is true of other hubs on this machine as well.
         with suppress(OSError):
@@ -257,9 +259,10 @@ class Journal:
         with file.open("r+b") as whole_part:
             whole_part.truncate(end)
             os.fsync(whole_part.fileno())
-        LOG.warning(
+        log_warning(
+            "damaged-file",
             "%s: a crash left its last %d bytes unfinished; no worker had a reply to them, so "
-            "nothing is lost. They are in %s now", file, len(data) - end, torn.name,
+            "nothing is lost. They are in %s now", file, len(data) - end, torn.name, log=LOG,
         )  # fmt: skip
 
     def _snapshot(self, number: int) -> Path:

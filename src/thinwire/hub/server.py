@@ -24,13 +24,14 @@ from thinwire.base import flat
 from thinwire.base.arguments import in_range, whole
 from thinwire.base.host import keep_freed, set_aside
 from thinwire.base.rng import Key
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.exchange import ByWeight
 from thinwire.exchange.base import max_update_bytes
 from thinwire.exchange.bound import check_bound
 from thinwire.exchange.context import RoundContext
 from thinwire.hub import protocol
-from thinwire.hub.access import DAY, AccessControl, ShownCertificate
+from thinwire.hub.access import DAY, AccessControl, ShownCertificate, host_and_port, is_loopback
 from thinwire.hub.alike import Alike
 from thinwire.hub.core import Core
 from thinwire.hub.executor import CoreExecutor, GroupCommit
@@ -238,7 +239,8 @@ class HubServer:
                 "turns this off)", limits.bound,
             )  # fmt: skip
         if note is not None:
-            LOG.warning("%s", note)
+            is_local = is_loopback(host_and_port(listen)[0])
+            log_warning("security", "%s", note, log=LOG, mild=is_local)
         self._house = asyncio.create_task(self._keep_house())
         self._house.add_done_callback(self._house_ended)
         self._metrics: WSGIServer | None = None
@@ -348,10 +350,12 @@ class HubServer:
 
     def _excuse(self, seconds: float) -> tuple[None, tuple[()]]:
         """Keeps workers that seem silent only because this process stood still."""
-        LOG.warning(
+        log_warning(
+            "low-resources",
             "the hub did not run for %.0f s: its machine was suspended or overloaded. No worker "
             "counts as silent for that time",
             seconds,
+            log=LOG,
         )
         self.core.members.excuse(seconds)
         return None, ()
@@ -369,10 +373,11 @@ class HubServer:
         how = (
             f"expires in {days:.1f} days" if days > 0 else "has expired, and no worker can connect"
         )
-        LOG.warning(
+        log_warning(
+            "security",
             "the certificate %s %s: replace the file, and the hub uses the new one without a "
             "restart",
-            self.entry.certificate, how,
+            self.entry.certificate, how, log=LOG,
         )  # fmt: skip
 
     def _watch_disk(self) -> None:
@@ -381,11 +386,12 @@ class HubServer:
         # The next snapshot is written while the last one and the journal are there.
         more = max(0, self._snapshot_beyond - self.journal.size) + self.journal.snapshot_bytes
         if free < more and not self._warned_of_disk:
-            LOG.warning(
+            log_warning(
+                "low-resources",
                 "the disk of %s has %d MB free, and the state may need %d MB more before a "
                 "snapshot frees space: free some, or start the hub with a smaller --snapshot. A "
                 "full disk stops the hub",
-                self.folder, free >> 20, more >> 20,
+                self.folder, free >> 20, more >> 20, log=LOG,
             )  # fmt: skip
         self._warned_of_disk = free < more
 

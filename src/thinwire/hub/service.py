@@ -16,6 +16,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from thinwire.base.host import Bytes
+from thinwire.base.warning import log_warning
 from thinwire.errors import FrameError
 from thinwire.exchange.consensus import note_release, release_of
 from thinwire.hub import protocol
@@ -332,7 +333,7 @@ def _refusing(method: Method) -> Method:
             who = context.peer()
             if refused.worker and repr(refused.worker) not in sentence:
                 who = f"worker {refused.worker!r}, {who}"
-            LOG.warning("refused (%s) %s: %s", code, who, sentence)
+            log_warning("refused", "refused (%s) %s: %s", code, who, sentence, log=LOG)
             await context.abort(getattr(grpc.StatusCode, code), sentence)
 
     return guarded
@@ -457,11 +458,12 @@ class Service(HubServicer):
         number, sequence, model, news = await self.turns.do(enter)
         LOG.info("worker %r has joined%s, number %d", name, "" if news else " again", number)
         if core.live > core.room:
-            LOG.warning(
+            log_warning(
+                "low-resources",
                 "%d workers are connected, and there is memory for the residuals of %d: the "
                 "others are sent the whole model in each round; start the hub again with more "
                 "--memory",
-                core.live, core.room,
+                core.live, core.room, log=LOG,
             )  # fmt: skip
         beat = core.timeout / 4
         welcome = Welcome(number=number, sequence=sequence, run=core.run, beat=beat)

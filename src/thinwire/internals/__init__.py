@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import sys
 from dataclasses import dataclass
 from typing import Any
 
+from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
-
-LOG = logging.getLogger("thinwire")
 
 
 @dataclass(frozen=True)
@@ -65,13 +63,7 @@ class Library:
 
     def warn(self, what: str, effect: str) -> None:
         """Logs that a name is missing, and what happens instead."""
-        warn_once(self.lacks(what, effect))
-
-
-@functools.cache
-def warn_once(message: str) -> None:
-    """Logs a warning, but the same one only once in a process."""
-    LOG.warning(message)
+        warn_once("library-version", self.lacks(what, effect))
 
 
 @functools.cache

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -22,6 +21,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.kernels import meanwhile
 from thinwire.kernels.conventions import (
@@ -90,7 +90,6 @@ class Kernels:
     ]
 
 
-LOG = logging.getLogger("thinwire")
 _chosen: ContextVar[str | None] = ContextVar("thinwire_kernels", default=None)
 OPERATIONS = tuple(field.name for field in fields(Kernels) if field.name != "name")
 
@@ -142,14 +141,17 @@ def _default(device: torch.device) -> str:
         failure = importlib.import_module(f"{__name__}.selfcheck").failure(device)
         if not failure:
             return "gpu"
-        LOG.warning(
+        log_warning(
+            "slow-kernels",
             "the kernels for %s do not work, so rounds run on the host: slower, with the same "
             "results. %s", device, failure,
         )  # fmt: skip
     if not (reason := _not_compiled()):
         return "cpu"
-    LOG.warning(
-        "the reference kernels run, which give the same results but are far slower: %s", reason
+    log_warning(
+        "slow-kernels",
+        "the reference kernels run, which give the same results but are far slower: %s",
+        reason,
     )
     return "reference"
 

@@ -30,6 +30,7 @@ from typing import Any
 
 from torch import Tensor
 
+from thinwire.base.warning import log_warning
 from thinwire.kernels.conventions import MarkedVector, PendingUpdate
 
 LOG = logging.getLogger("thinwire")
@@ -128,7 +129,8 @@ class Compiler:
 
     def _give_up(self, problem: str) -> None:
         self.done = True
-        LOG.warning(
+        log_warning(
+            "slow-kernels",
             "kernels cannot be compiled in a second process (%s), so this process compiles each "
             "one before its first use, which takes about a minute in all: `thinwire doctor "
             "--warm` shows what is wrong", problem,
@@ -174,7 +176,7 @@ def all_loaded() -> None:
 @functools.cache
 def _explain() -> None:
     """Logs once why the first rounds take long."""
-    LOG.warning(
+    LOG.info(
         "the first rounds are slower, until the kernels of this installation are compiled, which "
         "happens once and takes a few minutes at most. `thinwire doctor --warm` compiles them "
         "before a run"

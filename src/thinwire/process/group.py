@@ -11,7 +11,7 @@ import torch.distributed as dist
 from isal.isal_zlib import crc32
 
 from thinwire.base.heap import gradient_senders
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.base.watch import Deadline, Watch
 from thinwire.errors import ALL, ConfigError, TransportError
 from thinwire.exchange import AllReduce
@@ -186,8 +186,9 @@ class ProcessGroup(Group):
             self._awaits_group = False
             if self._stepped:
                 warn(
+                    "no-rounds",
                     "init_process_group() was called after this LocalSGD had taken steps, so it "
-                    "continues to train alone. Call it before the first step"
+                    "continues to train alone. Call it before the first step",
                 )
             else:
                 self._enter_again(worker)
@@ -196,8 +197,9 @@ class ProcessGroup(Group):
         self._stepped = True
         if self._awaits_group and _launched_with_others():
             warn(
+                "no-rounds",
                 "this program was launched with other ranks, but no process group exists: each "
-                "rank trains alone. Call torch.distributed.init_process_group() first"
+                "rank trains alone. Call torch.distributed.init_process_group() first",
             )
         self._warn_of_gradients(worker)
 
@@ -221,8 +223,9 @@ class ProcessGroup(Group):
             worker.stats.claim_nothing()
             self.skip_first_checksum()
             warn(
+                "extra-traffic",
                 "DistributedDataParallel wraps this model over the same ranks: it sends whole "
-                f"gradients at every step, so LocalSGD saves nothing. {way_out}"
+                f"gradients at every step, so LocalSGD saves nothing. {way_out}",
             )
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:

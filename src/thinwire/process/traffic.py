@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from thinwire.base.busiest import ring_bytes
 from thinwire.base.flat import sparse_bytes
-from thinwire.base.log import warn
 from thinwire.base.units import format_size
+from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import collectives, is_known, watch_collectives
 from thinwire.replica.worker import Worker
@@ -164,7 +164,7 @@ class ProgramTraffic:
 
     def _name(self, text: str) -> None:
         if not self.named and self._worker.members.is_first:
-            warn(text)
+            warn("extra-traffic", text)
         self.named = True
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -13,13 +12,13 @@ from torch import Tensor, nn
 from thinwire import kernels
 from thinwire.base import flat, host, piecewise
 from thinwire.base.flat import Spans
+from thinwire.base.warning import log_warning, warn_once
 from thinwire.compress import Identity
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange import NoFeedback, RoundContext, Server
 from thinwire.exchange.consensus import ROOT
 from thinwire.exchange.context import tensor_name
 from thinwire.exchange.failure import ABORT_BODY, decode_abort, encode_abort
-from thinwire.internals import warn_once
 from thinwire.internals.torch import own_buffers
 from thinwire.replica.parameters import Given
 from thinwire.replica.settings import Buffers
@@ -27,8 +26,6 @@ from thinwire.replica.site import Named, Site, fail_together
 from thinwire.transport import CommCoroutine, Recv, Send
 from thinwire.transport.base import sendrecv
 from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, unseal
-
-LOG = logging.getLogger("thinwire")
 
 
 def named_buffers(given: Given, buffers: Buffers) -> Named:
@@ -123,8 +120,9 @@ class SharedBuffers:
                 own_buffers(module)[name] = old
             else:
                 warn_once(
+                    "own-buffers",
                     f"the buffer {name!r} of a {type(module).__name__} has changed its shape, "
-                    "dtype or device, so rounds no longer share it, and each rank has its own"
+                    "dtype or device, so rounds no longer share it, and each rank has its own",
                 )
 
     def loaded(self) -> None:
@@ -194,7 +192,8 @@ class SharedBuffers:
         ctx = replace(ctx, compressor=Identity(), spans=self.spans, part=BUFFER_PART)
         own = self.read() if own is None else own
         if mend and not bool((fine := own.isfinite()).all()):
-            LOG.warning(
+            log_warning(
+                "non-finite",
                 "rank %d, round %d: the model's buffers hold a NaN or an infinity; these entries "
                 "get their last agreed values again", ctx.rank, ctx.round,
             )  # fmt: skip

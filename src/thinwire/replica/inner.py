@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host, piecewise
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.outer import Evened
 from thinwire.replica.devices import GpuBudget
@@ -186,17 +186,20 @@ class InnerWatch:
     def _warn_of_behaviour(self, evens: bool, corrected: bool) -> None:
         seen, name = self.behaviour, type(self._inner).__name__
         if seen.undoes:
-            LOG.warning(
+            log_warning(
+                "unusual-optimizer",
                 "the steps of %s pull the model back to where it was, so they may undo a part "
                 "of each round. If the loss stays behind DDP's, use another optimizer", name,
             )  # fmt: skip
         elif seen.doubt and evens:
-            LOG.warning(
+            log_warning(
+                "unusual-optimizer",
                 "%s gets the plain mean, since %s: no update is evened out or lengthened, and "
                 "the loss may fall more slowly than with DDP", name, seen.doubt,
             )  # fmt: skip
         if seen.persists and evens and not corrected:
-            LOG.warning(
+            log_warning(
+                "unlike-data",
                 "the steps of %s stay long once a worker has learned its data, so shuffle the "
                 "data across workers. Only a process group without a bound fully corrects for "
                 "workers that have other classes", name,

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import piecewise
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.internals.torch import saved_buffers, version_of
 from thinwire.replica.site import local
 
@@ -74,10 +74,11 @@ class OtherBuffers:
         self._named.update(changed)
         more = f" and {len(changed) - NAMED} more" * (len(changed) > NAMED)
         warn(
+            "own-buffers",
             f"training changes the buffers {', '.join(map(repr, changed[:NAMED]))}{more}. Rounds "
             "share only the running statistics of normalization layers, so each worker keeps its "
             "own values of these, and between rounds state_dict() holds them as they are then, "
-            f"beside the weights of the last round. {way_out}"
+            f"beside the weights of the last round. {way_out}",
         )
 
     def _buffers(self, shared: list[Tensor]) -> dict[str, Tensor]:

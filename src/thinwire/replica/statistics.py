@@ -12,7 +12,6 @@ statistics alone: with the steps since added to a mean, a variance could become 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -21,7 +20,7 @@ from torch import Tensor, nn
 
 from thinwire.base import flat, host
 from thinwire.base.flat import Spans, unwrapped_name
-from thinwire.base.log import warn
+from thinwire.base.warning import log_warning, warn
 from thinwire.exchange import RoundContext
 from thinwire.exchange.chain import broadcast
 from thinwire.exchange.statistics import agree_beside, no_exchange, rule_of
@@ -36,7 +35,6 @@ from thinwire.transport.base import at_site
 from thinwire.wire.frame import BUFFER_PART, Address
 from thinwire.wire.statistics import Layers
 
-LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
 STATISTICS = "statistics"
 """The key in a worker's state that holds the statistics of the last round, by name."""
@@ -275,7 +273,8 @@ class Statistics(SharedBuffers):
         finite = {n: now for n, now in layers.items() if bool(now.isfinite().all())}
         if not self._warned:
             self._warned = True
-            LOG.warning(
+            log_warning(
+                "non-finite",
                 "the statistics of %r hold a NaN or an infinity on this worker, as after a batch "
                 "that overflowed. Rounds leave such values out, and replace them by agreed ones",
                 next(iter(self._layers[min(layers.keys() - finite.keys())].names.values())),
@@ -370,9 +369,10 @@ class Statistics(SharedBuffers):
         if not self._restore():
             self.begin()
         warn(
+            "own-buffers",
             "LocalSGD was given parameters and not their module, so each worker keeps its own "
             "BatchNorm statistics, and workers end with different models. Give it the module; or "
-            "buffers='local', if each worker may have its own"
+            "buffers='local', if each worker may have its own",
         )
 
     # In a worker's state.

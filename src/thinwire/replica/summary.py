@@ -18,6 +18,7 @@ from thinwire.base.flat import Spans
 from thinwire.base.log import detail
 from thinwire.base.schedules import H_at, HSchedule, RandomGaps, Stages, Timed
 from thinwire.base.units import format_size
+from thinwire.base.warning import log_warning
 from thinwire.compress import ByTensor, Compressor, Identity, RandK, Sign, TopK, TwoLevel
 from thinwire.exchange import Auto, Hub
 from thinwire.outer import Adopt, Average, Evened
@@ -63,18 +64,27 @@ def announce(run: Summarized, workers: str) -> Summary:
     first, later = map(format_size, sizes)
     if run.site.size > 1:
         workers += f" of {run.site.size} ranks each"
-    size = later if first == later else f"{first}, falling to {later} by round {C.changes[-1]}"
+    size = later if first == later else f"{first}, later {later}"
     about = "up to" if _may_shrink_much(C, run.spans) else "about"
-    LOG.info(
-        "%s train %s parameters. After every %s each sends an update of %s %s; "
-        "uncompressed it would have %s. Method: %s%s",
-        workers, f"{d:,}", when, about, size, format_size(4 * d), method_in_words(settings),
+    options, method = command_options(), method_in_words(settings)
+    # Only a user who has chosen the method needs to see what it does.
+    is_default = options and settings.preset and not settings.is_typed("compressor")
+    # Joined machines have the same settings, so the first names them for all.
+    (detail if options.get("join", {}).get("machine") else LOG.info)(
+        "%s train %s parameters. After every %s each sends %s %s. Method: %s%s",
+        workers, f"{d:,}", when, about, size, settings.preset if is_default else method,
         _typed(settings),
     )  # fmt: skip
+    falls = f", and falls to {later} by round {C.changes[-1]}" if first != later else ""
+    detail(
+        "an update has %s %s%s; uncompressed it would have %s. Method: %s",
+        about, first, falls, format_size(4 * d), method,
+    )  # fmt: skip
     if settings.H == 1 and Identity() == C and settings.sources.get("compressor") == "default":
-        LOG.warning(
+        log_warning(
+            "extra-traffic",
             "this run saves nothing: with no method given, every step sends the whole model. Give "
-            "a preset, such as **thinwire.isoloco(H=8)"
+            "a preset, such as **thinwire.isoloco(H=8)",
         )
     summary = Summary(run)
     finalize(run, summary.ended, run.stats, os.getpid())
@@ -139,8 +149,6 @@ def round_length(H: HSchedule) -> str:
     steps = "local step" if first == 1 else f"{first} local steps"
     if isinstance(H, RandomGaps):
         return steps if first == 1 else f"1 to {steps}"
-    if isinstance(H, Stages) and H.auto:
-        return f"{steps} (until the line is measured)"
     return steps if isinstance(H, int) else f"{steps} (at first)"
 
 
@@ -229,7 +237,7 @@ class Summary:
         if self.stages is not None:
             detail("to repeat this run bit for bit, give this as H: %s", self.stages.text)
         if self._problem is not None and error is None:
-            LOG.warning(self._problem)
+            log_warning("short-run", self._problem)
 
 
 # A warning at the end of a run that has sent too little of what its workers learned. Error

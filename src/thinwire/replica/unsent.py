@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 from collections.abc import Callable
@@ -12,9 +11,8 @@ from typing import Any
 from torch import nn
 
 from thinwire.base.command import command_options
-from thinwire.base.log import warn
+from thinwire.base.warning import log_warning, warn
 
-LOG = logging.getLogger("thinwire")
 MATTERS = 0.01
 """A last save that lacks more than this share of a run's steps gets a warning, not just a line."""
 
@@ -85,9 +83,10 @@ class Unsent:
         if self.exported and not self.warned:
             self.warned = True
             warn(
+                "unsent-steps",
                 f"the model was saved after {self.steps} local steps that no round has sent: it "
                 "is this rank's alone. Save it inside `with optimizer.agreed_model():`. To resume "
-                "later, save each rank's optimizer.state_dict(), too"
+                "later, save each rank's optimizer.state_dict(), too",
             )
         self.exported = False
 
@@ -97,7 +96,8 @@ class Unsent:
         if failed or os.getpid() != self.process or self.is_stopping():
             return
         if self.steps and not self.saved:
-            LOG.warning(
+            log_warning(
+                "unsent-steps",
                 "the optimizer ended with %d local steps that no round has sent: the ranks' models "
                 "differ by them. Call optimizer.finish() on all ranks after the last step",
                 self.steps,
@@ -107,11 +107,11 @@ class Unsent:
         if lacked and self.closed and self.since <= 1:
             joined = command_options().get("join")
             way_out = "use `thinwire export` on the run" if joined else "save after finish()"
-            LOG.log(
-                logging.WARNING if lacked > MATTERS * steps else logging.INFO,
+            log_warning(
+                "unsent-steps",
                 "the model was last saved before the closing round, and lacks the last %d of %d "
                 "steps. To keep them, %s, or train for a multiple of a fixed H",
-                lacked, steps, way_out,
+                lacked, steps, way_out, mild=lacked <= MATTERS * steps,
             )  # fmt: skip
 
 
@@ -128,9 +128,10 @@ class _OfCopy:
         if not self._unsent.warned:
             self._unsent.warned = True
             warn(
+                "unsent-steps",
                 f"a copy of the model is saved that was made after {self._steps} local steps which "
                 "no round had sent: it is this rank's alone. For the model that all ranks agree "
-                "on, copy model.state_dict()"
+                "on, copy model.state_dict()",
             )
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:

@@ -23,10 +23,10 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
 from thinwire.base.flat import ALL, Spans
-from thinwire.base.log import LOG
 from thinwire.base.rng import Key
 from thinwire.base.schedules import Stages
 from thinwire.base.streams import StreamLock
+from thinwire.base.warning import log_warning
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto, ExchangeState, Gather, RoundContext
@@ -188,7 +188,8 @@ class Worker:
         self.take_settings(settings)
         self.has_former_method = True
         if self.members.is_first:
-            LOG.warning(
+            log_warning(
+                "older-version",
                 "this run began with the outer step %s and H=%r, and continues with them. For "
                 "today's method, start a new run from its model",
                 type(settings.outer).__name__, settings.H,

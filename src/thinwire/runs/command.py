@@ -14,7 +14,7 @@ from weakref import finalize, proxy
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.busiest import times_fewer
 from thinwire.base.ending import ending_error
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, TransportError
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.summary import method_in_words
@@ -62,7 +62,7 @@ class CommandLog:
             self._add_point(self._log, step)
         except (ConfigError, OSError) as error:
             self._gave_up = True
-            LOG.warning("training goes on without --log %s: %s", self._file, error)
+            log_warning("cannot-write", "training goes on without --log %s: %s", self._file, error)
 
     def peer_lost(self, error: Exception) -> None:
         """Notes why the run fails, unless a further round follows."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import logging
 import os
 import stat
 import sys
@@ -24,6 +23,7 @@ from thinwire.base.files import (
     write_atomically,
 )
 from thinwire.base.text import one_line
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.runs.machine import machine
 from thinwire.runs.read import LARGEST, entries_of
@@ -293,7 +293,6 @@ def _needs(package: str) -> None:
 RUNS = Path("runs")
 MOST = 1000
 """Names that are tried for one log."""
-LOG = logging.getLogger("thinwire")
 _OURS: WeakSet[TextIO] = WeakSet()
 """Logs that this process has open."""
 
@@ -365,7 +364,8 @@ def open_log(
         elif stat.S_ISREG(os.fstat(lines.fileno()).st_mode):
             lines.truncate(0)
         if path != file:
-            LOG.warning(
+            log_warning(
+                "other-writer",
                 "another process writes the log %s, so this process writes %s",
                 one_line(file),
                 one_line(path.name),

@@ -180,7 +180,7 @@ class Loads:
         own = [p for p in own_parameters(module).values() if p is not None]
         moved = [p for p in own if id(p) in self._model.layout] if self._own_is_lost else []
         if moved and self._block.aside is None and self._are_agreed(moved):
-            self._model.warn(LOST_STEPS, of_all=False)
+            self._model.warn("weights-written", LOST_STEPS, of_all=False)
         if self._own is None or (self._own.inner is None and self._block.aside is not None):
             return
         buffers = [b for b in own_buffers(module).values() if b is not None]

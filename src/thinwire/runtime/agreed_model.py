@@ -133,13 +133,13 @@ class AgreedModel:
         own = self._worker.ahead and not (self.block.depth or self._worker.reads_own)
         due = own and self._worker.members.is_first and OWN_SCORE not in self.model.warned
         if due and not self.model.holds_other_weights():
-            self.model.warn(OWN_SCORE)
+            self.model.warn("local-score", OWN_SCORE)
 
     def name_own_average(self) -> None:
         """Warns once if an evaluation finds other weights that no `load_state_dict` has put in."""
         due = self._worker.members.is_first and OWN_AVERAGE not in self.model.warned
         if due and not self.model.was_loaded and self.model.holds_other_weights():
-            self.model.warn(OWN_AVERAGE)
+            self.model.warn("local-score", OWN_AVERAGE)
 
     def step_begins(self) -> None:
         """Notes that a local step begins with the weights that the model holds now."""

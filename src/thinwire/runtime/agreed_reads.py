@@ -62,7 +62,7 @@ class Reads:
         self._reads_in_a_row = (self._reads_in_a_row + 1) * read
         handed, self._handed = self._handed, []
         if any(version_of(alias) != version for alias, version in handed):
-            self._model.warn(LOST_WRITE, of_all=False)
+            self._model.warn("weights-written", LOST_WRITE, of_all=False)
         applied, self._has_applied = self._has_applied, False
         if not (applied or self._worker.ahead):
             # The agreed model has changed without a round, as when `finish()` keeps loaded weights.
@@ -96,7 +96,7 @@ class Reads:
     def _name_holder(self, thread: str, rounds: int) -> None:
         if rounds >= LONG_SAVE and not self._named_holder:
             self._named_holder = True
-            self._model.warn(HELD.format(thread, rounds), of_all=False)
+            self._model.warn("state-dict-reads", HELD.format(thread, rounds), of_all=False)
 
     @property
     def in_states(self) -> bool:
@@ -131,14 +131,14 @@ class Reads:
             # Copies, since the model gets this worker's own tensors back.
             return set()
         if self._model.scored_own:
-            self._model.warn(OWN_SAVED, of_all=False)
+            self._model.warn("local-score", OWN_SAVED, of_all=False)
         settings = self._worker.settings
         chooses = settings.stages or (settings.late == "auto" and not settings.timed)
         if self._reads_in_a_row > 1 and chooses:
             # Each read would wait for a late round, which would cost loss and save no time.
             self._runner.pacer.overlaps = False
         elif self._reads_in_a_row > 1 and self._runner.is_exchanging:
-            self._model.warn(NO_OVERLAP, of_all=False)
+            self._model.warn("state-dict-reads", NO_OVERLAP, of_all=False)
         return written
 
     def hand_out(self, copied: Tensor) -> None:
@@ -187,6 +187,6 @@ class Reads:
             # No sooner, since a script may compute with these tensors on its card.
             if is_sharded(tensor):
                 raise
-            self._model.warn(NO_ROOM, of_all=False)
+            self._model.warn("low-resources", NO_ROOM, of_all=False)
             held = torch.empty(own.shape, dtype=own.dtype, device=host.CPU)
         return held_as(tensor, held.copy_(values))

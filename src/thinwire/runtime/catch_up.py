@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,6 +16,7 @@ from thinwire.algorithm.ledger import fold
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import host
 from thinwire.base.host import Bytes
+from thinwire.base.warning import log_warning
 from thinwire.compress.pending import RESIDUAL_PART, rounded
 from thinwire.exchange import Feedback
 from thinwire.outer import OuterState
@@ -26,7 +26,6 @@ from thinwire.transport import CommCoroutine
 from thinwire.wire.body import Floats, Reader, as_tensor
 from thinwire.wire.frame import HEADER, Address, Kind, header, unseal
 
-LOG = logging.getLogger("thinwire")
 STATE_PART = 0xFFE1
 """The part number of the message that brings a worker the whole state when it is behind."""
 HISTORY = 1 << 20
@@ -197,7 +196,8 @@ def resumed(worker: Worker, saved: RoundState, sent_since: bool, name: str) -> R
         return now
     if sent_since:
         if worker.site.rank == 0:
-            LOG.warning(
+            log_warning(
+                "partial-resume",
                 "%s: its saved residual is of an older round and is dropped: a part of it was "
                 "sent since", name,
             )  # fmt: skip

@@ -16,6 +16,7 @@ from torch import Tensor
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, piecewise
 from thinwire.base.flat import Spans
+from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
 from thinwire.exchange.chain import adopt, average
 from thinwire.exchange.consensus import (
@@ -29,7 +30,6 @@ from thinwire.exchange.consensus import (
     decide,
     digests,
 )
-from thinwire.internals import warn_once
 from thinwire.kernels.selfcheck import usable
 from thinwire.replica.membership import RankInGroup
 from thinwire.replica.parameters import Part
@@ -171,7 +171,7 @@ def compare_copies(worker: Worker, copies: Named, joined: bool = False) -> CommC
     for (name, _), *hashes in zip(copies, *(info["held"] for info in infos), strict=True):
         if len(set(hashes)) > 1 and (joined or worker.site.formed):
             if worker.site.rank == 0:
-                warn_once(DRIFT.format(name) + ONE_EACH * (not joined))
+                warn_once("ranks-drift", DRIFT.format(name) + ONE_EACH * (not joined))
             return
         if len(set(hashes)) > 1:
             raise ConfigError(
@@ -235,8 +235,10 @@ def follow_changes(
         worker.writes.edits.alike = bool(exact)
         if worker.members.is_first and not (exact or change.unseen):
             warn_once(
+                "different-weights",
                 "the ranks have put different weights into the model, and train on with them. They "
-                "are sent as compressed updates, so the model takes many rounds to reach their mean"
+                "are sent as compressed updates, so the model takes many rounds to reach their "
+                "mean",
             )
         worker.forget_change()
         return True, {id(p) for _, p in exact}

@@ -7,7 +7,6 @@ counts, such as the steps of its loop, cannot follow: the log says so.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -16,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from thinwire.base import piecewise
 from thinwire.base.heap import objects_of
+from thinwire.base.warning import log_warning
 from thinwire.errors import FrameError
 from thinwire.exchange.consensus import Info, first_problem
 from thinwire.replica.held import params_of
@@ -27,7 +27,6 @@ from thinwire.runtime.transfer import mapped, send_state, send_tensors, spread_l
 from thinwire.transport import CommCoroutine
 from thinwire.transport.waits import note_unequal_steps
 
-LOG = logging.getLogger("thinwire")
 State = dict[str, Any]
 PLAIN = (int, float, str, bool, type(None), dict, list, tuple, Tensor)
 
@@ -92,7 +91,8 @@ def name_counters(worker: Worker, verdict: Info, round: int, position: int) -> N
             "all machines, and start again"
         )
     if worker.members.is_first or (worker.place[0] in behind and worker.site.rank == 0):
-        LOG.warning(
+        log_warning(
+            "missing-checkpoint",
             "%s loaded no checkpoint or an older one, and received round %d, step %d from rank %d, "
             "with the optimizer's state and the learning rate. Your loop's own step, epoch and "
             "data loader have not followed there. All ranks must take the same number of further "

@@ -19,7 +19,9 @@ from torch import nn
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
 from thinwire.base import flat, piecewise
+from thinwire.base.command import command_options
 from thinwire.base.log import show_log
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.bound import FEWEST
 from thinwire.replica.connect import SiteGroup
@@ -205,8 +207,10 @@ class Group(ABC):
 
     def _announce(self, worker: Worker) -> None:
         members = worker.members
-        most = "" if members.fixed else "up to "
-        worker.announce(f"{most}{members.size} workers" if members.size else "a hub's workers")
+        workers = f"{'' if members.fixed else 'up to '}{members.size} workers"
+        if command_options().get("join"):
+            workers = f"{members.size} machines"
+        worker.announce(workers if members.size else "a hub's workers")
 
     def _check_free(self, given: Given) -> None:
         """Raises a ConfigError if another optimizer trains other tensors in this group."""
@@ -256,7 +260,8 @@ class Group(ABC):
         bounded = getattr(worker.settings.exchange, "bound", None) is not None
         if bounded and 1 < n < FEWEST and not self._warned_of_bound and worker.members.is_first:
             self._warned_of_bound = True
-            LOG.warning(
+            log_warning(
+                "too-few-workers",
                 "round %d has %d workers, too few to tell whose update is too long: the bound does "
                 "nothing in rounds of fewer than %d", worker.round, n, FEWEST,
             )  # fmt: skip
@@ -301,8 +306,9 @@ def warn_of_twins(checksums: Mapping[Any, Any], log: logging.Logger = LOG) -> No
         alike[checksum].append(worker)
     for twins in alike.values():
         if len(twins) > 1:
-            log.warning(
+            log_warning(
+                "same-batches",
                 "the first updates of workers %s are identical: they train on the same batches, so "
                 "all but one add nothing. Give each worker its own part of the data, or shuffle "
-                "with its own seed", twins,
+                "with its own seed", twins, log=log,
             )  # fmt: skip

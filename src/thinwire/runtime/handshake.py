@@ -9,7 +9,9 @@ from typing import Any
 from isal.isal_zlib import crc32
 from torch import nn
 
+from thinwire.base.log import for_own_code
 from thinwire.base.units import format_size
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.chain import adopt, adopt_all, broadcast
 from thinwire.exchange.consensus import agree, digest, hello
@@ -47,7 +49,8 @@ def join(worker: Worker) -> CommCoroutine[None]:
     # Workers with models of their own differ when they resume, and each gets its own back.
     resumes = not worker.settings.in_step and any(MARK in g for g in worker.inner.param_groups)
     if not (equal or resumes) and members.is_first and not members.is_simulated:
-        LOG.warning(
+        log_warning(
+            "different-weights",
             "the ranks began with different weights, and all now receive rank 0's (%s). A copy "
             "made before, such as a teacher or an average, still differs between ranks. To send "
             "nothing, build the model from one seed on all ranks",
@@ -58,7 +61,7 @@ def join(worker: Worker) -> CommCoroutine[None]:
     yield from worker.broadcast_in_site()
     if members.is_first:
         for note in worker.notes:
-            LOG.info(note)
+            for_own_code(note)
 
 
 def join_site(worker: Worker) -> CommCoroutine[None]:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import flat
-from thinwire.internals import warn_once
+from thinwire.base.warning import warn_once
 from thinwire.internals.torch import version_of
 from thinwire.replica.site import local
 from thinwire.replica.worker import Worker
@@ -85,9 +85,10 @@ class Modes:
         if members.has_peers and (watch.behaviour.trails or id(self._inner) in watch.wrappers):
             if members.is_first:
                 warn_once(
+                    "unusual-optimizer",
                     f"eval() of {type(self._inner).__name__} leaves the model as it is, since each "
                     "worker's average would lean towards its own data. What is scored and saved is "
-                    "the model that all workers agree on"
+                    "the model that all workers agree on",
                 )
             return None
         if not self._trained:

@@ -30,6 +30,7 @@ from thinwire.base.log import LOG, detail
 from thinwire.base.schedules import H_at, Stage, Stages, density_turn
 from thinwire.base.streams import has_streams, mark, memory_of
 from thinwire.base.units import format_size
+from thinwire.base.warning import log_warning
 from thinwire.compress import Compressor
 from thinwire.replica.site import local
 from thinwire.replica.summary import expected_bytes
@@ -37,6 +38,8 @@ from thinwire.replica.worker import Worker
 
 SLOW = 1.25
 """A warning names the cause if a run takes so many times as long as its steps."""
+QUICK = 0.1
+"""Seconds. A round that computes for less is slow only beside a tiny model, which is no fault."""
 SETTLED = 448
 """After so many steps, the dense first rounds no longer count as a slow line."""
 
@@ -241,7 +244,7 @@ class Pacer:
         elif stage[1:] != now[1:]:
             self._follow(stages.then([stage._replace(first=first)]), cost)
         if self._worker.members.is_first and settings.auto_stages:
-            self._warn(stage, cost, position)
+            self._warn(stage, cost, position, times.coding / 1e6)
 
     def take_wish(self) -> list[int]:
         """Returns once the H, lateness and hurry that this worker would change to; else []."""
@@ -290,11 +293,12 @@ class Pacer:
                 step, cost.coding * step, cost.slow * step,
             )  # fmt: skip
 
-    def _warn(self, stage: Stage, cost: Cost, position: int) -> None:
-        """Warns once each if rounds cost loss, and if they cost time."""
+    def _warn(self, stage: Stage, cost: Cost, position: int, coding: float) -> None:
+        """Warns once each if rounds cost loss, and time; `coding` is their seconds of computing."""
         if delay(stage) > COSTLY and not self._warned_of_loss:
             self._warned_of_loss = True
-            LOG.warning(
+            log_warning(
+                "slow-rounds",
                 "a round takes as long as %.0f local steps, so the run takes H=%d and late=%d. "
                 "That can cost a few percent of loss, most in short runs. To wait for each round "
                 "instead, give H=8", cost.coding + cost.slow, stage.H, stage.late,
@@ -302,12 +306,14 @@ class Pacer:
         slow, waits = slowdown(stage, cost), cost.waits(stage.late)
         if slow > SLOW and position >= SETTLED and not self._warned_of_time:
             self._warned_of_time = True
-            LOG.warning(
+            log_warning(
+                "slow-rounds",
                 "workers %s for %.0f %% of the time. Longer rounds would cost too much loss this "
                 "early in a run; they grow as it goes on. To be faster at that price, give a "
                 "larger H",
                 "wait for the line" if waits > cost.coding else "encode and decode updates",
                 100 * max(waits, cost.coding) / (stage.H * slow),
+                mild=waits <= cost.coding and coding < QUICK,
             )  # fmt: skip
 
     def _bytes_of(self, round: int) -> int:

@@ -13,10 +13,10 @@ ranks compare what they have. So does a rank that has loaded nothing, before its
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import Info, strict
 from thinwire.internals.torch import version_of
@@ -26,7 +26,6 @@ from thinwire.runtime.consistency import checksum_of, decide_together
 from thinwire.runtime.offers import Offer, newest, of_different_runs, saved_sets
 from thinwire.transport import CommCoroutine
 
-LOG = logging.getLogger("thinwire")
 MARK = "thinwire_round"
 """A key of the first parameter group in a saved state: the rounds begun, and the local steps since.
 A plain optimizer that loads the state keeps this, and drops all else that the rounds have saved."""
@@ -96,7 +95,7 @@ def compare_loaded(
     if "error" in verdict:
         raise ConfigError(verdict["error"])
     if "lost" in verdict and worker.members.is_first:
-        LOG.warning("%s", verdict["lost"])
+        log_warning("partial-resume", "%s", verdict["lost"])
     return verdict
 
 

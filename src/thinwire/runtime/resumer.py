@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from thinwire.algorithm.stats import Stats
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import Info
 from thinwire.runtime.from_peer import name_counters, take_from_peer
@@ -88,10 +88,11 @@ class RunResumer:
             worker.monitor.load_state_dict(state_dict)
         self.explain_loss("", state_dict.get(ORIGIN, ""))
         if not has_mark and worker.members.is_first:
-            LOG.warning(
+            log_warning(
+                "partial-resume",
                 "this state holds the inner optimizer alone: the rounds restart, and updates "
                 "that were not sent yet are lost. To keep them, save each rank's "
-                "LocalSGD.state_dict(), or use thinwire.Snapshots"
+                "LocalSGD.state_dict(), or use thinwire.Snapshots",
             )
 
     def resume_from_mark(self, why: str = "") -> None:

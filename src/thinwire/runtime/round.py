@@ -38,6 +38,7 @@ from thinwire.base.host import Bytes
 from thinwire.base.schedules import Timed
 from thinwire.base.streams import Context, has_streams
 from thinwire.base.units import format_size
+from thinwire.base.warning import log_warning
 from thinwire.errors import FrameError, NonFiniteError
 from thinwire.exchange import Exchange, RoundContext
 from thinwire.exchange.base import ExcludingRanks
@@ -467,7 +468,7 @@ class Round:
         )
         # On every machine, since its owner may see no other log.
         if found and worker.site.rank == 0:
-            LOG.warning("rank %d, round %d: %s", self.ctx().rank, number, found)
+            log_warning("diverging", "rank %d, round %d: %s", self.ctx().rank, number, found)
 
     def _exchange_or_skip(self, exchange: Exchange) -> CommCoroutine[PendingRound | None]:
         """Runs the round; if a value is not finite, does what `Watch` is set to do.
@@ -624,7 +625,7 @@ class Round:
                 return replace((yield from worker.fail_together(without)), dropped=excluded)
             except NonFiniteError as again:
                 if worker.site.rank == 0:
-                    LOG.warning("rank %d: %s. The round is skipped", ctx.rank, again)
+                    log_warning("non-finite", "rank %d: %s. The round is skipped", ctx.rank, again)
         return PendingRound(began)
 
     def _reset_inner(self) -> int:

@@ -17,6 +17,7 @@ from thinwire.algorithm.sample import Sample
 from thinwire.algorithm.unlike import Signs, signs_from_json, signs_in, signs_to_json
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
+from thinwire.base.warning import log_warning
 from thinwire.exchange.outcome import Outcome
 from thinwire.replica.site import all_in_site
 from thinwire.replica.worker import Worker
@@ -68,7 +69,8 @@ def note_unlike_data(worker: Worker, round: int) -> None:
 def _warn_of_unlike_data(worker: Worker, round: int) -> None:
     worker.monitor.note_unlike_data()
     if worker.members.is_first:
-        LOG.warning(
+        log_warning(
+            "unlike-data",
             "round %d: the workers' data differs, which thinwire cannot correct %s. The loss may "
             "stay far behind that of mixed data: shuffle the data across workers, or lower H",
             round, "in this group, with so many workers" if worker.may_correct else "with a bound",

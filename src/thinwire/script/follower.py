@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from thinwire.base.ending import forget_exit, has_failed
 from thinwire.base.heap import objects_of
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.python import when_main_thread_ends
 from thinwire.internals.torch import (
@@ -360,7 +360,7 @@ class ScriptFollower:
                 self._end_together(running, patience)
             except (ThinwireError, RuntimeError) as error:
                 # The script has done its work, and without thinwire it would end well.
-                LOG.warning("the last round did not run: %s", error)
+                log_warning("unsent-steps", "the last round did not run: %s", error)
                 self.rounds = [rounds for rounds in self.rounds if rounds not in running]
         self.wrapped.clear()
         self.is_ending = False

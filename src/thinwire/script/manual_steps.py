@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.optimizer import trained_with_rounds
 from thinwire.replica.held import params_of
 from thinwire.replica.probe import Behaviour
@@ -94,7 +94,7 @@ class ManualSteps(torch.optim.Optimizer):
         """Begins a local step, unless the script only accumulates gradients for one."""
         if rounds is not self.rounds:
             if self.rounds is None and rounds.worker.members.is_first:
-                LOG.warning(BY_HAND)
+                log_warning("unusual-optimizer", BY_HAND)
             self.rounds, hook = rounds, _BeforeState(self)
             rounds.evaluation.before_look.append(self.look)
             rounds.on_detach.callback(rounds.evaluation.before_look.remove, self.look)

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.internals.torch import is_capturing, unseen_by_autograd
 from thinwire.replica.parameters import Part
 from thinwire.runtime.resumer import COMPARISON
@@ -202,7 +202,8 @@ class ScriptRounds(HookedRounds):
         self._idle_rounds += 1
         # The first such round may only make up for a step that was skipped.
         if self._idle_rounds == 2 and worker.site.rank == 0:
-            LOG.warning(
+            log_warning(
+                "uneven-end",
                 "worker %d has stopped training after round %d, and others have not. It takes part "
                 "in their rounds until they stop, too. If the script decides by a score, such as "
                 "that of a moving average, average the score over the ranks first",

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.internals.torch import is_known, store_of
 from thinwire.runtime.runner import RoundRunner
 from thinwire.script.in_step import GLANCE, InStep
@@ -94,9 +94,10 @@ class SiteSteps:
                 return
             time.sleep(min(GLANCE, waited / 8))
         self._asks = False
-        LOG.warning(
+        log_warning(
+            "ranks-drift",
             "the ranks of this machine do not run the same backward passes, so a step that one of "
-            "them skips cannot be found. Let all of them take every step"
+            "them skips cannot be found. Let all of them take every step",
         )
 
     def take_part_if_awaited(self) -> bool:

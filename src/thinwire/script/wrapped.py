@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from weakref import ref
 
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.optimizer import trained_with_rounds
 from thinwire.replica.writes import Writes
@@ -62,9 +62,10 @@ class WrappedModel:
         self._named = bool(moving) and not most
         if self._named and (self.peers.group is None or self.peers.group.rank() == 0):
             warn(
+                "per-rank-tensors",
                 f"{moving[0][0]!r} of the wrapped {type(self.module).__name__} changes, but no "
                 "optimizer steps it, as in a teacher that follows the student. So each rank has "
-                "its own, and a saved model has that of the rank that saves it"
+                "its own, and a saved model has that of the rank that saves it",
             )
 
 

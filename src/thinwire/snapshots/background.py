@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import threading
@@ -13,7 +12,7 @@ from threading import Thread
 from types import FrameType
 from typing import Any
 
-LOG = logging.getLogger("thinwire")
+from thinwire.base.warning import log_warning
 
 
 class Wakeups:
@@ -111,9 +110,10 @@ class StopSignal:
     def heed(self) -> None:
         """Handles the signals from now on; outside the main thread it only logs a warning."""
         if self._signals and threading.current_thread() is not threading.main_thread():
-            LOG.warning(
+            log_warning(
+                "no-last-snapshot",
                 "Snapshots: this is not the main thread, so signals such as SIGTERM will not "
-                "save a last snapshot"
+                "save a last snapshot",
             )
             return
         self._before = {number: signal.signal(number, self._handle) for number in self._signals}

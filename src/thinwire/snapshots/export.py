@@ -10,7 +10,6 @@ from __future__ import annotations
 import importlib.util
 import inspect
 import json
-import logging
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -23,6 +22,7 @@ from thinwire.base import host
 from thinwire.base.files import write_atomically
 from thinwire.base.flat import as_dtype, unwrapped_name
 from thinwire.base.value import Value
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
 from thinwire.optimizer import LocalSGD
@@ -38,7 +38,6 @@ from thinwire.snapshots.frozen import quantized_keys
 from thinwire.snapshots.shards import BY_ROWS, entries_of, is_part
 from thinwire.transport.base import CommCoroutine
 
-LOG = logging.getLogger("thinwire")
 Kind = Literal["safetensors", "dcp"]
 Model = dict[str, Tensor]
 State = dict[str, Any]
@@ -349,7 +348,8 @@ def _adapters(model: Model, noted: Mapping[str, Any]) -> dict[str, tuple[Any, Mo
             held = {key: model[own].clone() for key, own in adapter["keys"].items()}
             found[name] = adapter["config"], held
         else:
-            LOG.warning(
+            log_warning(
+                "incomplete-output",
                 "the adapter %r is not written in peft's form: peft computes what it saves of it, "
                 "or it did not train. Resume the run, and call save_pretrained()", name,
             )  # fmt: skip

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import platform
 import re
@@ -18,13 +17,13 @@ from typing import IO, Any, Protocol
 from thinwire.base.command import key_of_run
 from thinwire.base.files import Content, NoLocks, content_of, lock, open_lock_of_machine
 from thinwire.base.store import Backend, FolderStore, UrlStore, open_backend
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.runtime.transfer import reader_of
 
 MAGIC = b"twsnap\x00\x01"
 LOCK = "lock"
 
-LOG = logging.getLogger("thinwire")
 
 NAME = re.compile(r"snapshot-(\d{12})-rank-(\d+)(?:\.(\d+))?-of-(\d+)(?:x(\d+))?\.tws")
 
@@ -154,7 +153,7 @@ class RankFiles:
         try:
             self.folder.remove(name)
         except OSError as error:
-            LOG.warning("%s: could not remove %s: %s", self, name, error)
+            log_warning("cannot-write", "%s: could not remove %s: %s", self, name, error)
 
     def _files(self) -> list[File]:
         return [file for name in self.folder.names() if (file := File.of(name)) is not None]
@@ -247,7 +246,11 @@ def folder_of(where: str | Path) -> Folder:
     if isinstance(store, FolderStore):
         return Local(store)
     if key_of_run() is not None:
-        LOG.warning("--key does not encrypt snapshots: whoever may read %s has the model", store)
+        log_warning(
+            "security",
+            "--key does not encrypt snapshots: whoever may read %s has the model",
+            store,
+        )
     return Remote(store)
 
 
@@ -268,7 +271,8 @@ class Local(Folder):
                 os.open(self.path / LOCK, os.O_RDWR | os.O_CREAT, 0o600), job
             )
         except NoLocks as error:
-            LOG.warning(
+            log_warning(
+                "other-writer",
                 "%s: its disk has no file locks (%s), so a job on another machine could write "
                 "its snapshots there, too: make sure that none does",
                 self, error.strerror,

@@ -21,6 +21,7 @@ from torch import nn
 from thinwire.base.arguments import whole
 from thinwire.base.location import locate, shown
 from thinwire.base.schedules import Timed
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, DivergedError, SnapshotError, TransportError
 from thinwire.exchange.consensus import Info
 from thinwire.optimizer import LocalSGD
@@ -234,9 +235,11 @@ class Snapshots:
             return
         if thread != threading.get_ident():
             # The training thread may be in the middle of a step.
-            LOG.warning("%s: the program dropped its Snapshots in another thread without "
-                        "close(), so the last steps may not be saved: call close()",
-                        self._files_of_rank)  # fmt: skip
+            log_warning(
+                "no-last-snapshot",
+                "%s: the program dropped its Snapshots in another thread without close(), so the "
+                "last steps may not be saved: call close()", self._files_of_rank,
+            )  # fmt: skip
             return
         try:
             self._end(self._new_error(getattr(sys, "last_value", None)))
@@ -304,7 +307,7 @@ class Snapshots:
                 else "there is no snapshot of this rank yet, so the run starts from the beginning "
                 "unless another rank has one"
             )
-            LOG.warning("%s: %s, because %s; %s", files, lost, problem, way_out)
+            log_warning("stopped", "%s: %s, because %s; %s", files, lost, problem, way_out)
             return None
 
         def write() -> None:

@@ -17,6 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from thinwire.base.schedules import Timed
+from thinwire.base.warning import log_warning
 from thinwire.runtime.state_dict import save
 from thinwire.runtime.transfer import mapped
 from thinwire.snapshots.background import BackgroundWriter, StopSignal
@@ -129,7 +130,7 @@ class LastRound:
             why: for the log, what has happened.
         """
         with self.lock:
-            before, tried = self.written, self._write(why, logging.WARNING)
+            before, tried = self.written, self._write(why)
             if self.written != before and self._files.complete:
                 # A run that is stopped again and again may never reach a regular snapshot.
                 with suppress(OSError):
@@ -139,9 +140,9 @@ class LastRound:
     def write_received(self) -> None:
         """Writes the round from which the run has just resumed, to a disk that lacks it."""
         self.round = -1
-        self._write("had no file of this round", logging.INFO)
+        self._write("had no file of this round", mild=True)
 
-    def _write(self, why: str, level: int) -> bool:
+    def _write(self, why: str, mild: bool = False) -> bool:
         with self.lock:
             self._writing.wait()
             if not self._marks or self._worker.round == self.round:
@@ -160,10 +161,11 @@ class LastRound:
                 self.round = self._worker.round  # A second try would fail alike.
                 return True
             self.round, self.written = round, step
-            LOG.log(
-                level, "%s: rank %d %s, and has written its last finished round: round %d, step "
+            log_warning(
+                "stopped",
+                "%s: rank %d %s, and has written its last finished round: round %d, step "
                 "%d. A run that is started again resumes from there, or from a newer round",
-                self._files, rank, why, round, step,
+                self._files, rank, why, round, step, mild=mild,
             )  # fmt: skip
             return True
 
@@ -231,7 +233,8 @@ class LastRound:
                 kept = (
                     f"round {self.round} is on its disk" if self.round else "no round has finished"
                 )
-                LOG.warning(
+                log_warning(
+                    "stopped",
                     "%s: rank %d %s; %s. All ranks stop together when the next round has ended",
                     self._files, self._worker.place[0], why, kept,
                 )  # fmt: skip

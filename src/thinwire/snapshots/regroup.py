@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.base.warning import log_warning
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Evened
 from thinwire.replica.held import params_of
@@ -33,8 +33,6 @@ from thinwire.snapshots.folder import File, RankFiles
 from thinwire.snapshots.frozen import check_quantized, digest_of, files_with
 from thinwire.snapshots.loader import ResumableLoader
 from thinwire.snapshots.shards import joined
-
-LOG = logging.getLogger("thinwire")
 
 
 @dataclass(frozen=True)
@@ -190,7 +188,8 @@ def read_state(run: RunState, files: RankFiles, plan: Regrouping) -> State:
     check_head(saved, own, str(files))
     versions = [head[name] for head in (saved, own) for name in ("thinwire", "torch")]
     if worker.members.is_first and versions[:2] != versions[2:]:
-        LOG.warning(
+        log_warning(
+            "older-version",
             "%s was written by thinwire %s and torch %s; the run continues with thinwire %s "
             "and torch %s, and its numbers may differ slightly from those of a run that "
             "never stopped", files, *versions,

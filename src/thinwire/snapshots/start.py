@@ -19,6 +19,7 @@ from functools import partial
 from typing import IO, Any, TypeVar
 
 from thinwire.base.files import ReadAt
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError, ThinwireError
 from thinwire.exchange.consensus import Info, first_problem
 from thinwire.optimizer import LocalSGD, note_restored
@@ -93,7 +94,9 @@ def start(run: RunState, open_files: Callable[[], RankFiles]) -> CommCoroutine[S
         optimizer.stats.load_state_dict(counts)
         lost = [*verdict["notes"], *plan.losses(optimizer)]
         if lost and (worker.members.is_first or plan.source(worker.place[0]) != worker.place[0]):
-            LOG.warning("%s: %s. Continuing from step %d", files, ". ".join(lost), plan.step)
+            log_warning(
+                "damaged-file", "%s: %s. Continuing from step %d", files, ". ".join(lost), plan.step
+            )
     return Started(files, plan, global_rank(worker) in verdict["holders"])
 
 

@@ -22,7 +22,7 @@ import torch
 from torch.utils.data import RandomSampler
 
 from thinwire.base.heap import objects_of
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.internals.accelerate import (
     check_lists,
@@ -119,12 +119,16 @@ def _warn_of_start(accelerator: Any, rounds: LocalSGD, sent: int) -> None:
     if not rounds.worker.members.is_first:
         return
     if difference:
-        warn(f"{difference}: all ranks must take the same number of steps, or one waits forever")
+        warn(
+            "uneven-end",
+            f"{difference}: all ranks must take the same number of steps, or one waits forever",
+        )
     if sent:
         warn(
+            "extra-traffic",
             f"accelerator.prepare() has sent rank 0's whole model, {sent / 1e6:,.1f} MB, to all "
             "ranks. To send only what differs, call "
-            "thinwire.accelerate.skip_broadcast(accelerator) before it"
+            "thinwire.accelerate.skip_broadcast(accelerator) before it",
         )
 
 

@@ -18,7 +18,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.heap import KEEPS_GRADIENTS, Wrapper, wrappers_of, wraps
-from thinwire.base.log import LOG, warn
+from thinwire.base.warning import log_warning, warn
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.held import params_of
@@ -170,9 +170,10 @@ def _name_unwrapped(rounds: Attached, wrappers: Sequence[Wrapper]) -> None:
     }
     if outside := [name for name, p in rounds.worker.named if id(p) not in wrapped]:
         warn(
+            "per-rank-tensors",
             f"DDP leaves {unwrapped_name(outside[0])!r} to each rank, but attach() shares all that "
             "it is given, starting from rank 0's. If each rank is to have its own, use "
-            "thinwire.DistributedDataParallel in place of DDP and attach()"
+            "thinwire.DistributedDataParallel in place of DDP and attach()",
         )
 
 
@@ -193,7 +194,8 @@ def check_trainer(rounds: Attached) -> None:
             "tw.attach"
         )
     if worker.members.is_first and worker.members.has_peers:
-        LOG.warning(
+        log_warning(
+            "slow-machine",
             "%s: rounds go by the clock, and each trainer counts its own steps: a slower worker is "
             "earlier in the learning-rate schedule, and ends later. For one schedule give a number "
             "for H", rounds.runner.group.name,

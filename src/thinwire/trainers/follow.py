@@ -14,6 +14,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from thinwire.base.command import command_options
+from thinwire.base.warning import log_warning
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.group import Group
 from thinwire.runtime.position import steps_of
@@ -71,7 +72,8 @@ class StepSkipper:
         skipped = int(max(0, min(position, total) - step))
         begins, self._begins = self._begins, False
         if skipped and position >= total and begins:
-            LOG.warning(
+            log_warning(
+                "old-run",
                 "%s: the run is at step %d already, and this training ends at step %d: it takes no "
                 "step, and ends with the run's model. To train further, ask for more steps%s",
                 name, position, total, ", or give follow=False" * ("join" not in command_options()),

@@ -6,7 +6,6 @@ machines shared a disk. The rule is that of runtime/offers.py.
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
@@ -17,6 +16,7 @@ from typing import IO, Any
 import torch.distributed as dist
 
 from thinwire.algorithm.stats import Stats
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange.chain import stream
 from thinwire.replica.connect import transport_of
@@ -34,8 +34,6 @@ from thinwire.trainers.rank_state import global_place
 from thinwire.transport import CommCoroutine, Private
 from thinwire.transport.run import run_coroutine
 from thinwire.transport.waits import waiting
-
-LOG = logging.getLogger("thinwire")
 
 
 @dataclass(frozen=True)
@@ -91,9 +89,10 @@ def newest_checkpoint(find: Callable[[], Checkpoint | None]) -> Checkpoint | Non
     best = next(each for each in given if each.rank == holders[0])
     rank, behind = global_place()[0], [r for r in range(len(found)) if r not in holders]
     if error is not None:
-        LOG.warning("rank %d cannot read its checkpoint: %s", rank, error)
+        log_warning("damaged-file", "rank %d cannot read its checkpoint: %s", rank, error)
     if behind and rank in (0, *behind):
-        LOG.warning(
+        log_warning(
+            "missing-checkpoint",
             "%s found no checkpoint or an older one: all ranks resume from step %d, with rank "
             "%d's %s", ranks_named(behind), best.step, best.rank, best.path,
         )  # fmt: skip

@@ -28,7 +28,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.runtime.group import Group, Share
 
@@ -81,8 +81,9 @@ def reorder(loader: Any, share: Share, when: Callable[[], bool] = lambda: True) 
     held = getattr(getattr(loader, "base_dataloader", loader), "__dict__", {})
     if "batch_sampler" not in held:
         warn(
+            "same-batches",
             f"{share.name} cannot reorder the training data of a {type(loader).__name__}, which is "
-            "not a DataLoader: give each worker its own part of the data, and pass reorder=False"
+            "not a DataLoader: give each worker its own part of the data, and pass reorder=False",
         )
         return
     name = "sampler" if held["batch_sampler"] is None else "batch_sampler"

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import torch
 import torch.distributed as dist
 
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import loading_checkpoint
 from thinwire.optimizer import LocalSGD
@@ -63,9 +63,10 @@ class PerRank:
             )
         if saved is None and isinstance(self._held, LocalSGD) and self._held.mixes_models:
             warn(
+                "unsent-steps",
                 "the ranks' models differ by local steps, and torch.distributed.checkpoint would "
                 "save parts of each as one model. Save it inside `with optimizer.agreed_model():`; "
-                "in gossip use agreed_model(mean=True)"
+                "in gossip use agreed_model(mean=True)",
             )
         file = io.BytesIO()
         torch.save(self._held.state_dict(), file)

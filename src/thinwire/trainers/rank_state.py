@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from thinwire.base.files import lock
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
 from thinwire.runtime.agreed_loads import LEARNED
@@ -54,7 +55,9 @@ def own_state(file: str) -> Any:
         try:
             return torch.load(opened, map_location="cpu", weights_only=True)
         except UNREADABLE as error:
-            LOG.warning("%s cannot be read, and is treated as missing: %s", file, error)
+            log_warning(
+                "damaged-file", "%s cannot be read, and is treated as missing: %s", file, error
+            )
             return None
 
 
@@ -101,7 +104,7 @@ def load_own_state(
     """
     problem = "is missing" if state is None else problem or of_others(state, rounds)
     if state is None or problem:
-        LOG.warning("%s %s: %s", file, problem, without_own_state(rounds))
+        log_warning("partial-resume", "%s %s: %s", file, problem, without_own_state(rounds))
         rounds.resumer.trainer_resumes(lacks=True)
         return False
     if OWN_STEPS in state:

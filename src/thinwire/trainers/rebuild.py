@@ -7,7 +7,6 @@ weights, its optimizer's state, and the trainer's counters.
 from __future__ import annotations
 
 import io
-import logging
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -19,11 +18,11 @@ from torch import Tensor, nn
 
 from thinwire.base import host
 from thinwire.base.flat import as_dtype, unwrapped_name
+from thinwire.base.warning import log_warning
 from thinwire.replica.site import real_shape
 from thinwire.runtime.agreed_loads import LEARNED
 from thinwire.trainers.rank_state import OF_TRAINER, UNREADABLE
 
-LOG = logging.getLogger("thinwire")
 State = dict[str, Any]
 
 
@@ -57,7 +56,7 @@ def rebuilt(files: Iterable[Path], model: nn.Module) -> Rebuilt | None:
         try:
             saved = torch.load(file, "cpu", weights_only=True, mmap=True)
         except (OSError, *UNREADABLE) as error:
-            LOG.warning("%s cannot be read: %s", file, error)
+            log_warning("damaged-file", "%s cannot be read: %s", file, error)
             continue
         states = saved if isinstance(saved, list) else [saved]
         sites.setdefault(states[0]["rank"], []).append(states)
@@ -71,7 +70,9 @@ def rebuilt(files: Iterable[Path], model: nn.Module) -> Rebuilt | None:
             held = io.BytesIO(host.bytes_of(first[0][OF_TRAINER]))
             of_trainer = torch.load(held, "cpu", weights_only=True)
         except UNREADABLE as error:
-            LOG.warning("the trainer's state in a rank's file cannot be read: %s", error)
+            log_warning(
+                "damaged-file", "the trainer's state in a rank's file cannot be read: %s", error
+            )
             continue
         weights: dict[str, Tensor] = {}
         for of_optimizer in zip(*ranks, strict=True):

@@ -15,8 +15,9 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 
 from thinwire.base.arguments import whole
-from thinwire.base.log import LOG, show_log
+from thinwire.base.log import show_log
 from thinwire.base.schedules import Timed
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.replica.connect import group_of_ranks, ranks_across, with_key
 from thinwire.replica.machines import here, numbered, ranks_by_machine
@@ -146,7 +147,7 @@ def _log(
     """Logs which ranks are one worker; as a warning if a link carries more than it needs to."""
     sizes, S = [len(ranks) for ranks in ranks_by_machine(machines)], len(sites[0])
     inside = f"{len(sites)} workers of {S} ranks, each with DDP inside"
-    log, text = LOG.warning, ""
+    mild, text = False, ""
     if size is None and len(sizes) > 1 and max(sizes) > S:
         why = (
             f"the machines have {', '.join(map(str, sizes))} ranks, but workers must be of one size"
@@ -165,12 +166,9 @@ def _log(
             f"network between them at every step{plain}"
         )
     elif S > 1:
-        log, text = (
-            LOG.info,
-            f"{inside}; rounds run between the workers. To change that, give {HOW}",
-        )
+        mild, text = True, f"{inside}; rounds run between the workers. To change that, give {HOW}"
     logged = _LOGGED.setdefault(dist.group.WORLD, set())
     if text and text not in logged:
         logged.add(text)
         show_log()
-        log(text)
+        log_warning("worker-layout", text, mild=mild)

@@ -7,13 +7,13 @@ into the store, and after `LONG` seconds it logs the ranks that have not.
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 from contextlib import suppress
 from typing import Any
 
-LOG = logging.getLogger("thinwire")
+from thinwire.base.warning import log_warning
+
 NOTED = 3.0
 """Seconds inside a collective after which other ranks can see that this one is there."""
 ANSWER = 10.0
@@ -63,7 +63,8 @@ class Barriers:
         if self._waited < max(long, 2 * self._named):
             return
         self._named = self._waited
-        LOG.warning(
+        log_warning(
+            "waiting",
             "rank %d is %s, and has waited %.0f s %s",
             self._rank, call[0], self._waited, self._whom(call[0]),
         )  # fmt: skip

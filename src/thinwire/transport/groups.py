@@ -13,7 +13,6 @@ address towards the master: Gloo's own choice, the host's name, is loopback on m
 from __future__ import annotations
 
 import ipaddress
-import logging
 import os
 import sys
 import threading
@@ -31,6 +30,7 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.base.command import command_options
 from thinwire.base.network import address_towards
+from thinwire.base.warning import log_warning
 from thinwire.errors import ALL, ConfigError, RoundTimeout, TransportError
 from thinwire.internals.torch import gloo_options, new_gloo_options, store_of, timeout_of
 from thinwire.transport.board import Board, meet
@@ -42,7 +42,6 @@ from thinwire.transport.waits import Progress, waits_of_this_process
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-LOG = logging.getLogger("thinwire")
 
 MEETING = 0x74770000
 """The tag of the few bytes with which ranks meet in the given group; a program hardly uses it."""
@@ -232,7 +231,8 @@ class _Meeting(threading.Thread):
             look()
             if waited >= LATE and not warned:
                 warned = True
-                LOG.warning(
+                log_warning(
+                    "waiting",
                     "rank %d makes a LocalSGD, and has waited %.0f s for rank %d to make it too%s",
                     making.rank, waited, self.awaited,
                     ". Check that its command begins with `thinwire run`" * bool(command_options()),

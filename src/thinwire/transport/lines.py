@@ -14,7 +14,6 @@ This needs Linux; on other systems no connection is found.
 from __future__ import annotations
 
 import ipaddress
-import logging
 import os
 import socket
 import stat
@@ -28,9 +27,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from weakref import WeakSet
 
+from thinwire.base.warning import log_warning
 from thinwire.errors import ALL, RoundTimeout, TransportError
 
-LOG = logging.getLogger("thinwire")
 TICK = 2.0
 """Seconds between two looks at the connections."""
 IDLE, BETWEEN_PROBES, PROBES = 10, 15, 127
@@ -218,12 +217,13 @@ class Lines:
         for address in self._named.keys() - dead.keys():
             del self._named[address]
             if address in by_machine and groups:
-                LOG.warning("rank %d: %s answers again", groups[0].rank, address)
+                log_warning("unreachable", "rank %d: %s answers again", groups[0].rank, address)
         for address, peers in dead.items():
             fault = faults[address]
             if fault.seconds >= max(DEAD, 2 * self._named.get(address, 0.0)):
                 self._named[address] = fault.seconds
-                LOG.warning(
+                log_warning(
+                    "unreachable",
                     "rank %d: %s. The run continues if the line returns before the timeout",
                     peers.rank, fault.described(_machine(address, peers)),
                 )  # fmt: skip

@@ -29,6 +29,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import torch.distributed as dist
 
+from thinwire.base.warning import log_warning
 from thinwire.base.watch import WINDOW, Deadline
 from thinwire.errors import ALL
 from thinwire.internals.torch import default_store
@@ -121,13 +122,13 @@ class Progress:
         if self._waited < max(LONG, 2 * self._named):
             return
         # On a slow line every round may take so long: that is a warning only the first time.
-        level = logging.WARNING if self._waited > self._longest else logging.INFO
+        mild = self._waited <= self._longest
         self._named, self._longest = self._waited, max(self._longest, self._waited)
         own = self.ranks[self.rank]
         whom = [r for r in self.ranks if r != own] if wait[1] == ALL else [self.ranks[wait[1]]]
-        LOG.log(
-            level, "rank %d %s, and has waited %.0f s for %s%s", own, self.place, self._waited,
-            listed(whom), self._of_line(whom[0]),
+        log_warning(
+            "waiting", "rank %d %s, and has waited %.0f s for %s%s", own, self.place, self._waited,
+            listed(whom), self._of_line(whom[0]), mild=mild,
         )  # fmt: skip
 
     def _of_line(self, rank: int) -> str:
@@ -447,7 +448,8 @@ class Watchdog:
         whom = "nobody: it computes" if near is None else f"rank {near} of its own site"
         whom = whom if source is None else f"rank {source}"
         whom = "all others (the engine does not say which)" if source == ALL else whom
-        LOG.warning(
+        log_warning(
+            "waiting",
             "rank %d, round %d is late: %.1f s so far, usually %.1f s, deadline %.1f s; "
             "this rank waits for %s",
             self.rank, round, self.clock() - began, median(self.past), limit, whom,

@@ -19,6 +19,7 @@ import typer
 
 from thinwire.base.files import check_writable, parse_json, read_text
 from thinwire.base.text import one_line
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, TransportError
 from thinwire_cli.output import document, size, write_json
 
@@ -238,10 +239,12 @@ def hub(
     entry = AccessControl(tls_cert, tls_key, client_ca, names, token_file=token_file)
     entry.check_address(listen)
     if metrics is not None and not is_loopback(host_and_port(metrics)[0]):
-        LOG.warning(
+        log_warning(
+            "security",
             "metrics have neither TLS nor a token: anybody who can reach %s can read the "
             "workers' names and numbers",
             metrics,
+            log=LOG,
         )
     limits = Limits(
         workers=most_workers,

@@ -17,6 +17,7 @@ from typing import Any
 
 from thinwire.base.log import LOG, show_log
 from thinwire.base.text import one_line
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.port import open_place
 from thinwire.port.address import SCHEME, Address
@@ -34,7 +35,7 @@ from thinwire_cli.join.keeper import STOPS
 from thinwire_cli.join.options import ANY_HOST, Joining
 from thinwire_cli.join.record import BY_REQUEST, TEXT, Record
 from thinwire_cli.join.roster import NEW_RUN, RECORDS, Roster
-from thinwire_cli.join.serving import LAST_RECORDS, Server
+from thinwire_cli.join.serving import LAST_RECORDS, TOGETHER, Server
 from thinwire_cli.join.watcher import SILENT, Watcher
 from thinwire_cli.signals import Interrupted
 
@@ -72,16 +73,18 @@ def run_machine(
             server.open()
             serving.callback(server.close)
             if roster.ask_callers(machine):
-                LOG.warning(
+                log_warning(
+                    "old-run",
                     "another machine still trains a run, and has stored it in this empty folder. "
-                    "This machine continues that run. For a new run, stop all machines first"
+                    "This machine continues that run. For a new run, stop all machines first",
                 )
         start = _Start(joining, roster, command, variables)
         try:
             while (code := start.run(lambda: _greet(joining, roster, shared))) is None:
-                LOG.warning(
+                log_warning(
+                    "old-run",
                     "another machine has brought the run that it trains, so the command starts "
-                    "again and continues that run. For a new run, stop all machines first"
+                    "again and continues that run. For a new run, stop all machines first",
                 )
         except ConfigError:
             if server is not None:
@@ -109,7 +112,8 @@ class _Start:
         """Returns the exit code; None if the command must start again, in another run."""
         joining, roster, machine = self._joining, self._roster, self._joining.machine
         if joining.may_be_host and roster.find() is None:
-            LOG.warning(
+            log_warning(
+                "unreachable",
                 "waiting for machine 0 to make the folder %s. If you mean a listener, give its "
                 "port, too: --join HOST:PORT", roster.store,
             )  # fmt: skip
@@ -128,13 +132,15 @@ class _Start:
             text = f"the run in {roster.store} has ended; `thinwire export` writes its model"
             if has_changed and last.state == "finished":
                 raise ConfigError(f"{text}. {NEW_RUN}")
-            LOG.warning("%s. %s", text, NEW_RUN)
+            log_warning("old-run", "%s. %s", text, NEW_RUN)
             if last.state != "finished" and roster.seen:
                 why = f"machine {done} has finished the run"
                 self._leave(replace(last, **self._own(record), state="finished", reason=why))
             return 0
         if roster.stop and not self._continues(last):
-            LOG.warning("`thinwire stop` has stopped this run. Run this again to continue it")
+            log_warning(
+                "stopped", "`thinwire stop` has stopped this run. Run this again to continue it"
+            )
             self._leave(replace(last, **self._own(record), state="stopped", reason=BY_REQUEST))
             return 0
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
@@ -221,7 +227,12 @@ class _Start:
         # A listener that replaces a lost one must learn that the run is done.
         patience = SILENT if state == "finished" else names.DEAD
         if not watcher.end(state, reason, AFTER_A_SIGNAL if self.stopped_by else patience):
-            LOG.warning("this machine has %s, but could not tell %s", state, self._roster.store)
+            log_warning(
+                "unreachable",
+                "this machine has %s, but could not tell %s",
+                state,
+                self._roster.store,
+            )
         if state == "stopped":
             LOG.info("this machine was stopped %s. The same command continues the run", reason)
         return code
@@ -266,10 +277,12 @@ def _invite(joining: Joining, listen: Address, shared: list[str]) -> None:
         other,
         *["--own-data"] * joining.own_data,
     ]
+    to_change = ["its own number"] * (joining.machines > 2)
+    to_change += ["an address of this machine"] * (listen.host in ANY_HOST)
     LOG.info(
-        "listening on %s. Copy the key file to each other machine. Put this before its command, "
-        "with its own number and the address at which it reaches this port:\n  thinwire run %s",
-        listen.target, shlex.join([*own, *shared]),
+        "copy the key file to %s other machine, and put this before its command%s:\n"
+        "  thinwire run %s", "each" if joining.machines > 2 else "the",
+        f", with {' and '.join(to_change)}" * bool(to_change), shlex.join([*own, *shared]),
     )  # fmt: skip
 
 
@@ -278,10 +291,12 @@ def _serve_on(server: Server, failed: bool, stopped_by: int) -> None:
     with suppress(Interrupted, OSError):
         server.find_run()
         if (others := server.running()) and not (failed or stopped_by):
-            LOG.info(
-                "the command has ended, and the port stays open for machines %s. Ctrl-C closes "
-                "it; they then wait until you run this command again", others,
-            )  # fmt: skip
+            server.serve_while(server.running, TOGETHER)
+            if late := server.running():
+                LOG.info(
+                    "the command has ended, and the port stays open for machines %s. Ctrl-C "
+                    "closes it; they then wait until you run this command again", late,
+                )  # fmt: skip
             server.serve_while(server.running)
         # After Ctrl-C nothing may stay behind. A machine that is preempted serves while it can.
         waiting = server.running(RUNNING) if stopped_by == signal.SIGTERM else []

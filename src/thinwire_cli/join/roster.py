@@ -26,6 +26,7 @@ from typing import TypeVar
 
 from thinwire.base.log import LOG
 from thinwire.base.store import EncryptedStore, Store, lasts
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire_cli.join.record import ENDED, Point, Record, finisher, read_history
 
@@ -363,7 +364,11 @@ class Roster:
                     f"{advice if store.restarts else 'it with `thinwire doctor`'}"
                 )
             if not warned:
-                LOG.warning("%s does not answer (%s); waiting up to %g s", store, why, patience)
+                # Machines may start in any order, so the listener need not be there yet.
+                log_warning(
+                    "unreachable", "%s does not answer (%s); waiting up to %g s",
+                    store, why, patience, mild=not self._reached,
+                )  # fmt: skip
             warned = True
             time.sleep(BEAT / 4)
             store.renew()

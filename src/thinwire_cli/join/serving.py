@@ -38,6 +38,8 @@ LINGERS = 600.0
 """Seconds for which a successor waits for absent machines of a run that has ended."""
 LAST_RECORDS = 0.8
 """Seconds for which a port stays open at its end, while the last records are read and answered."""
+TOGETHER = 3.0
+"""Seconds within which the machines of a run usually end; the log names only a longer wait."""
 HANDOVER = 10.0
 """Seconds in which one listener must have given port and folder to the next."""
 

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.script.joined.launcher import HALTED, STOPPING, Launcher, News, Peer, State, Status
 from thinwire_cli.join import roster as names
@@ -215,7 +215,9 @@ class Watcher:
         """Names this run in a store that has lost it; the command then stores the model."""
         if not (self._copy and self._roster.refill(self._copy)):
             return False
-        LOG.warning("%s has lost the run, and this machine puts it back", self._roster.store)
+        log_warning(
+            "unreachable", "%s has lost the run, and this machine puts it back", self._roster.store
+        )
         self._written, self._was_emptied = None, True
         return True
 
@@ -247,22 +249,28 @@ class Watcher:
                 continue
             if machine != self._machine and reason not in (BY_REQUEST, self._logged.get(machine)):
                 self._logged[machine] = reason
-                LOG.warning("machine %d %s. The same command brings it back", machine, text)
+                log_warning(
+                    "machine-away", "machine %d %s. The same command brings it back", machine, text
+                )
         for machine in {*far_from_others(records)} - self._named if whole else ():
             self._named.add(machine)
-            LOG.warning("%s", name_far(machine, records))
+            log_warning("outlier-worker", "%s", name_far(machine, records))
 
     # Reasons to end the command.
 
     def _obey_stop(self, now: float) -> None:
         if now - self._signalled > TO_SAVE:
-            LOG.warning("the command still runs %.0f s after its SIGTERM, and is killed", TO_SAVE)
+            log_warning(
+                "stopped", "the command still runs %.0f s after its SIGTERM, and is killed", TO_SAVE
+            )
             self._signalled = math.inf
             self.child.kill()
         if self.ended_for or self._last or not (self._roster.stop or self._launcher.has(HALTED)):
             return
         if self._asked == math.inf:
-            LOG.warning("`thinwire stop` was called, so this machine ends after a last round")
+            log_warning(
+                "stopped", "`thinwire stop` was called, so this machine ends after a last round"
+            )
             self._asked = now
         # A script that is in no round now has nothing that a last one would wait for.
         has_round = self._status.holds and not (self._launcher.has(HALTED) or self.record.idle_at)
@@ -294,7 +302,9 @@ class Watcher:
             why = "the listener that had its model is lost"
         else:
             return
-        LOG.warning("machine %d has finished the run, and %s. So it is ended", finisher, why)
+        log_warning(
+            "uneven-end", "machine %d has finished the run, and %s. So it is ended", finisher, why
+        )
         self._end_command(f"machine {finisher} has finished the run")
 
     def _end_command(self, reason: str) -> None:

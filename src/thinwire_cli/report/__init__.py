@@ -12,6 +12,7 @@ import typer
 
 from thinwire.base.busiest import format_times
 from thinwire.base.text import for_html
+from thinwire.base.warning import with_name
 from thinwire.errors import ConfigError
 from thinwire.runs.run import finite
 from thinwire.version import __version__
@@ -89,10 +90,8 @@ def report(
             content = picture(tasks)
     write_atomically(output, content)
     if kind == ".png" and any("missing from" in str(warning.message) for warning in warned):
-        echo(
-            "The picture's font lacks some characters of these names; a .html page shows them all.",
-            err=True,
-        )
+        lack = "The picture's font lacks some characters of these names"
+        echo(with_name("incomplete-output", f"{lack}; a .html page shows them all."), err=True)
     echo(f"{output}: {len(found)} {'runs' if len(found) > 1 else 'run'}")
 
 

@@ -14,7 +14,7 @@ import numba
 import numpy as np
 import pytest
 
-from thinwire.internals import warn_once
+from thinwire.base.warning import warn_once
 from thinwire.kernels.cpu import cache, support
 from thinwire.kernels.cpu.cache import KernelCache, made_of
 

@@ -28,7 +28,7 @@ import llvmlite
 import numba
 import numpy as np
 
-from thinwire.internals import warn_once
+from thinwire.base.warning import warn_once
 from thinwire.internals.numba import (
     REBUILD_ENVIRONMENT,
     NullCache,
@@ -213,11 +213,12 @@ def keep(home: Path, name: str, data: bytes) -> None:
         else:
             if problems and _CONFIG.CACHE_DIR:
                 warn_once(
+                    "slow-kernels",
                     f"compiled kernels are saved in {folder}, not in NUMBA_CACHE_DIR "
-                    f"({problems[0]})"
+                    f"({problems[0]})",
                 )
             return
-    warn_once(lacking(home, problems))
+    warn_once("slow-kernels", lacking(home, problems))
 
 
 def _write(file: Path, data: bytes) -> None:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from torch import Tensor, nn
 
-from thinwire.base.log import warn
+from thinwire.base.warning import WarningName, warn
 from thinwire.internals.torch import version_of
 from thinwire.replica.buffers import SharedBuffers
 from thinwire.replica.membership import Membership
@@ -63,11 +63,11 @@ class SinceStep:
         if watched:
             self.writes.note(self._worker.named)
 
-    def warn(self, text: str, of_all: bool = True) -> None:
+    def warn(self, name: WarningName, text: str, of_all: bool = True) -> None:
         """Warns once. With `of_all` every rank does the same, so only the first one warns."""
         if text not in self.warned and (self._worker.members.is_first or not of_all):
             self.warned.add(text)
-            warn(text)
+            warn(name, text)
 
     def written(self) -> set[int]:
         """Returns the identities of the parameters that the program has given other values.

@@ -6,7 +6,8 @@ import torch
 
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base.flat import unwrapped_name
-from thinwire.base.log import LOG, warn
+from thinwire.base.log import LOG
+from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.outer import Evened
 from thinwire.replica.membership import Membership
@@ -91,9 +92,10 @@ class WriteWatch:
             self._warned_of_frozen = True
             if members.is_first:
                 warn(
+                    "per-rank-tensors",
                     f"the frozen tensor {unwrapped_name(name)!r} is written to while the model "
                     "holds local steps, as a teacher that follows the student is. So each rank "
-                    f"has its own, and a saved model has that of the rank that saves it{fixed_H}"
+                    f"has its own, and a saved model has that of the rank that saves it{fixed_H}",
                 )
         else:
             why = (

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
 from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import REMINDER, SHORTEST, Create, Get, Names, Pause, StoreCoroutine
 from thinwire.bucket.group import Bucket
 from thinwire.bucket.layout import SETTINGS, inside_place
@@ -139,7 +140,8 @@ class MachineGroup(Bucket):
             found = founder_of(launcher.news().peers, self.rank, self.founder, own, is_late)
             if found is not None:
                 if found != self.founder and found == self.rank and own:
-                    LOG.warning(
+                    log_warning(
+                        "missing-checkpoint",
                         "%s begins a new run from its checkpoint of step %d: machine %d has none",
                         self.name, own, self.founder,
                     )  # fmt: skip

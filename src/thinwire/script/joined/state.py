@@ -20,6 +20,7 @@ from torch import Tensor
 from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
+from thinwire.base.warning import log_warning
 from thinwire.bucket.notes import BLOCK_ENDED, IN_BLOCK, Front, Note
 from thinwire.internals.torch import default_store, is_capturing
 from thinwire.replica.held import params_of
@@ -113,20 +114,23 @@ class StateInStore(StateKeeper):
         is_new = not (rounds.round or isinstance(rounds.inner, ManualSteps))
         warns = other and is_new and rounds.worker.members.is_first
         if warns and self._rounds.taken and not self.phase.number:
-            LOG.warning(
+            log_warning(
+                "missing-checkpoint",
                 "%s has loaded a checkpoint of step %d, but this new run begins with the weights "
                 "of another machine. To continue from that checkpoint, copy it to all machines, "
                 "and give a new folder", machine.name, self._rounds.taken,
             )  # fmt: skip
         elif warns and not self._rounds.taken:
-            LOG.warning(
+            log_warning(
+                "different-weights",
                 "%s began with other weights than the run, and now receives the run's. A copy made "
                 "before, such as a teacher or an average, still differs between machines. Build "
                 "the model from one seed on all of them", machine.name,
             )  # fmt: skip
         is_from_start = not taken and not self.phase.folder and rounds.worker.site.rank == 0
         if rounds.round and is_from_start and command_options()["join"].get("changed"):
-            LOG.warning(
+            log_warning(
+                "old-run",
                 "%s: its command has changed, and its script begins at step 0, but it continues "
                 "the old run at round %d, with that run's model. For a new run, stop all machines, "
                 "and name a new folder with --join", machine.name, rounds.round,
@@ -253,7 +257,8 @@ class StateInStore(StateKeeper):
         ends = news.get("ended") and not (self.run_has_ended or self.next_phase)
         self.run_has_ended = bool(news.get("ended"))
         if ends and front and front.step > rounds.taken and rounds.worker.members.is_first:
-            LOG.warning(
+            log_warning(
+                "uneven-end",
                 "%s: machine %d has finished with a round at step %d, and this script is at step "
                 "%d. Up to there it leaves the finished model as it is, so you may stop it",
                 rounds.runner.group.name, front.rank, front.step, rounds.taken,

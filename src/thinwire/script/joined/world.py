@@ -16,7 +16,8 @@ from torch.optim import Optimizer
 from thinwire.base.command import ON_ROUNDS
 from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
-from thinwire.base.log import LOG, warn
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning, warn
 from thinwire.bucket.notes import Note
 from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.replica.held import params_of, steps_taken
@@ -152,7 +153,7 @@ class JoinedWorld(World):
         # Gradients may also come from `torch.func`, without a backward pass.
         has_tried = least <= self.follower.passes + bool(self._without_model) <= PATIENCE + 1
         if has_tried and not (self._numbers or has_failed()):
-            LOG.warning(NO_STEP)
+            log_warning("no-rounds", NO_STEP)
 
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
         """Returns the modules that an optimizer trains; where a script wraps some, only those."""
@@ -174,9 +175,10 @@ class JoinedWorld(World):
         wraps = any(each.wrapper() is not None for each in follower.wrapped)
         if wraps or (follower.has_trained and own_ranks()[1] > 1):
             warn(
+                "per-rank-tensors",
                 f"the ranks do not share the {type(models[0]).__name__} that "
                 f"{type(optimizer).__name__} steps, so each machine trains its own. To share it, "
-                "wrap it in DistributedDataParallel"
+                "wrap it in DistributedDataParallel",
             )
             return []
         return models
@@ -211,13 +213,14 @@ class JoinedWorld(World):
         follower, machine, (rank, size) = self.follower, MachineGroup(phase), own_ranks()
         # `shapes` waits for all machines, or one that is quick to start would train alone.
         if (counted := self._data.shapes()[machine.rank].ranks) != size and rank == 0:
-            LOG.warning(
+            log_warning(
+                "machines-differ",
                 "%s has %d ranks, but the data was divided for %d. Its epochs may have another "
                 "length than the others': start a new run to fix that",
                 machine.name, size, counted,
             )  # fmt: skip
         if (loaded := LOADED.pop(optimizer, {})) and STEPS not in loaded and rank == 0:
-            LOG.warning(OF_PREFIX)
+            log_warning("partial-resume", OF_PREFIX)
         taken = loaded.get(STEPS, steps_taken(optimizer))
         machine.notes.own = Note(step=taken + 1)
         machine.notes.origin = loaded.get(RUN, "" if taken or phase.number else None)

@@ -13,7 +13,8 @@ from typing import Any
 
 from thinwire.base.command import key_of_run
 from thinwire.base.ending import has_failed
-from thinwire.base.log import LOG, show_log
+from thinwire.base.log import show_log
+from thinwire.base.warning import log_warning
 
 PATIENCE = 3
 """Backward passes after which a process says that it has found nothing to take over."""
@@ -79,12 +80,14 @@ def _remove(file: str) -> bool:
 def _say_if_no_rank(file: str, process: int) -> None:
     if process == os.getpid() and _remove(file) and not has_failed():
         show_log()
-        LOG.warning(NO_RANK, "python" if sys.argv[0] in ("", "-c") else Path(sys.argv[0]).name)
+        log_warning(
+            "plain-ddp", NO_RANK, "python" if sys.argv[0] in ("", "-c") else Path(sys.argv[0]).name
+        )
 
 
 def _say_nothing_found(dist: Any) -> None:
     show_log()
     if not dist.is_initialized() or dist.get_world_size() == 1:
-        LOG.warning(ALONE)
+        log_warning("plain-ddp", ALONE)
     elif dist.get_rank() == 0:
-        LOG.warning(NOTHING + ". --key encrypts none of this" * bool(key_of_run()))
+        log_warning("plain-ddp", NOTHING + ". --key encrypts none of this" * bool(key_of_run()))

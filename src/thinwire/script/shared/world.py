@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from thinwire.algorithm.stats import Stats
 from thinwire.base import host, piecewise
 from thinwire.base.log import LOG, show_log
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import default_store, never_compiled, unseen_by_autograd
 from thinwire.replica.held import params_of, steps_taken
@@ -216,7 +217,7 @@ class SharedWorld(World):
         has_state = steps_taken(optimizer) > bool(wrappers_around(optimizer))
         unmarked = rounds.resumer.loaded is None and worker.members.fixed and saved is None
         if unmarked and has_state and optimizer not in self._followed and worker.members.is_first:
-            LOG.warning(WITHOUT_ROUNDS)
+            log_warning("partial-resume", WITHOUT_ROUNDS)
         self._followed.add(optimizer)
         replaced = ReplacedWrappers(rounds)
         for each, wrapper in zip(own, wrappers, strict=True):
@@ -236,10 +237,12 @@ class SharedWorld(World):
             self.follower.evaluation.put_back()
             cast(StateInOptimizer, rounds.state_keeper).resume(saved)
         elif saved is not None and rounds.worker.members.is_first:
-            LOG.warning(OF_JOINED)
+            log_warning("partial-resume", OF_JOINED)
         own = [each for each in self.follower.wrapped if rounds in each.rounds]
         if own and all(each.wrapper() is None for each in own):
-            LOG.warning("the script has dropped its wrapper, so each rank trains on alone")
+            log_warning(
+                "no-rounds", "the script has dropped its wrapper, so each rank trains on alone"
+            )
             for each in own:
                 self._drop(each, finish=False)
         return False

@@ -60,7 +60,7 @@ def _act(name: str, module: "Any") -> None:
         )
         if __import__("json").loads(options).get("key"):
             sys.exit(f"{text}; without it --key encrypts nothing")
-        sys.stderr.write(f"{text}\n")
+        sys.stderr.write(f"{text} [plain-ddp]\n")  # Without thinwire, `with_name` is missing, too.
         return
     getattr(prefix, AWAITED[name])(module)
 

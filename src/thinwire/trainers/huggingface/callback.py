@@ -25,7 +25,7 @@ from typing import Any
 
 from torch import nn
 
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.internals.transformers import (
     COUNT_TOKENS,
@@ -167,7 +167,7 @@ class ThinwireCallback:
                 self._wrap(trainer, "get_batch_samples", lambda *_, **__: ([], None))
         if self.rounds.worker.members.is_first and args.world_size > 1:
             for traffic in what_remains(trainer, self.rounds):
-                warn(traffic)
+                warn("extra-traffic", traffic)
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Skips the steps of the rounds that this worker has missed."""

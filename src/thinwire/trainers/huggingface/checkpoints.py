@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from thinwire.base.files import write_atomically
-from thinwire.replica.summary import LOG
+from thinwire.base.warning import log_warning
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.newest import (
     Checkpoint,
@@ -50,7 +50,9 @@ def last_checkpoint(folder: str | Path) -> str | None:
             state = json.loads((checkpoint / STATE).read_bytes())
             complete.append((state["global_step"], str(checkpoint)))
         except (OSError, ValueError, KeyError):
-            LOG.warning("%s is skipped: it has no complete trainer_state.json", checkpoint)
+            log_warning(
+                "damaged-file", "%s is skipped: it has no complete trainer_state.json", checkpoint
+            )
     return max(complete)[1] if complete else None
 
 
@@ -158,7 +160,11 @@ def _rebuild(trainer: Any) -> Path | None:
                 torch.save(value, part := folder / f"{name}.{global_place()[0]}.part")
                 part.replace(folder / name)
             write_atomically(folder / STATE, held.of_trainer["state"].encode())
-            LOG.warning("no rank sees a whole checkpoint: %s is made of ranks' own files", folder)
+            log_warning(
+                "missing-checkpoint",
+                "no rank sees a whole checkpoint: %s is made of ranks' own files",
+                folder,
+            )
             return folder
     return None
 

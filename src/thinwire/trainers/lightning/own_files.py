@@ -8,7 +8,6 @@ is removed, so are the files beside it.
 from __future__ import annotations
 
 import glob
-import logging
 import os
 import pickletools
 import posixpath
@@ -25,6 +24,7 @@ from fsspec.implementations.local import LocalFileSystem
 from torch import nn
 
 from thinwire.base.store import equal_parts
+from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.internals.lightning import asked_for_last
 from thinwire.optimizer import LocalSGD
@@ -38,7 +38,6 @@ from thinwire.trainers.newest import (
 from thinwire.trainers.rank_state import global_place, load_own_state, own_state, run_in
 from thinwire.trainers.rebuild import rebuilt
 
-LOG = logging.getLogger("thinwire")
 SUFFIX = ".thinwire-"
 WAY_OUT = "To restart the rounds from this checkpoint, delete its files .thinwire-*"
 SAVED_AT = "global_step"
@@ -194,7 +193,11 @@ def _rebuild(lost: Iterable[Path], module: nn.Module, file: Path) -> Path | None
             content = {"state_dict": weights, "optimizer_states": held.optimizers}
             file.parent.mkdir(parents=True, exist_ok=True)
             torch.save({**held.of_trainer, **content}, file)
-            LOG.warning("no rank sees %s: the fit resumes from the ranks' files beside it", path)
+            log_warning(
+                "missing-checkpoint",
+                "no rank sees %s: the fit resumes from the ranks' files beside it",
+                path,
+            )
             return path
     return None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil, inf
 from typing import Any
 
-from thinwire.base.log import warn
+from thinwire.base.warning import warn
 from thinwire.internals.lightning import batches_that_stepped, skips_backward
 from thinwire.trainers.follow import StepSkipper, advance
 
@@ -81,9 +81,10 @@ class Pace:
                 config.frequency = NEVER
                 continue
             warn(
+                "missed-round",
                 f"this worker has missed steps, and its {type(config.scheduler).__name__} "
                 "cannot skip them: your module steps it, or it goes by epochs of unknown length. "
-                "Take the rate from trainer.global_step, which is the run's"
+                "Take the rate from trainer.global_step, which is the run's",
             )
 
 

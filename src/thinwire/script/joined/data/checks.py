@@ -6,7 +6,6 @@ and a mismatch is named once, with both values and the way out.
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import Mapping
@@ -19,7 +18,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from thinwire.base.heap import objects_of
-from thinwire.base.log import LOG
+from thinwire.base.warning import WarningName, log_warning
 from thinwire.bucket.notes import Note
 from thinwire.internals.torch import is_capturing
 from thinwire.script.joined.data.loaders import DataPosition, MachineData
@@ -82,10 +81,10 @@ class DataChecks:
         self._watches_schedulers = self._in_step = False
         rounds.on_score.append(self._model_is_scored)
 
-    def _warn(self, kind: str, text: str, *values: object) -> None:
+    def _warn(self, name: WarningName, kind: str, text: str, *values: object) -> None:
         if kind not in self._named and is_first_rank():
             self._named.add(kind)
-            LOG.warning(f"{text}. {WAY_OUT}" if self._data.divides else text, *values)
+            log_warning(name, f"{text}. {WAY_OUT}" if self._data.divides else text, *values)
 
     # This machine's note.
 
@@ -153,6 +152,7 @@ class DataChecks:
                 continue
             if own.hashes != other.hashes != 0:
                 self._warn(
+                    "machines-differ",
                     "hashes",
                     "machines %d and %d have different values of PYTHONHASHSEED, so classes that "
                     "are numbered by a set differ. Give both the same value, or none",
@@ -180,6 +180,7 @@ class DataChecks:
         planned = [shapes[each].batch or 1 for each in (machine, rank)]
         if own.size != other.size:
             self._warn(
+                "machines-differ",
                 "order",
                 "the machines' training data differ: machine %d has %s samples, and machine %d has "
                 "%s. Copy the same data to both",
@@ -187,6 +188,7 @@ class DataChecks:
             )  # fmt: skip
         elif own.classes != other.classes:
             self._warn(
+                "machines-differ",
                 "order",
                 "the machines' training data differ: the `classes` of the dataset have checksum "
                 "%x on machine %d, and %x on machine %d. Copy the same data to both",
@@ -194,6 +196,7 @@ class DataChecks:
             )  # fmt: skip
         elif own.batch * planned[1] != other.batch * planned[0]:
             self._warn(
+                "machines-differ",
                 "order",
                 "machine %d has batches of %d, and machine %d of %d, but the data was divided in "
                 "the ratio %d:%d. So their parts overlap: start a new run, with equal batches",
@@ -201,6 +204,7 @@ class DataChecks:
             )  # fmt: skip
         elif self._lasts("position", rank, in_step and abs(own.group - other.group) > 1):
             self._warn(
+                "machines-differ",
                 "order",
                 "%d steps into an epoch, machine %d has read %.2g times as far in the data as "
                 "machine %d. Let both accumulate equally many batches for a step",
@@ -208,6 +212,7 @@ class DataChecks:
             )  # fmt: skip
         elif own.group == other.group and 0 != own.head != other.head != 0:
             self._warn(
+                "machines-differ",
                 "order",
                 "the machines read their data in different orders, so their parts overlap: at the "
                 "same step, machine %d has a sample with checksum %x, and machine %d one with %x. "
@@ -237,6 +242,7 @@ class DataChecks:
 
     def _name_twins(self, rank: int) -> None:
         self._warn(
+            "same-batches",
             "twins",
             "machines %s train on the same batches, so all but one add nothing. Read the data "
             "with a DataLoader, or let the script choose its part, or its seed, by the variables "
@@ -252,6 +258,7 @@ class DataChecks:
         apart = [(a, b) for a, b in pairs if a and b and max(a / b, b / a) > limit]
         if apart and (self._lasts("rates", rank, True) or limit < APART):
             self._warn(
+                "machines-differ",
                 "rates",
                 "at step %d the learning rate is %.3g on machine %d, and %.3g on machine %d, so "
                 "they have decided differently. Give both the same rate, and draw or search for "
@@ -265,6 +272,7 @@ class DataChecks:
         """Warns of machines whose scripts have ended at these steps, while this one goes on."""
         for rank, step in finished.items() if self._data.divides else ():
             self._warn(
+                "uneven-end",
                 f"end of {rank}",
                 "machine %d has finished at step %d, and this script trains on at step %d. So they "
                 "save different models, and that machine's part of the data is left out. Give both "
@@ -280,7 +288,8 @@ class DataChecks:
         if is_more and data.lines and is_first_rank():
             self._tally.was_away = True
             shares = data.split([*data.lines.values()][-1]).shares
-            LOG.warning(
+            log_warning(
+                "machine-away",
                 "step %d: while machine%s %s %s away, %.0f %% of each epoch's data is left out. "
                 "The other machines take those samples in later epochs, in place of their own",
                 self._rounds.taken, "s" * (len(away) > 1), ", ".join(map(str, away)),
@@ -301,6 +310,7 @@ class DataChecks:
         matters = data.activity.has_loader or (data.divides and is_clear)
         if matters and self._stale >= (1 if before[1] != data.epochs else 2):
             self._warn(
+                "local-score",
                 "stale",
                 "the evaluation at step %d scores the same model as the one before, since no round "
                 "lay between them. A script that stops early, or lowers its rate, by that score "
@@ -327,6 +337,7 @@ class DataChecks:
             where = f"at {rates[-1] / max(rates):.0%} of its highest rate" if is_short else ""
         if is_short:
             self._warn(
+                "loader-guess",
                 "schedule",
                 "the schedule of the learning rate was cut short %s: an epoch has only %.0f %% of "
                 "its steps here. If the script computes them from the dataset's size, use "
@@ -354,7 +365,7 @@ class DataChecks:
             text += f". Machines that were away have left out {missed:.0%} of these epochs' data"
             if tally.repeated:
                 text += f", and have repeated {tally.repeated:,.0f} samples after their return"
-        LOG.log(logging.WARNING if warns else logging.INFO, "%s", text)
+        log_warning("machine-away", "%s", text, mild=not warns)
         tally.trained = tally.expected = tally.repeated = 0
 
 

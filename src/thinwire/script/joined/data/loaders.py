@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch.utils.data import get_worker_info
 
 from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.script.joined.data.activity import Activity, SavedPosition
 from thinwire.script.joined.data.generators import Generators
 from thinwire.script.joined.data.roles import (
@@ -184,7 +185,8 @@ class MachineData:
                 plan.how, ":".join(map(str, plan.steps)),
             )  # fmt: skip
         for machine in (m for m, own in enumerate(plan.steps) if before[m] and not own):
-            LOG.warning(
+            log_warning(
+                "slow-machine",
                 "machine %d is slow: by its %s speed, a step takes over %d times as long as on the "
                 "fastest. It would only hold up the others, so it takes no part, and gets their "
                 "model at the end. You may stop it", machine, plan.how, SLOWEST,

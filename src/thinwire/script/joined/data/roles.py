@@ -28,7 +28,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import IterableDataset, SequentialSampler
 
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.internals.python import divides_by_result, has_loop_ahead, loop_calls
 from thinwire.script.joined.data.activity import Activity, Counts
 
@@ -279,7 +279,7 @@ class LoaderRoles:
         """Logs a warning about a loader, once for its line."""
         if (role.line, text) not in self._warned and is_first_rank():
             self._warned.add((role.line, text))
-            LOG.warning(f"the loader of %s {text}", role.line, *values)
+            log_warning("loader-guess", f"the loader of %s {text}", role.line, *values)
 
 
 def _is_beside_whole(role: LoaderRole, steps: int, stack: Stack) -> bool:

@@ -22,7 +22,7 @@ import torch
 
 from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoroutine, get
 from thinwire.bucket.layout import SETTINGS
 from thinwire.errors import ConfigError
@@ -108,7 +108,8 @@ def plans_at_start(
     """
     known, given = (yield from _of_all("speeds", len(shapes))), command_options()["join"]
     if given.get("speed") not in (None, known[machine].typed) and is_first_rank():
-        LOG.warning(
+        log_warning(
+            "slow-machine",
             "--speed %g is ignored, since this run has begun with another speed for this machine. "
             "It holds for a new run", given["speed"],
         )  # fmt: skip

@@ -9,8 +9,8 @@ from dataclasses import replace
 from fractions import Fraction
 from threading import current_thread, main_thread
 
-from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
+from thinwire.base.warning import log_warning
 from thinwire.bucket.notes import Note
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.loops import counts_epochs
@@ -203,7 +203,8 @@ class Pace:
         """Warns if a checkpoint has counted steps at another speed; it has `Fraction(*saved)`."""
         data, speed = self._data, Fraction(*saved)
         if speed != self.speed and data.has_promised_length and self._rounds.worker.site.rank == 0:
-            LOG.warning(
+            log_warning(
+                "slow-machine",
                 "%s has loaded a checkpoint from a run in which its speed was %.3g, and here it is "
                 "%.3g. So its epochs have another length, and its count of steps does not fit "
                 "them. Start a new run with --speed %.3g on this machine",

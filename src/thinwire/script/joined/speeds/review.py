@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.notes import Note
 from thinwire.script.joined.data.loaders import MachineData
@@ -144,7 +144,8 @@ class Review:
             return
         data.has_named_speeds, lags = True, lag(data.plans[-1].steps, speeds)
         typed = [f"--speed {s:.2g} on machine {m}" for m, s in enumerate(speeds) if 0 < s < 1]
-        LOG.warning(
+        log_warning(
+            "slow-machine",
             "machine %d is slow for its part of the steps, so the others wait, and the run takes "
             "%.2g times as long as it could. %s. For a new run, give %s",
             lags.index(max(lags)), verdict.gain, hindrance,

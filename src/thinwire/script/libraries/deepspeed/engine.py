@@ -17,8 +17,9 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire.base import host, piecewise
+from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
-from thinwire.internals import deepspeed, warn_once
+from thinwire.internals import deepspeed
 from thinwire.internals.torch import is_running
 from thinwire.replica.held import params_of
 from thinwire.script.joined.phases import Phase
@@ -122,7 +123,7 @@ class FollowedEngine:
         """Returns whether the script has gathered weights; warns if they are not the agreed."""
         gathered = any(map(deepspeed.is_gathered, self.params))
         if gathered and self.rounds.worker.members.is_first and self.rounds.holds_own_weights():
-            warn_once(GATHERED)
+            warn_once("local-score", GATHERED)
         return gathered
 
     def read(self) -> None:
