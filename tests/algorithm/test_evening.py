@@ -63,7 +63,7 @@ def plain_steps(X):
 
 
 @pytest.mark.parametrize("falls", [0, 1, 2, 20])
-def test_long_bands_come_out_as_with_plain_steps_also_at_a_low_rank(falls) -> None:
+def test_bands_come_out_as_with_plain_steps_also_at_a_low_rank(falls) -> None:
     U, _, V = torch.linalg.svd(matrix(128, 1024), full_matrices=False)
     X = (U * nn.functional.normalize(torch.arange(1.0, 129) ** -falls, dim=0) @ V)[None]
     exact = plain_steps(X.double())

@@ -123,7 +123,10 @@ class Trained:
         """Returns where the local steps began, in float32, rounded as the model was then."""
         if self.residual is None or not self.lead:
             return self.anchor.to(self.end.dtype).float()
-        start = self.anchor.to(self.end.dtype, copy=True)
+        if self.anchor.device.type == "cpu" and self.end.dtype == torch.float32:
+            start = host.shaped_like(self.anchor).copy_(self.anchor)
+        else:
+            start = self.anchor.to(self.end.dtype, copy=True)
         move_ahead(start, self.residual, self.lead)
         return start.float()
 
@@ -171,10 +174,10 @@ def evened(
     """
     shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
     d = sum(t.numel() for t in shapes)
-    # Evening and compressing free their temporaries to different pools, which would add up.
+    # Evening and compressing free temporaries of different sizes, which would add up.
     if is_large := device == host.CPU and d > 16 * BATCH["cpu"]:
         host.make_room()
-    update = torch.empty(d, dtype=torch.bfloat16, device=device)
+    update = host.empty_bfloat16(d, device)
     places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
     matrices = {}
     for t, own in places.items():
@@ -196,7 +199,7 @@ def evened(
             own.copy_(t.rows(whole))
     _even_all(matrices, device, leads, team)
     if is_large:
-        host.trim()
+        host.make_room()
     return update
 
 
@@ -230,7 +233,6 @@ def _stacked(
 
     start = stack([t.start() for t in batch])
     learned, moved = _learned(start, stack([t.end.to(device) for t in batch]), batch[0].decay)
-    learned = learned.contiguous()  # Other ranks may receive it.
     # State on the host goes through the model's card, which needs room for one tile only.
     card = batch[0].end.device if batch[0].end.device.type == "cuda" else device
     for tile, mask in zip(_bands(learned), _bands(moved), strict=True) if evens else ():
@@ -271,11 +273,12 @@ def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
     """Returns start - end without weight decay, and a mask of the entries that steps have moved."""
     # The others stay as they are: a program may hold them at zero, and an optimizer does not decay
     # a tensor that has no gradient.
-    learned = start - end.float()
-    if learned.device.type == "cpu":
+    if start.device.type == "cpu":
+        learned = torch.sub(start, end.float(), out=host.shaped_like(start))
         # A CPU makes and applies a mask of numbers five times as fast as one of bools.
-        moved = torch.ne(learned, 0, out=torch.empty_like(learned)).view(torch.int32).clamp_(max=1)
+        moved = torch.ne(learned, 0, out=host.shaped_like(learned)).view(torch.int32).clamp_(max=1)
     else:
+        learned = (start - end.float()).contiguous()  # Other ranks may receive it.
         moved = learned != 0
     return _only(learned.sub_(start, alpha=decay), moved) if decay else learned, moved
 
@@ -288,15 +291,17 @@ def _only(values: Tensor, mask: Tensor) -> Tensor:
 
 def _even(learned: Tensor, moved: Tensor, evenness: list[float], card: torch.device) -> None:
     """Evens out the bands of b matrices in place, each matrix as far as its evenness says."""
-    size = _norms(learned)
-    X = orthogonalized((learned / size).flatten(0, 1).to(card))
-    X = _only(X.to(learned.device).view(learned.shape), moved)
     # A factor that is not finite would spread to the entries that must stay.
-    X.mul_(size.div_(_norms(X)).nan_to_num_(1.0, 1.0))
+    size = _norms(learned).nan_to_num_(1.0, 1.0)
+    # The bands of several matrices must be copied anyway, to form one batch.
+    scaled = learned.div_(size) if len(learned) == 1 else learned / size
+    X = orthogonalized(scaled.flatten(0, 1).to(card))
+    X = _only(X.to(learned.device).view(learned.shape), moved)
+    length = _norms(X).nan_to_num_(1.0, 1.0)
     for n, share in enumerate(evenness):
         if share < 1:
-            X[n].lerp_(learned[n], 1 - share)
-    learned.copy_(X)
+            X[n].lerp_(scaled[n].mul_(length[n]), 1 - share)
+    torch.mul(X, size.div_(length), out=learned)
 
 
 def _lengthened(t: Trained, start: Tensor, learned: Tensor, moved: Tensor, leads: bool) -> Tensor:

@@ -62,6 +62,19 @@ def like(v: Tensor) -> Tensor:
     return empty(len(v), device=v.device)
 
 
+def shaped_like(tensor: Tensor) -> Tensor:
+    """Returns an uninitialised, contiguous float32 tensor of that shape, on that device."""
+    return empty(tensor.numel(), device=tensor.device).view(tensor.shape)
+
+
+def empty_bfloat16(n: int, device: torch.device) -> Tensor:
+    """Returns (n,) bfloat16 of undefined content, whose memory is not kept for reuse."""
+    if n >= _LARGE and device.type == "cpu":
+        # NumPy's huge pages make the first write much faster.
+        return torch.from_numpy(np.empty(n, np.int16)).view(torch.bfloat16)
+    return torch.empty(n, dtype=torch.bfloat16, device=device)
+
+
 def bytes_of(tensor: Tensor) -> memoryview:
     """Returns a tensor's bytes, little-endian; they are not copied if it is on the host."""
     flat = to_cpu(tensor).contiguous().view(-1).view(torch.uint8)

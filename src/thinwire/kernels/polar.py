@@ -10,8 +10,6 @@ IEEE operations, or `norms` with its fixed order.
 
 from __future__ import annotations
 
-from functools import reduce
-
 import torch
 from torch import Tensor
 
@@ -32,7 +30,7 @@ def orthogonalized(X: Tensor) -> Tensor:
     """Returns matrices with the same singular vectors, and singular values near 1.
 
     Cost: 15 batched products, in 16 bits on a device; 5 (4 r + 2 r^2 / c) operations an entry.
-    Long matrices on a CPU take 4 r + 34 r^2 / c.
+    Long matrices on a CPU take 4 r, and the eigenvectors of an r by r matrix.
 
     Args:
         X: (b, r, c) float32, each of norm 1 at most; it is fastest for r <= c.
@@ -45,26 +43,30 @@ def orthogonalized(X: Tensor) -> Tensor:
     # Most processors would emulate bfloat16, ten times as slowly.
     X = X if X.device.type == "cpu" else X.to(_fast_dtype(X.device))
     with torch.autocast(X.device.type, enabled=False):
-        if X.device.type == "cpu" and X.shape[2] > 4 * X.shape[1]:
-            return _by_gram(X)
+        if X.device.type == "cpu" and X.shape[2] > max(512, 3 * X.shape[1]):
+            return _by_eigenvalues(X)
         for a, b, c in STEPS:
             A = X @ X.mT
             X = torch.baddbmm(X, torch.baddbmm(A, A, A, beta=b, alpha=c), X, beta=a)
     return X.float()
 
 
-def _by_gram(X: Tensor) -> Tensor:
-    """Takes the same steps on the small matrix X X^T, and multiplies X only once."""
-    # That squares the range of the values: with the 16 bits of a device the steps would diverge.
-    # A program may lower the precision of float32 products as far, but not that of float64.
-    A, factors = (X @ X.mT).double(), list[Tensor]()
+def _by_eigenvalues(X: Tensor) -> Tensor:
+    """Takes the same steps on the eigenvalues of X X^T, and multiplies X only once."""
+    # eigh would raise an error for a NaN, which reaches the result through X anyway.
+    # In float32 it would blur the small eigenvalues, which the steps magnify most.
+    squares, V = torch.linalg.eigh((X @ X.mT).nan_to_num_(0.0, 0.0, 0.0).double())
+    # A program may lower the precision of float32 products, and the steps diverge outside 0 to 1.
+    squares, total = squares.clamp_(0.0, 1.0), torch.ones_like(squares)
     for a, b, c in STEPS:
-        A = factors[-1] @ A @ factors[-1] if factors else A
-        factors.append(torch.baddbmm(A, A, A, beta=b, alpha=c))
-        factors[-1].diagonal(0, 1, 2).add_(a)
-    Q = reduce(torch.bmm, factors).float()
+        factor = (squares * c).add_(b).mul_(squares).add_(a)
+        total.mul_(factor)
+        squares.mul_(factor.square_())
+    Q = ((V * total[:, None]) @ V.mT).float()
     # In the layout of X, since work on two layouts at once is slow.
-    return Q @ X if X.stride(2) == 1 else (X.mT @ Q).mT
+    if X.stride(2) == 1:
+        return torch.bmm(Q, X, out=host.shaped_like(X))
+    return torch.bmm(X.mT, Q, out=host.shaped_like(X.mT)).mT
 
 
 def _fast_dtype(device: torch.device) -> torch.dtype:
