@@ -32,6 +32,8 @@ from thinwire.base.busiest import ddp_link
 
 NAME, COMMAND = "suite", "python bench/suite/run.py"
 WORKERS = (2, 4, 16)
+COSTLY = ("gpt-muon", "gpt-constant", "resnet-sgd", "pythia")
+"""The tasks that the default does not run with 16 workers."""
 STAGES = ((4, 0), (16, 0), (16, 16))
 """The values of H and late that show what `H="auto"` may choose, beside (8, 0) and (8, 8)."""
 
@@ -60,7 +62,8 @@ def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
         yield from (Run("unequal", len(speeds)) for speeds in suite_unequal.SPEEDS)
         return
     yield from (Run("ddp", N, 1) for N in (WORKERS if task.has_statistics else (1,)))
-    yield from (Run("isoloco", N, late=late) for N in WORKERS for late in (0, 8))
+    counts = WORKERS[:-1] if name in COSTLY else WORKERS
+    yield from (Run("isoloco", N, late=late) for N in counts for late in (0, 8))
     if seed == 0:
         yield from (Run("qsparse_local_sgd", N) for N in WORKERS if task.falls and name != "pythia")
         stages = STAGES if name in ("gpt-adamw", "fine-tuning") else ()

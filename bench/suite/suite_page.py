@@ -74,11 +74,13 @@ def of_ddp(rows: Sequence[Row], task: str) -> str:
     return f"{mean(row['loss'] for row in own):.4g}" if own else ""
 
 
-def by_workers(rows: Sequence[Row], method: str, lates: Sequence[int]) -> str:
-    runs = [{"method": method, "workers": N, "H": 8, "late": n} for N in WORKERS for n in lates]
+def by_workers(
+    rows: Sequence[Row], method: str, lates: Sequence[int], workers: Sequence[int] = WORKERS
+) -> str:
+    runs = [{"method": method, "workers": N, "H": 8, "late": n} for N in workers for n in lates]
     lines = []
     for task, name in TASKS.items():
-        if own := find(rows, task=task, method=method):
+        if own := [r for r in find(rows, task=task, method=method) if r["workers"] in workers]:
             lines.append([name, *(against_ddp(rows, task, **run) or "not run" for run in runs)])
         if own and "other_text" in own[0]:
             forgets = (against_ddp(rows, task, "other_text", **run) or "not run" for run in runs)
@@ -141,7 +143,9 @@ def page(rows: Sequence[Row]) -> list[str]:
         table(["task", "DDP's loss"], [[name, of_ddp(rows, task)] for task, name in TASKS.items()]),
         "## `isoloco(H=8)`",
         "A late round is applied 8 steps after it began.",
-        by_workers(rows, "isoloco", (0, 8)),
+        by_workers(rows, "isoloco", (0, 8), WORKERS[:-1]),
+        "With 16 workers, four costly tasks are left out:",
+        by_workers(rows, "isoloco", (0, 8), WORKERS[-1:]),
         f"Its busiest link carries {min(fewer):.0f} to {max(fewer):.0f} times fewer bytes than "
         f"DDP's. {sum(alarms)} of its {len(alarms)} runs set off the warning of divergence.",
         "## Beside one machine alone",
