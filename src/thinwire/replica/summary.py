@@ -232,7 +232,7 @@ class Summary:
             # A ring all-reduce of the gradients of the same steps.
             ddp = 2 * (machines - 1) / machines * stats.fewer * stats.uplink
             saving = f". DDP among the machines would have sent {format_size(round(ddp))} each way"
-            text = stats.traffic + saving * (machines > 1 and not stats.unknown)
+            text = stats.traffic + saving * (ddp > 0 and not stats.unknown)
         LOG.info("%s %s after %s", self.what, "ended" if error is None else "was cut short", text)
         if self.stages is not None:
             detail("to repeat this run bit for bit, give this as H: %s", self.stages.text)

@@ -356,6 +356,8 @@ class DataChecks:
         if not (is_last and tally.trained and is_first_rank()):
             return
         text = f"the machines together have trained on {tally.trained:,.0f} samples"
+        if self._rounds.round > self._rounds.stats.rounds:
+            text = f"in the rounds that this process took part in, {text}"
         if len(roles) == 1 and roles[0].size:
             text += (
                 f", {tally.trained / roles[0].size:.3g} times the {roles[0].size:,} of the loader"
