@@ -26,7 +26,9 @@ def final_loss(inner: str, N: int, H: int, late: int, monkeypatch) -> float:
     return float("inf") if alarmed else cluster.models[0].loss()
 
 
-@pytest.mark.in_ci("16-8-8-*", "2-8-0-momentum", "4-4-4-exact", "256-8-3-adam", "64-32-32-adam")
+@pytest.mark.in_ci(
+    "16-8-8-exact", "16-8-8-momentum", "2-8-0-momentum", "4-4-4-exact", "256-8-3-adam"
+)
 @pytest.mark.quick("16-8-8-adam")
 @pytest.mark.parametrize("inner", ["exact", "momentum", "adam"])
 @pytest.mark.parametrize(
@@ -47,6 +49,7 @@ def test_without_the_brake_it_would_not(monkeypatch) -> None:
     assert final_loss("exact", 16, 8, 8, monkeypatch) > 1
 
 
+@pytest.mark.in_ci("2-2-2")
 @slow
 @pytest.mark.parametrize(("N", "shards", "fragments"), [(5, 1, 1), (2, 2, 2)])
 def test_it_holds_with_owners_of_segments_and_in_sites(N, shards, fragments) -> None:

@@ -242,6 +242,7 @@ def poisoned_anchors(rank: int, N: int, args: dict, say) -> None:
         say("end", name=name, anchor=optimizer.anchor.tolist())
 
 
+@pytest.mark.in_ci("skip")
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 @pytest.mark.slow

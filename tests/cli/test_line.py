@@ -62,6 +62,7 @@ def findings(hosts) -> dict:
     return json.loads(ends[0][0].removeprefix("met\n"))
 
 
+@pytest.mark.exhaustive
 @needs_relay
 @pytest.mark.network
 def test_a_wrong_mtu_is_found_amid_loss_and_the_commands_fix_it(Lab) -> None:

@@ -63,6 +63,7 @@ def test_commands_start(tmp_path: Path) -> None:
     assert "needs Linux or macOS" in without_unix(program, tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_run_trains_and_is_exported_and_reported(tmp_path: Path) -> None:
     for package in ("safetensors", "matplotlib", "sklearn"):

@@ -62,6 +62,7 @@ def test_a_rank_without_a_launcher_is_alone(monkeypatch) -> None:
     assert not launched()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.slow
 def test_under_torchrun_one_rank_shows_the_mesh_of_all(tmp_path) -> None:

@@ -230,6 +230,7 @@ WAITS = (
 )
 
 
+@pytest.mark.in_ci("{saves}; echo done-kill", "trap : TERM*")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "send"),

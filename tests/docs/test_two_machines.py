@@ -137,6 +137,7 @@ def joined(tmp_path_factory) -> Iterator[Machines]:
         made.remove()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_the_doctor_tests_the_line_and_shows_the_commands_of_the_page(machines) -> None:
     for result, command in zip(machines.both("thinwire doctor"), commands("torchrun"), strict=True):

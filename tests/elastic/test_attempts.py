@@ -56,6 +56,7 @@ def run_all(setting: Setting, N: int, kinds=KINDS) -> int:
     return count
 
 
+@pytest.mark.in_ci("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("N", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_no_fault_at_any_yield_of_a_small_group_does_harm(N: int) -> None:

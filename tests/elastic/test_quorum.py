@@ -50,6 +50,7 @@ def three_and_a_stranger(usual: list[str], strange: list[str]) -> list[tuple[int
     return [(worker.returncode, *end) for worker, end in zip(workers, ends, strict=True)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_worker_of_other_settings_is_refused_and_the_others_end_in_the_same_bits() -> None:
     ends = three_and_a_stranger(["2", "6"], ["4", "6"])
@@ -72,6 +73,7 @@ def test_a_worker_with_another_key_is_refused_and_the_others_train_on(tmp_path: 
     assert "has another key than all others" in ends[3][2]
 
 
+@pytest.mark.in_ci("15--15")
 @pytest.mark.network
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, -2), (signal.SIGTERM, -15)])
 def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(number, code) -> None:
@@ -174,6 +176,7 @@ class Site:
             time.sleep(0.1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_site_that_loses_a_rank_ends_and_returns_whole(tmp_path: Path) -> None:
     sites: list[Site] = []

@@ -270,7 +270,7 @@ def test_whatever_three_messages_of_three_rounds_three_workers_lose_they_mend(na
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gather", "ring, two-phase", "sharded"])
-@pytest.mark.in_ci("gather")
+@pytest.mark.exhaustive
 def test_long_frames_that_go_round_end_in_the_same_bits(name: str, monkeypatch) -> None:
     short = Group(SETTINGS[name], 4, 2)
     monkeypatch.setattr(all_gather, "RING_ABOVE", 0)

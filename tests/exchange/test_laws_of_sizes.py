@@ -93,7 +93,7 @@ def test_many_pieces_balance_the_books(N: int, small: dict) -> None:
 
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
-@pytest.mark.in_ci("3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", [2, 3, 5])
 def test_small_thresholds_change_no_bit_over_gloo(N: int, tmp_path: Path) -> None:
     make_key_file(tmp_path / "run.key")
@@ -222,6 +222,7 @@ def test_entries_past_2_to_the_31_are_selected_sent_and_added() -> None:
     assert u[places].tolist() == [3.0, -6.0, 9.0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_frame_past_2_to_the_31_bytes_is_checked_to_its_end() -> None:
     at = Address(1, 2, 3)

@@ -34,7 +34,7 @@ def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     assert "a few percent of loss" not in log
 
 
-@pytest.mark.in_ci("process group0", "bucket")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 def test_late_auto_follows_the_line_in_the_same_way(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -53,7 +53,7 @@ def test_late_auto_lets_fragments_take_turns(tmp_path) -> None:
     assert "beside the next 8" in run.logs[0]
 
 
-@pytest.mark.in_ci("ranks")
+@pytest.mark.exhaustive
 @layouts
 def test_a_file_saved_with_a_round_on_its_way_resumes(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -86,6 +86,7 @@ def test_a_script_that_reads_its_state_after_every_step_gets_no_overlap(tmp_path
     assert "overlaps nothing" not in run.logs[0]
 
 
+@pytest.mark.in_ci("ranks")
 @layouts
 def test_a_file_of_the_earlier_default_resumes_as_it_was(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

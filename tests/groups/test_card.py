@@ -15,6 +15,7 @@ pytestmark = pytest.mark.network
 rare = pytest.mark.exhaustive
 
 
+@pytest.mark.in_ci("dtype1-3")
 @pytest.mark.parametrize(
     ("dtype", "late"), [(torch.float32, 0), (torch.float32, 3), (torch.bfloat16, 2)]
 )
@@ -33,7 +34,7 @@ def test_ranks_that_divide_a_round_resume_to_the_bits_of_a_simulation(tmp_path, 
     assert same
 
 
-@pytest.mark.in_ci("0-*-process group", "2-*-bucket")
+@pytest.mark.in_ci("2-0.2-13.5-bucket")
 @pytest.mark.parametrize("way", ["process group", "bucket"])
 @pytest.mark.parametrize(("late", "copied", "held"), [(0, 0.2, 13), (2, 0.2, 13.5)])
 def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, way, late, copied, held):
@@ -59,6 +60,7 @@ def test_late_rounds_have_their_own_stream_outside_a_process_group(tmp_path, way
     assert found["to_device"] < 0.2, found
 
 
+@rare
 @pytest.mark.slow
 def test_ranks_divide_the_evening_of_a_state_on_the_host(tmp_path) -> None:
     pytest.importorskip("triton", minversion="3.6")
@@ -67,6 +69,7 @@ def test_ranks_divide_the_evening_of_a_state_on_the_host(tmp_path) -> None:
     assert (found["evened"], found["races"]) == (0.5, [])
 
 
+@pytest.mark.in_ci("bucket-dtype2-settings2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "dtype", "settings"),
@@ -104,6 +107,7 @@ def test_shards_are_evened_out_as_whole_matrices(tmp_path, joins, late) -> None:
     assert (one - two).norm() < 0.05 * one.norm()
 
 
+@rare
 @pytest.mark.slow
 def test_a_matrix_moves_alike_along_whichever_axis_it_is_sharded(tmp_path) -> None:
     ends = (map(torch.tensor, sharded(tmp_path, n, "layouts")["end"]) for n in (1, 2))
@@ -133,7 +137,7 @@ def test_first_weights_go_machine_by_machine_unless_a_rank_names_none() -> None:
     assert _judge_start(infos)["chain"] == [3, 0, 1, 2]
 
 
-@pytest.mark.in_ci("2-True-1", "0-False-2")
+@rare
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("late", "sends", "passes"),

@@ -60,6 +60,14 @@ def test_qsparse_local_sgd_trains(way, promise, tmp_path) -> None:
     check_preset(way, promise, tmp_path, tw.qsparse_local_sgd(H))
 
 
+@pytest.mark.in_ci(
+    "compressed-process group",
+    "compressed-elastic",
+    "compressed-bucket",
+    "compressed-hub",
+    "exact-process group",
+    "exact-bucket",
+)
 @cell("no `exchange=`, with a compressor or without")
 @pytest.mark.parametrize("more", [{}, {"compressor": None}], ids=["compressed", "exact"])
 def test_a_program_that_names_no_exchange_trains(way, promise, more, tmp_path) -> None:

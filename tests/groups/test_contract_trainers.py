@@ -39,7 +39,12 @@ def check_other_data(one: dict[str, Any], other: dict[str, Any]) -> None:
 
 
 @pytest.mark.in_ci(
-    "process group-*", "machines-*", "elastic-Trainer", "bucket-Accelerate", "hub-Lightning"
+    "process group-Trainer",
+    "process group-Lightning",
+    "process group-Accelerate",
+    "elastic-Trainer",
+    "bucket-Accelerate",
+    "hub-Lightning",
 )
 @each_trainer
 @cell("Trainer, Lightning, Accelerate: one model, from different batches")
@@ -54,6 +59,7 @@ def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
     assert "identical" not in "".join(run.logs)
 
 
+@pytest.mark.in_ci("Trainer")
 @each_trainer
 @pytest.mark.network
 def test_the_commands_key_encrypts_the_rounds_of_a_scripts_own_plug_in(trainer, tmp_path) -> None:
@@ -63,6 +69,7 @@ def test_the_commands_key_encrypts_the_rounds_of_a_scripts_own_plug_in(trainer, 
         assert min(run.values(job, key=str(key), trainer=trainer)) > STEPS // H
 
 
+@pytest.mark.in_ci("Trainer")
 @each_trainer
 @pytest.mark.network
 def test_stages_change_inside_a_trainer_and_the_schedule_replays_it(trainer, tmp_path) -> None:
@@ -87,7 +94,11 @@ def test_data_that_is_not_shuffled_differs_too(way, data, trainer, tmp_path) -> 
 
 
 @pytest.mark.in_ci(
-    "process group-*", "machines-*", "elastic-Lightning", "bucket-Trainer", "hub-Accelerate"
+    "process group-Trainer",
+    "process group-Lightning",
+    "process group-Accelerate",
+    "bucket-Trainer",
+    "hub-Accelerate",
 )
 @each_trainer
 @cell("their checkpoints hold the agreed model; stop and resume")
@@ -105,7 +116,12 @@ def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path
         assert (resumed["rates"], resumed["round"]) == (rates(SAVES_AT, 11, 11), 6)
 
 
-@pytest.mark.in_ci("process group-*", "elastic-Accelerate", "bucket-Lightning", "hub-Trainer")
+@pytest.mark.in_ci(
+    "process group-Trainer",
+    "process group-Lightning",
+    "process group-Accelerate",
+    "elastic-Accelerate",
+)
 @each_trainer
 @cell("their best model at the end")
 def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> None:
@@ -116,7 +132,7 @@ def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> No
         assert each["end"] == each["saved"] == each["agreed"]
 
 
-@pytest.mark.in_ci("process group-Trainer", "elastic-Lightning", "bucket-Lightning", "hub-Trainer")
+@pytest.mark.in_ci("process group-Trainer", "elastic-Lightning")
 @pytest.mark.parametrize("trainer", TRAINERS[:2])
 @cell("Trainer and Lightning with `Timed`")
 def test_trainers_by_the_clock(way, promise, trainer, tmp_path) -> None:
@@ -131,6 +147,7 @@ def test_trainers_by_the_clock(way, promise, trainer, tmp_path) -> None:
             assert "each trainer counts its own steps" in each.log
 
 
+@pytest.mark.in_ci("process group")
 @cell("Accelerate with `Timed`")
 def test_accelerate_by_the_clock(way, promise, tmp_path) -> None:
     settings = {"H": tw.Timed(seconds=600, at_most=H)}
@@ -139,7 +156,7 @@ def test_accelerate_by_the_clock(way, promise, tmp_path) -> None:
     check_learned(way, [each["end"] for each in seen])
 
 
-@pytest.mark.in_ci("process group-*", "elastic-Trainer", "bucket-Lightning", "hub-Trainer")
+@pytest.mark.in_ci("process group-Trainer", "bucket-Lightning")
 @pytest.mark.parametrize("trainer", TRAINERS[:2])
 @cell("a second `train()` or `fit`")
 def test_a_second_training_takes_its_own_steps(way, promise, trainer, tmp_path) -> None:
@@ -153,6 +170,7 @@ def test_a_second_training_takes_its_own_steps(way, promise, trainer, tmp_path) 
         assert each["rates"][5:] == rates(0, 5, 5)
 
 
+@pytest.mark.in_ci("bucket-Trainer")
 @each_trainer
 @pytest.mark.network
 @pytest.mark.parametrize("way", ["bucket", pytest.param("hub", marks=pytest.mark.exhaustive)])
@@ -168,6 +186,7 @@ def test_a_late_worker_has_the_rate_of_the_run_and_ends_with_it(way, trainer, tm
     assert trainer == "Accelerate" or "it takes no step" in run.logs[0]
 
 
+@pytest.mark.in_ci("hub-Trainer")
 @each_trainer
 @pytest.mark.network
 @pytest.mark.parametrize("way", [pytest.param("bucket", marks=pytest.mark.exhaustive), "hub"])
@@ -196,6 +215,7 @@ def test_workers_that_share_a_folder_for_checkpoints_are_refused(trainer, tmp_pa
     assert re.match(r"ConfigError: another worker writes .* needs its own", refused.error)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_trainer_takes_the_optimizer_of_a_hubs_worker(tmp_path) -> None:
     with run_of("hub", tmp_path) as run:

@@ -25,6 +25,7 @@ def run(way, tmp_path):
         yield running
 
 
+@pytest.mark.exhaustive
 def test_each_kind_of_optimizer_ends_near_its_loss_under_ddp(run) -> None:
     first, second = run.values(jobs.each_optimizer)
     assert first == second
@@ -43,7 +44,7 @@ def test_each_kind_of_optimizer_ends_near_its_loss_under_ddp(run) -> None:
     assert "data differs" not in run.logs[0]
 
 
-@pytest.mark.in_ci("process group-2")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("way", "late"), [("process group", 0), (variant(2), 2)])
 def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> None:
     first, second = run.values(jobs.by_class, late=late)
@@ -141,6 +142,7 @@ def test_distributed_checkpoints_hold_the_moments_of_one_worker_and_resume(run) 
     assert first["position"] == second["position"] == 24
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 def test_complex_weights_train_and_buffers_that_are_assigned_are_shared(run, way) -> None:
     options = {} if way in ("elastic", "bucket") else {"buffers": "average"}

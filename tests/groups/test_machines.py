@@ -68,6 +68,7 @@ def test_ranks_that_drift_apart_inside_a_machine_are_named_once(run) -> None:
     assert [log.count("Call the DDP wrapper and not its module") for log in run.logs] == [1, 1]
 
 
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_rank_without_inputs_follows_its_machine(run, late: int) -> None:
@@ -76,6 +77,7 @@ def test_a_rank_without_inputs_follows_its_machine(run, late: int) -> None:
     assert "differ" not in "".join(run.logs)
 
 
+@pytest.mark.in_ci("default")
 @network
 @pytest.mark.parametrize(
     "settings",
@@ -134,6 +136,7 @@ def test_a_size_that_makes_no_equal_workers_is_refused(size: int) -> None:
         divided((0, 0, 1, 1), size)
 
 
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize("loads", [1, 2, 4])
 def test_training_ends_with_the_weights_that_the_first_ranks_have_loaded(run, loads: int) -> None:
@@ -151,6 +154,7 @@ def test_attach_forms_sites_in_a_loop_that_asks_for_them(run) -> None:
     assert first["N"] == 2
 
 
+@pytest.mark.exhaustive
 @network
 def test_a_compiled_wrapper_compiles_its_module_once_and_averages_its_gradients(run) -> None:
     assert [each["graphs"] for each in run.values(jobs.is_compiled)] == [1, 1]
@@ -164,6 +168,7 @@ def test_localsgd_logs_the_line_to_change(run) -> None:
     assert "machines" not in run.logs[1]
 
 
+@pytest.mark.in_ci("1-None-True-diloco", "None-1-True-diloco")
 @network
 @pytest.mark.parametrize(
     "preset", [pytest.param("qsparse_local_sgd", marks=pytest.mark.exhaustive), "diloco"]
@@ -186,6 +191,7 @@ def test_a_run_resumes_whatever_its_workers_were(run, before, after, one_file, p
     assert "was not used" not in run.logs[0]
 
 
+@pytest.mark.exhaustive
 @network
 def test_a_machine_on_which_only_one_rank_has_loaded_gets_the_state_of_another(run) -> None:
     first, second = run.values(jobs.some_load, loads=(0, 2, 3))

@@ -61,7 +61,7 @@ METHODS = {
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci("default")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", METHODS)
 def test_unequal_machines_agree_to_the_bit_and_continue_with_other_ranks(tmp_path, name) -> None:
     method = METHODS[name] | {"watch": COMPARED}
@@ -76,6 +76,7 @@ def test_unequal_machines_agree_to_the_bit_and_continue_with_other_ranks(tmp_pat
     assert after["end"]["a"] != before["end"]["a"] != jobs.whole(jobs.noise(0, 48, 33))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("outer", [tw.Average(), jobs.Normalized()], ids=["mean", "normalized"])
 def test_without_compression_the_ranks_do_not_change_the_result(tmp_path, outer) -> None:
@@ -113,7 +114,7 @@ def test_a_rank_may_have_no_entries(tmp_path) -> None:
     assert found["end"]["a"] != jobs.whole(jobs.noise(0, 2, 3))
 
 
-@pytest.mark.in_ci("1")
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_machine_that_was_silent_takes_a_later_state(tmp_path, late) -> None:
@@ -124,7 +125,7 @@ def test_a_machine_that_was_silent_takes_a_later_state(tmp_path, late) -> None:
     assert "rounds ran without this worker" in found["logs"][1]
 
 
-@pytest.mark.in_ci("1")
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 1])
 def test_ranks_share_their_rows_once_for_all_the_rounds_that_they_replay(tmp_path, late) -> None:

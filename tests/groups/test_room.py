@@ -20,6 +20,7 @@ def chosen(found: list[dict]) -> list[str]:
     return [each["chosen"] for each in found]
 
 
+@pytest.mark.exhaustive
 def test_workers_with_other_room_agree_and_resume_to_the_last_bit(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         whole = run.values(jobs.trains, free=[0.5, 22], late=2)
@@ -39,7 +40,7 @@ def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
     assert chosen(found) == [HOST, CARD] * 2
 
 
-@pytest.mark.in_ci("elastic", "hub")
+@pytest.mark.in_ci("hub")
 @pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])
 def test_a_full_card_trains_beside_an_empty_one(tmp_path, way) -> None:
     with run_of(way, tmp_path, model=jobs.net()) as run:
@@ -62,6 +63,7 @@ def test_joined_machines_choose_each_for_itself(tmp_path, free, places) -> None:
         assert chosen(run.values(jobs.joins, sizes=(2, 1), free=free)) == places
 
 
+@pytest.mark.exhaustive
 def test_the_correction_of_gradients_leaves_a_card_without_room(tmp_path) -> None:
     with run_of("process group", tmp_path, 3) as run:
         found = run.values(jobs.trains, free=[0.5, 22, 99], drifts=True)
@@ -74,6 +76,7 @@ def test_the_choice_waits_for_a_step_that_the_scaler_has_not_skipped(tmp_path) -
         assert run.values(jobs.overflows) == [["cpu", "cuda"]] * 2
 
 
+@pytest.mark.exhaustive
 def test_a_script_for_ddp_chooses_too(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         assert chosen(run.values(jobs.wraps, free=[0.5, 13])) == [HOST, NARROW]
@@ -96,6 +99,7 @@ METHODS = {name: preset() | {"H": 2} for name, preset in tw.PRESETS.items()} | {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "names",
     [("late",), pytest.param(METHODS, marks=pytest.mark.exhaustive)],

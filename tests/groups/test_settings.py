@@ -70,6 +70,7 @@ def check(rows: list[Any], found: list[Any]) -> None:
             assert {name: got[name] for name in expected} == expected, case
 
 
+@pytest.mark.in_ci("prefix, Trainer", "LocalSGD", "drop-in", "attach", "prefix")
 @pytest.mark.network
 @pytest.mark.parametrize(
     "way_in", [pytest.param(w, marks=TRAINERS * (n > 3)) for n, w in enumerate(WAYS_IN)]

@@ -206,7 +206,17 @@ def test_the_plain_scripts_know_nothing_of_thinwire(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*ALONE, *TOGETHER])
-@pytest.mark.in_ci(*ALONE.keys() - {"train.py"}, "complete.py", "bucket.py", "fsdp2_checkpoints.py")
+@pytest.mark.in_ci(
+    "ddp.py",
+    "qsparse_local_sgd.py",
+    "qprsgd.py",
+    "resume.py",
+    "compressors.py",
+    "one_process.py",
+    "train_torchrun.py",
+    "accelerate_loop.py",
+    "bucket.py",
+)
 def test_an_example_prints_its_result(name: str, tmp_path: Path) -> None:
     ranks, expected = TOGETHER.get(name) or (0, ALONE[name])
     printed = run_forked(ROOT / "examples" / name, tmp_path, ranks)

@@ -154,6 +154,7 @@ def test_a_log_goes_on_where_its_name_is(tmp_path: Path, capsys) -> None:
         handler.close()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="Windows has no SIGHUP")
 def test_signals_of_renewal_hooks_do_not_end_a_hub(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ import pytest
 from tests.hub.live_hub import live
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.network
 def test_no_forked_child_stops_its_parent_or_makes_it_print(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from tests.hub.live_hub import AccessControl, certificates, join, live, train
 from tests.hub.test_service_streams import wide
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(("rtt", "loss"), [(0.06, 0.0), (0.3, 0.01)])
 def test_a_worker_joins_a_far_hub_with_tls_on_its_first_connection(

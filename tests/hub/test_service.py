@@ -404,6 +404,7 @@ def test_a_second_process_of_a_worker_takes_the_first_ones_place(tmp_path: Path)
 COMMAND = [sys.executable, "-m", "thinwire_cli"]
 
 
+@pytest.mark.exhaustive
 def test_the_command_serves_drains_at_sigterm_and_refuses_to_be_open(tmp_path: Path) -> None:
     torch.save(dict(net().named_parameters()), tmp_path / "model.pt")
     base = [*COMMAND, "hub", "--model-from", str(tmp_path / "model.pt"), "--H", "2"]

@@ -75,6 +75,7 @@ def wide() -> torch.nn.Module:
     return torch.nn.Sequential(torch.nn.Linear(6, 200_000), torch.nn.Linear(200_000, 2))
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_hears_the_model_for_longer_than_the_timeout_is_not_lost(
     tmp_path: Path, monkeypatch, caplog
 ) -> None:

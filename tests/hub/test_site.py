@@ -16,7 +16,7 @@ from tests.hub.live_hub import live
 pytestmark = pytest.mark.network
 
 
-@pytest.mark.in_ci("fsdp")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["fsdp", "copies"])
 def test_a_site_is_one_worker_and_ends_in_the_bits_of_one_rank(kind: str, tmp_path: Path) -> None:
     with live(tmp_path / "alone", model=program.net()) as hub:

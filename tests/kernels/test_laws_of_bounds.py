@@ -25,6 +25,7 @@ def run(cache: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_no_decoder_reads_or_writes_out_of_bounds_and_a_planted_read_is_seen(
     tmp_path: Path,

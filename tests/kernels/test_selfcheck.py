@@ -61,6 +61,7 @@ def test_every_operation_that_runs_on_a_device_is_tried() -> None:
     assert set(trials()) == set(kernels.OPERATIONS) - on_cpu
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_every_variant_that_the_default_compiles_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     launched: set[tuple[object, ...]] = set()

@@ -56,7 +56,7 @@ def test_a_job_runs_at_the_rate_and_its_bytes_are_reconciled(tmp_path: Path, for
 @pytest.mark.network
 @FORMS
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-@pytest.mark.in_ci("2-130-torchrun", "15-143-plain")
+@pytest.mark.exhaustive
 def test_ctrl_c_leaves_no_namespace_process_or_qdisc(tmp_path: Path, number, code, form) -> None:
     script = script_of(tmp_path)
     with lab("run", "--hosts", 3, *form, "--", script, start_new_session=True) as process:

@@ -77,6 +77,7 @@ def until(holds):
         time.sleep(0.05)
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_a_run_outlives_a_firewall_and_a_dead_line_and_names_the_cause(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(BENCH))

@@ -12,6 +12,7 @@ from tests.netlab.netlab_hosts import lab, needs_root
 PROGRAM = Path(__file__).with_name("machines_program.py")
 
 
+@pytest.mark.exhaustive
 @needs_root
 @pytest.mark.network
 def test_the_link_is_that_of_the_interface_for_workers_and_for_sites() -> None:

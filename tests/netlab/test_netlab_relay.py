@@ -95,6 +95,7 @@ def test_loss_counts_for_each_1500_bytes_of_a_stream(Lab) -> None:
     assert 0.006 < packets.lost / sum(packets) < 0.014
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_the_seed_decides_which_packets_are_lost(Lab) -> None:
     found = []

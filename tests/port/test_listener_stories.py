@@ -22,6 +22,7 @@ from thinwire.bucket.reader import newest_model
 LISTENER = N
 
 
+@pytest.mark.in_ci("0")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 50))]

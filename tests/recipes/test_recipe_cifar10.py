@@ -49,6 +49,7 @@ def test_the_model_has_the_size_that_the_pages_name() -> None:
     assert sum(p.numel() for p in cifar_model.ResNet().parameters()) == 70_378
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_under_thinwire_run_it_learns_and_saves_what_it_scored(tmp_path) -> None:
     write_images(tmp_path / "train", 80)

@@ -34,6 +34,7 @@ def test_a_pretrained_model_is_fine_tuned(tmp_path: Path) -> None:
     assert 20 < found["perplexity"] < 100
 
 
+@pytest.mark.exhaustive
 def test_the_page_tells_what_was_found(tmp_path: Path) -> None:
     rows = {("ddp", 4): (26, 9e10), ("thinwire", 4): (26, 2e8), ("ddp", 1): (32, 0)}
     rows["ddp-no-momentum", 4] = (25, 9e10)

@@ -111,6 +111,7 @@ def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path
     assert rows[0].keys() == {"seed", "loss", "command", "commit", "machine"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_suite_trains_a_task_with_ddp_and_with_workers() -> None:
     spec = importlib.util.spec_from_file_location("suite_run", ROOT / "bench" / "suite" / "run.py")

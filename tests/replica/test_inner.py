@@ -115,6 +115,7 @@ def prune(model) -> None:
     model[0].weight.data[:, 1::2] = 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["default", "late", "sites"])
 def test_a_large_write_is_in_the_next_round_as_it_was_written(method) -> None:

@@ -120,6 +120,7 @@ def test_a_model_on_a_device_ends_in_the_bits_of_one_on_the_host(settings: dict)
         assert torch.equal(a, b)
 
 
+@pytest.mark.in_ci("{'late': 2*", "{'outer_on*")
 @pytest.mark.quick("{'late': 1}")
 @pytest.mark.parametrize(
     "overlap",

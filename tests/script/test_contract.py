@@ -21,11 +21,19 @@ from tests.script.ddp_runs import two_machines, two_ranks
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
 WAYS = ["ddp", "run", "line", "machines"]
 JOINED = {"joined": 1, "joined DDP": 2}
-JOINS = [pytest.param("joined", marks=pytest.mark.exhaustive), "joined DDP"]
-all_ways, with_rounds, in_one_world, also_late = (
-    pytest.mark.parametrize("way", ways)
-    for ways in ([*WAYS, *JOINS], [*WAYS[1:], *JOINS], WAYS[1:], [*WAYS, "late", *JOINS])
-)
+IN_CI = ("ddp", "run", "late", "joined DDP")
+"""Each way runs all idioms once, which takes minutes."""
+
+
+def in_ways(*ways: str) -> pytest.MarkDecorator:
+    rare = pytest.mark.exhaustive
+    return pytest.mark.parametrize(
+        "way", [way if way in IN_CI else pytest.param(way, marks=rare) for way in ways]
+    )
+
+
+all_ways, also_late = in_ways(*WAYS, *JOINED), in_ways(*WAYS, "late", *JOINED)
+with_rounds, in_one_world = in_ways(*WAYS[1:], *JOINED), in_ways(*WAYS[1:])
 ROUNDS_FROM_A_CHECKPOINT = {
     "a_file_for_each_rank", "files_of_a_run_that_unfreezes_and_saves_at_its_start",
     "checkpoints_of_different_runs", "a_checkpoint_on_one_machine",
@@ -99,12 +107,13 @@ def test_it_learns_as_ddp_does_from_far_fewer_bytes(ran, way: str) -> None:
     assert way in JOINED or first["stats"]["fewer_than_ddp"] > 20
 
 
-@pytest.mark.parametrize("way", [*WAYS[1:], "late", *JOINS])
+@in_ways(*WAYS[1:], "late", *JOINED)
 def test_it_ends_within_15_percent_of_ddps_loss(ran, way: str) -> None:
     (dense, _), (first, second) = ran("ddp", "classifies"), ran(way, "classifies")
     assert first["loss"] == second["loss"] < 1.15 * dense["loss"] < 1
 
 
+@pytest.mark.exhaustive
 def test_the_prefix_and_the_changed_line_give_the_same_bits(ran) -> None:
     for idiom in ("a_second_stage", "two_optimizers", "uneven_inputs"):
         assert torch.equal(ran("run", idiom)[0]["saved"], ran("line", idiom)[0]["saved"])

@@ -21,6 +21,7 @@ def ended(folder: Path, way: str) -> tuple[list[dict[str, Any]], str]:
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(2)], done.stderr
 
 
+@pytest.mark.in_ci("destroy")
 @pytest.mark.parametrize("way", ["destroy", "exit"])
 def test_the_last_round_runs_by_itself(tmp_path: Path, way: str) -> None:
     (first, second), log = ended(tmp_path, way)
@@ -30,6 +31,7 @@ def test_the_last_round_runs_by_itself(tmp_path: Path, way: str) -> None:
     assert "no round has sent" not in log
 
 
+@pytest.mark.exhaustive
 def test_weights_that_one_rank_has_written_stay(tmp_path: Path) -> None:
     (first, second), log = ended(tmp_path, "an average")
     assert first["end"] == [[0.5] * 8]
@@ -37,6 +39,7 @@ def test_weights_that_one_rank_has_written_stay(tmp_path: Path) -> None:
     assert "training ended after 1 round:" in log
 
 
+@pytest.mark.exhaustive
 def test_a_model_that_was_scored_stays(tmp_path: Path) -> None:
     (first, second), _ = ended(tmp_path, "a score")
     assert first["saved"] == first["end"] == second["end"]
@@ -48,6 +51,7 @@ def test_a_rank_that_exits_amid_training_ends_the_job(tmp_path: Path) -> None:
     assert "exit code 3" in done.stderr or "Connection" in done.stderr
 
 
+@pytest.mark.exhaustive
 def test_an_exit_code_is_a_failure(tmp_path: Path) -> None:
     done = command(*THINWIRE_RUN, sys.executable, HERE / "ends.py", tmp_path, "an exit code")
     assert done.returncode == 1

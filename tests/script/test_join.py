@@ -37,6 +37,7 @@ def one_model(run, ends):
     return model
 
 
+@pytest.mark.in_ci("sizes1-fsdp2")
 @pytest.mark.parametrize(("sizes", "inside"), [((1, 2, 3), "ddp"), ((2, 1), "fsdp2")])
 def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside) -> None:
     ends = (run := machines(sizes)).values(jobs.loop, sizes=sizes, inside=inside)
@@ -72,6 +73,7 @@ def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) ->
     assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
 
 
+@rare
 def test_one_rank_scores_what_it_would_save_and_that_changes_nothing(tmp_path) -> None:
     ends = []
     # Nor does it matter which machine takes its first step first.
@@ -139,6 +141,7 @@ def test_a_script_that_ends_behind_the_run_is_not_told_that_its_model_lacks_step
     assert "lacks the last" not in run.logs[1]
 
 
+@rare
 def test_fsdp2_gets_rounds_if_an_evaluation_comes_before_a_step_with_a_closure(machines) -> None:
     ends = (run := machines((2,))).values(jobs.evaluates_before_a_closure)
     one_model(run, ends)
@@ -163,6 +166,7 @@ def test_rounds_follow_the_optimizer_inside_a_container(machines) -> None:
     assert ends[1]["rates"][:24:4] == ends[0]["rates"][15:39:4]
 
 
+@rare
 def test_distributed_checkpoints_hold_the_agreed_model_and_resume(machines) -> None:
     run = machines((2, 1))
     before, after = (run.values(jobs.checkpoints, sizes=(2, 1), resumes=r) for r in (False, True))
@@ -211,6 +215,7 @@ def test_steps_that_one_machine_skips_count(machines) -> None:
     assert first["position"] == 24
 
 
+@rare
 def test_steps_that_a_sharded_machine_skips_count(machines) -> None:
     one_model(run := machines((2, 1)), ends := run.values(ddp_jobs.shards_skip))
     assert [end["taken"] for end in ends] == [18] * 3
@@ -223,6 +228,7 @@ def with_and_without(folder, job, flag: str, **given):
         assert "differ" not in "".join(run.logs)
 
 
+@pytest.mark.in_ci("4")
 @pytest.mark.parametrize("H", [4, [[0, 4, 3, 0]]])
 def test_a_rank_without_inputs_trains_as_one_without_a_loss(tmp_path, H) -> None:
     joined, even = with_and_without(tmp_path, ddp_jobs.uneven, "joins", H=H)
@@ -231,6 +237,7 @@ def test_a_rank_without_inputs_trains_as_one_without_a_loss(tmp_path, H) -> None
     assert same
 
 
+@pytest.mark.in_ci("lone skip")
 @pytest.mark.parametrize("how", ["lone skip", "sharded optimizer", "new phase"])
 def test_uneven_inputs_end_with_one_model(machines, how) -> None:
     one_model(run := machines((2, 2)), ends := run.values(ddp_jobs.in_blocks, how=how))
@@ -330,6 +337,7 @@ def test_trainers_divide_an_epoch_and_end_with_one_model(machines, trainer, size
     assert trainer != "Trainer" or ends[0]["logged"]["sent_megabytes"] > 0
 
 
+@rare
 def test_lightning_skips_the_steps_that_the_run_has_taken(machines) -> None:
     job, run = Job("tests.script.join_trainer_jobs", "trained"), machines((1,))
     for epochs in (1, 2):

@@ -130,7 +130,7 @@ def test_the_probe_names_this_hardware_and_its_speed() -> None:
 
 
 @network
-@pytest.mark.in_ci("*(0.1, 0.2, 0.4, 0.8)*", "*(2, 1)*")
+@pytest.mark.in_ci("{'seconds': (0.1, 0.2*")
 @pytest.mark.parametrize(
     ("given", "lengths"),
     [
@@ -154,7 +154,7 @@ def test_typed_speeds_divide_an_epoch_and_all_score_one_model(train, given, leng
 
 
 @network
-@pytest.mark.in_ci("workers-0.3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wire", [1e-4, 0.3])
 @pytest.mark.parametrize("data", ["shuffled", "workers", "stream"])
 def test_without_a_length_the_data_is_divided_anew_amid_the_epoch(train, data, wire) -> None:
@@ -240,7 +240,7 @@ def test_a_machine_that_would_only_hold_up_the_run_gets_its_model(train, job, ty
 
 
 @network
-@pytest.mark.in_ci("Trainer-None-*", "Lightning-64-*")
+@pytest.mark.in_ci("Trainer-None-lasts0")
 @pytest.mark.parametrize(
     ("name", "most", "lasts"),
     [

@@ -28,6 +28,7 @@ JOBS = [
 ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("job", JOBS, ids=lambda job: f"{job.params} {job.workers}")
 @pytest.mark.slow
 def test_machines_are_busy_with_fewer_local_steps_than_where_they_wait(job: Job) -> None:

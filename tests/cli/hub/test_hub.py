@@ -26,6 +26,7 @@ from thinwire_cli.hub import histogram, table
 DOCTOR, HUB = map(importlib.import_module, ("thinwire_cli.doctor", "thinwire_cli.hub"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_the_demo_ends_with_an_equal_ledger(tmp_path: Path) -> None:
     out = tmp_path / "result.json"

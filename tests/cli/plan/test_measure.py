@@ -19,6 +19,7 @@ from thinwire_cli.plan.measure import step_seconds
 FAST, SLOW = "40mbit,20ms", "10mbit,20ms,down=40mbit"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_the_line_is_measured_in_the_slower_direction_whichever_it_is(jobs) -> None:
@@ -32,6 +33,7 @@ def test_the_line_is_measured_in_the_slower_direction_whichever_it_is(jobs) -> N
         assert 0.6 < latency / 0.02 < 1.5
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.slow
 def test_a_job_of_two_processes_plans_for_itself(tmp_path) -> None:
@@ -67,7 +69,7 @@ def test_a_job_of_two_processes_plans_for_itself(tmp_path) -> None:
         (2, ["isoloco"]),
     ],
 )
-@pytest.mark.in_ci("2-presets0")
+@pytest.mark.exhaustive
 def test_a_plans_memory_is_within_a_fifth_of_the_peak(N, presets, jobs) -> None:
     tensors, rounds = 30, 4
     runs = [(preset, tensors, rounds) for preset in presets]

@@ -107,6 +107,7 @@ def test_bodies_step_as_one_after_the_other_would(C: Compressor, how: str) -> No
     same(x, alone)
 
 
+@pytest.mark.in_ci("marked")
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["plain", "marked", "touched"])
 def test_runs_of_any_length_are_read_side_by_side(how: str) -> None:

@@ -152,6 +152,7 @@ def folders(**environment: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_numbas_folder_is_taken_alone_where_it_can_be_written(tmp_path: Path) -> None:
     assert folders(NUMBA_CACHE_DIR=str(tmp_path)) == [str(tmp_path / "thinwire")]

@@ -89,6 +89,7 @@ def test_rand_k_of_threads_is_that_of_the_definition() -> None:
     assert len(INDEX) > 1 << 20, "the index of these tests must be long enough for threads"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_long_streams_of_gaps_are_those_of_the_definition() -> None:
     starts, counts = (

@@ -373,6 +373,7 @@ def test_the_gpu_table_refuses_vectors_of_the_host_but_under_the_interpreter(
         kernels._on_device(host.CPU)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_device_chooses_its_table_and_use_overrides_it(gpu: Kernels) -> None:
     cuda = torch.device("cuda", 0)

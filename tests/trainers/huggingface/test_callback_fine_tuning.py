@@ -111,6 +111,7 @@ def test_an_inner_optimizer_that_sends_is_named_once(tmp_path, kind, attach) -> 
     assert log.count(f"the inner optimizer, {kind}, sends data") == (kind != "SGD")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "way", ["process group", pytest.param("bucket", marks=pytest.mark.exhaustive)]
 )

@@ -107,7 +107,7 @@ def test_demo_over_a_thin_line_takes_at_least_what_the_line_takes(tmp_path):
 
 @pytest.mark.network
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-@pytest.mark.in_ci("2-130")
+@pytest.mark.exhaustive
 def test_ctrl_c_ends_all_workers_within_two_seconds_and_leaves_a_readable_log(
     tmp_path, number, code
 ):

@@ -53,7 +53,7 @@ def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(
     ("kind", "form"),
     [("sync", "gather"), ("sync", "server"), ("ring", "two-phase"), ("gossip", "gossip")],
 )
-@pytest.mark.in_ci("sync-gather")
+@pytest.mark.exhaustive
 def test_a_group_that_is_restarted_ends_in_the_bits_of_its_baseline(
     play: Play, kind: str, form: str
 ) -> None:
@@ -64,6 +64,7 @@ def test_a_group_that_is_restarted_ends_in_the_bits_of_its_baseline(
     assert result["starts"] == 4 * 4
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("player")
 def test_a_worker_that_returns_takes_its_residual_up_again(play: Play) -> None:

@@ -72,6 +72,7 @@ def parts_in_this_process(monkeypatch: pytest.MonkeyPatch, *given: Part) -> None
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_what_fails_or_hangs_is_told_and_the_others_go_on(monkeypatch, tmp_path, capsys) -> None:
