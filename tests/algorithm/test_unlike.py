@@ -142,3 +142,14 @@ def test_a_worker_that_was_away_gets_the_comparison_and_the_verdict() -> None:
         assert not list(away.monitor.catch_up(told, worker.anchor, away.site, away.at_site))
         assert away.monitor.to_json() == told
     assert away.monitor.data_differs
+
+
+@pytest.mark.parametrize(
+    ("cosine", "is_whole", "found"),
+    [(0.15, True, False), (0.25, True, True), (0.25, False, False), (0.35, False, True)],
+)
+def test_one_segment_needs_more_evidence_than_whole_updates(cosine, is_whole, found) -> None:
+    first = np.array([[1] * 4000, [-1] * 4000], np.int8)
+    second = first * np.where(np.arange(4000) < 2000 * (1 + cosine), 1, -1).astype(np.int8)
+    state = Comparison().after(first, 16).after(None, 16).after(second, 16, is_whole)
+    assert state.found == found

@@ -36,6 +36,9 @@ STEPS = (16, 16, 8, 472)
 """The local steps of each of these phases; a phase has at least one round."""
 LASTING, SURE = 0.2, 6.0
 """The least cosine, and by how many standard errors it must be above 0."""
+IN_SEGMENT = 0.3
+"""The least cosine for a worker that has only its segment of the updates. One segment decides for
+all, and the highest of 16 reaches 0.24 with like data in the suite, and 0.39 or more by class."""
 
 
 def _no_signs() -> Signs:
@@ -70,8 +73,14 @@ class Comparison:
         """Whether the next round is in a window."""
         return self.phase in (FIRST, SECOND) and not self.found
 
-    def after(self, signs: Signs | None, steps: int) -> Comparison:
-        """Returns it after a round of so many local steps; `signs` is None outside a window."""
+    def after(self, signs: Signs | None, steps: int, is_whole: bool = True) -> Comparison:
+        """Returns it after a round.
+
+        Args:
+            signs: of the round's updates; None outside a window.
+            steps: the round's local steps.
+            is_whole: False if this worker has received only a segment of each update.
+        """
         first, second = self.first, self.second
         if signs is not None:
             if len(signs) < 2 or (first.size and first.shape != signs.shape):
@@ -83,7 +92,9 @@ class Comparison:
         if self.steps + steps < STEPS[self.phase]:
             return replace(self, steps=self.steps + steps, first=first, second=second)
         if self.phase == SECOND:
-            return Comparison(REST, found=_lasts(first, second))
+            return Comparison(
+                REST, found=_lasts(first, second, LASTING if is_whole else IN_SEGMENT)
+            )
         return Comparison((self.phase + 1) % len(STEPS), first=first, found=self.found)
 
     def to_json(self) -> dict[str, Any]:
@@ -144,9 +155,9 @@ def signs_in(outcome: Outcome, sample: Sample) -> Signs:
     return chosen
 
 
-def _lasts(first: Signs, second: Signs) -> bool:
+def _lasts(first: Signs, second: Signs, least: float) -> bool:
     """Returns whether what has set the workers apart in the first window does so in the second."""
     a, b = (len(each) * each.astype(np.int64) - each.sum(0) for each in (first, second))
     products = (a * b).sum(0)
     total, lengths = int(products.sum()), int((a * a).sum()) * int((b * b).sum())
-    return total > 0 and total**2 > max(LASTING**2 * lengths, SURE**2 * int((products**2).sum()))
+    return total > 0 and total**2 > max(least**2 * lengths, SURE**2 * int((products**2).sum()))

@@ -86,9 +86,9 @@ class Monitor:
             self.comparison = Comparison()
         self._spans, self._sample = spans, Sample.of(spans)
 
-    def compare(self, signs: Signs | None, steps: int) -> None:
+    def compare(self, signs: Signs | None, steps: int, is_whole: bool) -> None:
         """Continues the `comparison` with a round's updates."""
-        self.comparison = self.comparison.after(signs, steps)
+        self.comparison = self.comparison.after(signs, steps, is_whole)
 
     def note_unlike_data(self, differs: bool = True) -> None:
         """Sets what all workers know of their data, and begins any further comparison anew."""

@@ -43,7 +43,7 @@ def follow_updates(
         signs = None
         if monitor.comparison.needs_signs:
             signs = yield from _of_site(worker, signs_in(outcome, Sample.of(worker.spans)), at)
-        monitor.compare(signs, steps)
+        monitor.compare(signs, steps, has_all)
         if monitor.comparison.found and not corrects:
             _warn_of_unlike_data(worker, at.round)
         elif monitor.comparison.found and gathers:
