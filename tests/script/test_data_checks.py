@@ -236,6 +236,7 @@ def test_the_log_says_what_was_divided_and_what_came_of_it(tmp_path) -> None:
     assert "an epoch has 20 batches here, and 40 alone" in run.logs[1]
     assert "a batch of all machines together has 16 samples" in run.logs[1]
     assert "have trained on 960 samples, 3 times the 320" in run.logs[1]
+    assert "the rounds that this process took part in" not in run.logs[1]
 
 
 def test_a_stream_that_resumes_too_early_is_named(tmp_path) -> None:

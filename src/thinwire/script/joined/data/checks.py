@@ -145,7 +145,10 @@ class DataChecks:
             is_again = note.step + bool(note.slower) <= self._furthest[rank]
             self._tally.repeated += note.trained * is_again
             self._furthest[rank] = max(self._furthest[rank], note.step)
-        if data.lines:
+        if len(notes) == data.machines and all(n.trained or n.slower for n in notes.values()):
+            # Not by this machine's share, which may have changed within the round.
+            self._tally.expected += sum(note.trained for note in notes.values())
+        elif data.lines:
             self._tally.expected += own.trained / data.split([*data.lines.values()][-1]).fraction
         for rank, other in notes.items():
             if rank == machine:
