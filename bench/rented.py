@@ -363,6 +363,7 @@ def main() -> None:
 
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--waits", action="store_true", help="time a few stories, one at a time")
+    parser.add_argument("--stories", type=int, default=50, help="how many; 50 take 35 minutes")
     parser.add_argument("--seeds", type=int, nargs="+", help="only these stories; stores nothing")
     parser.add_argument("--keep", type=Path, help="a folder for the disks and logs of all stories")
     args = parser.parse_args()
@@ -388,9 +389,10 @@ def main() -> None:
     else:
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(lambda calm: calm_loss(*calm, 4), _LOCKS))
-            results = list(pool.map(played, args.seeds or range(50)))
+            results = list(pool.map(played, args.seeds or range(args.stories)))
         if not args.seeds:
-            stored_tables.record("faults", "rented", COMMAND, outcome_table(results))
+            command = f"{COMMAND} --stories {args.stories}"
+            stored_tables.record("faults", "rented", command, outcome_table(results))
     sys.exit(any(result.fault for result in results))
 
 

@@ -129,13 +129,15 @@ Each script ran with the same command under DDP, and under `thinwire run` with n
 has an edit for thinwire, and no learning rate was tuned. There are two hosts with one rank each:
 network namespaces on one disk, joined by an unshaped link. One seed.
 
-Each run was killed with SIGKILL about halfway, some steps after a checkpoint, and then resumed by
-the script's own code. DiT has no such code, so it ran through. **Bytes** are what a host's
-interface counted in the busier direction, with start-up and the scripts' own collectives.
+Each thinwire run was killed with SIGKILL about halfway, some steps after a checkpoint, and then
+resumed by the script's own code. DiT has no such code, so it ran through, as all DDP runs did.
+**Bytes** are what a host's interface counted in the busier direction, with start-up and the
+scripts' own collectives. thinwire's include the second start and the repeated steps.
 
 {scripts}
 
-Other work shared the cores, and `H="auto"` follows the clock, so a rerun may choose another H.
+The thinwire runs had the machine to themselves. `H="auto"` follows the clock, so a rerun may choose
+another H. nanoGPT seeds anew when it resumes, so its two runs are scored on different batches.
 
 ## The commands
 
@@ -149,13 +151,13 @@ no `device_ids`.
 ```sh
 thinwire run torchrun HOSTS train.py config/train_shakespeare_char.py --out_dir=OUT --device=cpu \\
   --backend=gloo --dtype=float32 --compile=False --n_layer=4 --n_head=4 --n_embd=128 \\
-  --block_size=64 --batch_size=6 --gradient_accumulation_steps=4 --dropout=0.0 --max_iters=600 \\
-  --lr_decay_iters=600 --eval_interval=300 --eval_iters=50 --log_interval=1 \\
+  --block_size=64 --batch_size=6 --gradient_accumulation_steps=4 --dropout=0.0 --max_iters=400 \\
+  --lr_decay_iters=400 --eval_interval=200 --eval_iters=50 --log_interval=1 \\
   --always_save_checkpoint=True [--init_from=resume]
 ```
 
 **huggingface/pytorch-image-models (timm), aa4b5850**, on CIFAR-10 (Krizhevsky, Nair and Hinton) as
-JPEG files. For the CPU: no `device_ids`.
+JPEG files: 20,000 pictures to train, and 4,000 to test. For the CPU: no `device_ids`.
 
 ```sh
 thinwire run torchrun HOSTS train.py --data-dir cifar10 --train-split train --val-split test \\
@@ -165,25 +167,25 @@ thinwire run torchrun HOSTS train.py --data-dir cifar10 --train-split train --va
   [--resume OUT/run/last.pth.tar]
 ```
 
-**facebookresearch/DiT, ed81ce22**, on 12,800 of CIFAR-10's training pictures. For the CPU: Gloo, no
+**facebookresearch/DiT, ed81ce22**, on 6,400 of CIFAR-10's training pictures. For the CPU: Gloo, no
 CUDA calls, pixels in place of the VAE's latents, and a smaller model, `DiT-T/4`, of depth 4 and
 width 128. Its saved model was scored on 1,000 test pictures.
 
 ```sh
 thinwire run torchrun HOSTS train.py --data-path cifar10-part --results-dir OUT --model DiT-T/4 \\
   --image-size 32 --num-classes 10 --epochs 1 --global-batch-size 32 --num-workers 0 \\
-  --log-every 50 --ckpt-every 400
+  --log-every 50 --ckpt-every 200
 ```
 
 **TRL 1.20.0**, with transformers 5.27.1, fine-tunes EleutherAI/pythia-14m on passages of Tiny
 Shakespeare; no code was edited. In the model's file `embed_out.weight` was renamed to
 `lm_head.weight`, without which transformers does not resume the head. `sft.yaml` names model and
-data, and sets `use_cpu`, float32, `max_length: 64`, batches of 2, `max_steps: 160`, and an
-evaluation and a checkpoint every 80 steps.
+data, and sets `use_cpu`, float32, no gradient checkpointing, `max_length: 64`, batches of 2,
+`max_steps: 80`, and an evaluation and a checkpoint every 40 steps.
 
 ```sh
 thinwire run trl sft --config sft.yaml --output_dir OUT HOSTS \\
-  [--resume_from_checkpoint OUT/checkpoint-80]
+  [--resume_from_checkpoint OUT/checkpoint-40]
 ```
 """
 
@@ -198,9 +200,10 @@ Each script ran across both machines in its **own** way, with all ports open and
 machine ran it alone, **joined** by `thinwire run`. A firewall left one port open on machine 0, and
 none on machine 1. No script has an edit for thinwire. The link is unshaped; one seed.
 
-In the joined run, machine 1 was killed with SIGKILL after about a third of the steps. It returned
-by the same command, from the script's own checkpoint. These runs are shorter than a restart, so
-machine 0 trained alone for 20 to 50 steps, and was then paused until the other was back.
+In the joined run, machine 1 was killed with SIGKILL after about a third of the steps. It was
+restarted at once by the same command, from the script's own checkpoint. These runs are shorter than
+a restart, so machine 0 trained alone for about 30 steps, and was then paused until the other
+trained again.
 
 {scripts}
 
@@ -208,11 +211,11 @@ machine 0 trained alone for 20 to 50 steps, and was then paused until the other 
 their held-out text; torchtitan's depend on the number of ranks.
 
 **Bytes** are what machine 0's interface counted in the busier direction. Most of a joined run's are
-the start and the return. The last column has neither: it covers the first five rounds, which send
-the most. At that commit, the wait for the dead machine also made later rounds sparse sooner.
+the start and the return.
 
-TRL saved the same model on both machines, bit for bit. The other two scripts save before the run's
-last round, so the machine that was behind ends with a newer model: 2.884 for torchtitan.
+TRL saved the same model on both machines, bit for bit. nanoGPT saves before the run's last round,
+so the machine that was behind ends with a newer model. torchtitan keeps a `state_dict()` from before
+its first step, so its checkpoint also holds the machine's own steps since the last round.
 
 ## Beside the fastest machine alone
 
@@ -264,17 +267,18 @@ torchrun --nproc_per_node 1 HOSTS train.py config/train_shakespeare_char.py --ou
 **TRL 1.20.0**, with transformers 5.27.1, trains a Llama of 2 layers and width 128, with
 torchtitan's test tokenizer. For the CPU: one line lets Accelerate 1.16.0 use FSDP there.
 `sft.yaml` names model
-and data, and sets FSDP of version 2, `use_cpu`, float32, `max_length: 64`, batches of 1, a learning
-rate of 0.001, one epoch of 640 passages, and a checkpoint every 40 steps.
+and data, and sets FSDP of version 2, `use_cpu`, float32, no gradient checkpointing,
+`max_length: 64`, batches of 1, a learning rate of 0.001, one epoch of 640 passages, an evaluation
+at its end, and a checkpoint every 40 steps.
 
 ```sh
 trl sft --config sft.yaml --output_dir OUT --nproc_per_node 2 HOSTS \\
   [--resume_from_checkpoint OUT/checkpoint-40]
 ```
 
-**pytorch/torchtitan, v0.2.2**, which resumes by itself. For the CPU: no memory statistics, no
-`device_ids`, plain sums for Gloo, and the debug model cut to 2 layers, width 128 and 8 heads. To
-score equally many tokens, `V` is 4 in its own run, and 8 joined.
+**pytorch/torchtitan, v0.2.2**, which resumes by itself. For the CPU: `cpu` as its device, no memory
+statistics, no `device_ids`, plain sums for Gloo, and the debug model cut to 2 layers, width 128 and
+8 heads. To score equally many tokens, `V` is 4 in its own run, and 8 joined.
 
 ```sh
 torchrun --nproc_per_node 2 HOSTS -m torchtitan.train --job.dump_folder OUT \\
