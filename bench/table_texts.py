@@ -214,8 +214,9 @@ their held-out text; torchtitan's depend on the number of ranks.
 the start and the return.
 
 TRL saved the same model on both machines, bit for bit. nanoGPT saves before the run's last round,
-so the machine that was behind ends with a newer model. torchtitan keeps a `state_dict()` from before
-its first step, so its checkpoint also holds the machine's own steps since the last round.
+so the machine that was behind ends with a newer model. torchtitan's checkpoint also holds the
+machine's own steps since the last round, probably because it keeps a `state_dict()` from before its
+first step. Its machine 1 scored 2.959.
 
 ## Beside the fastest machine alone
 

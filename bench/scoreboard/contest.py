@@ -43,17 +43,15 @@ from thinwire.kernels import cpu
 
 RATES = {
     PACED: tuple(0.000125 * 2**n for n in range(7)),
-    "gpt-adamw": tuple(0.001 * 2**n for n in range(7)),
     "resnet-sgd": tuple(0.025 * 2**n for n in range(7)),
 }
 LOCAL, DILOCO = "post-local SGD", "torchft DiLoCo"
 SIZES = {
-    PACED: {DILOCO: (16, 128), ALONE: (1,), "PowerSGD": (4,)},
-    "gpt-adamw": {"PowerSGD": (4, 16), LOCAL: (8, 32, 128), DILOCO: (8, 32, 128)},
+    PACED: {DILOCO: (16, 128), ALONE: (1,)},
     "resnet-sgd": {"PowerSGD": (8,), LOCAL: (16, 64), DILOCO: (16, 64), "QPRSGD": (5,)},
 }
 """The values of H, or the ranks, that each method tries."""
-AS_DDP = {(PACED, "PowerSGD"), ("resnet-sgd", "PowerSGD"), ("resnet-sgd", "QPRSGD")}
+AS_DDP = {("resnet-sgd", "PowerSGD"), ("resnet-sgd", "QPRSGD")}
 """These keep DDP's learning rate: their runs are costly, and follow DDP's closely."""
 UNTUNED = ("DDP", "DDP, fp16 hook", ALONE, "thinwire")
 """These run with DDP's learning rate, and no further setting."""

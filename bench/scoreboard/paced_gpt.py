@@ -1,4 +1,4 @@
-"""The scoreboard's largest task: the suite's GPT at 10.7 M parameters."""
+"""The scoreboard's first task: the suite's GPT at 10.7 M parameters."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Time and bytes to DDP's final quality on three lines: thinwire's default beside tuned peers.
+"""Time and bytes to DDP's final quality on slow lines: thinwire's default beside tuned peers.
 
-    sudo python bench/scoreboard/run.py --data DIR      # about an hour and a half
-    sudo python bench/scoreboard/run.py --tasks gpt-adamw
+    sudo python bench/scoreboard/run.py --data DIR      # about two hours
+    sudo python bench/scoreboard/run.py --tasks gpt-paced
 
 First the peers are tuned, on a line that costs nothing. Then each line is timed: run nothing beside
-that. Stored runs are left out. To repeat a line, delete all its rows, since times compare only
-within one run. DIR holds CIFAR-10, as for recipes/cifar10. Needs root on Linux, and torchft.
+that. Stored runs are left out. To repeat a line, delete its rows.
+DIR holds CIFAR-10, as for recipes/cifar10. Needs root on Linux, and torchft.
 """
 
 from __future__ import annotations

@@ -4,41 +4,47 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from standings import ALONE, FIELDS, OUTER, RACES, Entry, best_other, fastest
+from standings import ALONE, FIELDS, OUTER, PACED, RACES, Entry, best_other, fastest
 from stored import Row, find, source, table
 
 STARS = """\
 The shortest time of a row is bold, and a star marks an extrapolated one. The last column says where
 thinwire ends if the script keeps its number of steps."""
 ABOUT = """\
-4 hosts train [the suite's](suite.md) GPT with AdamW, and its ResNet on CIFAR-10 with SGD. The
-target is what DDP ends at with its best learning rate. Every method may run longer or shorter than
-DDP to get there, with the schedule of the learning rate stretched to fit. The batch is the same for
-all. There is one seed, and the machine is shared: an hour later, the same run can take half as
-long again. The ResNet's accuracy scatters by a point or two, which moves its steps by a third.
-
-**Compare times only within one line.** The ResNet's times at 20 and 100 Mbit/s are from the EPYC,
-and all others from the slower Xeon.
+The target is what DDP ends at with its best learning rate. Every method may run longer or shorter
+than DDP to get there, with the schedule of the learning rate stretched to fit. The hosts are
+network namespaces that share two cores, and there is one seed.
 
 - **thinwire** is `tw.DistributedDataParallel`, which is what `thinwire run` puts in DDP's place. It
   has DDP's learning rate, and no option.
-- **Each peer is tuned:** its learning rate, H, PowerSGD's rank, and DiLoCo's outer rate and
-  momentum. The rates are chosen on runs of DDP's length, the learning rate at one H. On the
-  ResNet, PowerSGD has DDP's rate and one rank. Each line shows the setting that is fastest there.
-  The fp16 hook takes DDP's steps. Post-local SGD averages from the start, and
-  DiLoCo has one bucket and no streaming. No peer shares BatchNorm's statistics.
+- **Each peer is tuned:** its learning rate, H, and DiLoCo's outer rate and momentum. The rates are
+  chosen on runs of DDP's length, the learning rate at one H. Each line shows the setting that is
+  fastest there. The fp16 hook takes DDP's steps. DiLoCo has one bucket and no streaming, and sends
+  float32. No peer sends its first model, or shares BatchNorm's statistics.
+- **One machine alone** takes DDP's steps with the batch of all hosts, or more steps with the batch
+  of one host and a rate of its own.
 - **Steps** lie between those of two runs that end either side of the target. A peer's whole run
-  with so many steps may end a little short of the target, and still counts.
+  with about so many steps may end a little short of the target, and still counts.
 - **Seconds** run from the first step to the last, without imports and connecting. thinwire's lie
   between those of two whole runs on the line. A peer's are from a whole run where the table
-  says so, and else **extrapolated** from a few seconds of its steps and rounds on that line.
-- **MB** is what the busiest host's interface counted, in its busier direction.
+  says so, and else **extrapolated** from at least one of its rounds on that line.
+- **MB** is what the busiest host's interface counted, in its busier direction."""
+ABOUT_TASK = {
+    PACED: """\
+Two hosts train a GPT of 6 layers and width 384 with AdamW, on Python's standard library as bytes.
+DDP takes 384 steps, of only 128 tokens on each host. **Steps are paced:** a host sleeps until its
+passes have taken 0.2 s, as long as a GPU that sustains 50 TFLOP/s needs for 150,000 tokens. Only
+the time is a GPU's: what each method learns from such large batches was not measured.
 
-The hosts are network namespaces that share two cores, so time that a method spends on coding cannot
-hide behind local steps. On every line, most of thinwire's time goes into those steps and into
-coding, and it takes more steps than DDP on the ResNet. The models are tiny: all their weights cross
-the slowest line in under half a second. Larger models on GPUs have many more bytes for each second
-of computing, which favours compression; [a paced run](in_time.md) has that ratio."""
+The passes nearly fill that time, so thinwire's coding slows the steps beside it. thinwire gains
+in two ways: it hardly waits for the line, and its evened updates need fewer steps than AdamW alone.
+DiLoCo tried H = 16 and 128. PowerSGD and post-local SGD did not run.""",
+    "resnet-sgd": """\
+Four hosts train [the suite's](suite.md) ResNet of 70,378 parameters on CIFAR-10 with SGD. Nothing
+is paced, so most of thinwire's time goes into steps and coding, and it takes more steps than DDP.
+The accuracy scatters by a point or two, which moves the steps by a third. PowerSGD has DDP's rate
+and one rank. This table is from an earlier commit than the GPT's, and lacks one machine alone.""",
+}
 
 
 def seconds(entry: Entry) -> str:
@@ -71,7 +77,7 @@ def of_task(rows: Sequence[Row], task: str) -> str:
     for line in RACES[task].lines:
         found = fastest(rows, task, line)
         for n, entry in enumerate(e for e in found.values() if e.method != "QPRSGD"):
-            figures = [f"{entry.steps:.0f}", seconds(entry), f"{entry.bytes / 1e6:.3g}"]
+            figures = [f"{entry.steps:.0f}", seconds(entry), f"{entry.bytes / 1e6:,.1f}"]
             name = "**thinwire**" if entry.method == "thinwire" else entry.method
             same = dict(zip(FIELDS, entry.setting, strict=True))
             whole = find(rows, task=task, kind="run", line=line, **same)
@@ -81,31 +87,30 @@ def of_task(rows: Sequence[Row], task: str) -> str:
 
 
 def summary(rows: Sequence[Row]) -> str:
-    """Returns the first table, with the shortest time of each row in bold."""
-    lines = []
-    for task, race in RACES.items():
-        ddp = ddps_run(rows, task)
-        for n, line in enumerate(race.lines):
-            found = fastest(rows, task, line)
-            own, other = found["thinwire"], best_other(found)
-            key = {"kind": "run", "method": "thinwire", "steps": ddp["steps"]}
-            (whole,) = find(rows, task=task, line=line, **key)
-            shown = found["DDP"], found[ALONE], other, own
-            least = min(entry.seconds for entry in shown if entry.seconds)
-            times = [f"**{seconds(e)}**" if e.seconds == least else seconds(e) for e in shown]
-            lines.append([
-                f"{race.model} of {race.parameters:,} parameters, to {score(ddp)}" * (n == 0),
-                line, *times[:2], f"{times[2]}, {other.method}", times[3],
-                f"{score(whole)} in {whole['seconds']:.0f} s",
-            ])  # fmt: skip
-    head = "model", "line", "DDP", ALONE, "the best other choice", "thinwire", "with DDP's steps"
+    """Returns the first table, of the paced GPT, with the shortest time of each row in bold."""
+    lines, steps = [], ddps_run(rows, PACED)["steps"]
+    for line in RACES[PACED].lines:
+        found = fastest(rows, PACED, line)
+        (whole,) = find(rows, task=PACED, line=line, kind="run", method="thinwire", steps=steps)
+        other = best_other(found)
+        shown = found["DDP"], found[ALONE], other, found["thinwire"]
+        least = min(entry.seconds for entry in shown if entry.seconds)
+        times = [f"**{seconds(e)}**" if e.seconds == least else seconds(e) for e in shown]
+        times[2] += f", {other.method}"
+        lines.append([line, *times, f"{score(whole)} in {whole['seconds']:.0f} s"])
+    head = "line", "DDP", ALONE, "the best other choice", "thinwire", "with DDP's steps"
     return table(head, lines)
 
 
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
-    parts = ["# Time and bytes to DDP's quality, beside tuned peers", source(rows)]
-    parts += [summary(rows), STARS, ABOUT]
+    parts = [
+        "# Time and bytes to DDP's quality, beside tuned peers",
+        f"Seconds until a GPT of {RACES[PACED].parameters:,} parameters has DDP's final "
+        f"{score(ddps_run(rows, PACED))}:",
+        *(summary(rows), STARS, ABOUT),
+    ]
     for task, race in RACES.items():
-        parts += [f"## The {race.model}, to {score(ddps_run(rows, task))}", of_task(rows, task)]
+        parts += [f"## The {race.model}, to {score(ddps_run(rows, task))}", ABOUT_TASK[task]]
+        parts += [of_task(rows, task), source(find(rows, task=task))]
     return parts

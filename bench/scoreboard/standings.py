@@ -41,8 +41,7 @@ class Race(NamedTuple):
 PACED = "gpt-paced"
 RACES = {
     PACED: Race("GPT", 10_737_408, 2, (SLOW, MIDDLE, FAST), pace=0.2),
-    "gpt-adamw": Race("tiny GPT", 117_376, 4, (SLOW, FAST)),
-    "resnet-sgd": Race("tiny ResNet", 70_378, 4, (SLOW, FAST)),
+    "resnet-sgd": Race("tiny ResNet", 70_378, 4, (SLOW,)),
 }
 
 

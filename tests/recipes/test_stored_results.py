@@ -33,7 +33,7 @@ def test_a_page_is_generated_from_rows_that_name_their_origin(name: str) -> None
     assert (stored.FOLDER / f"{name}.md").read_text(encoding="utf-8") == page
     assert all(re.fullmatch("[0-9a-f]{8}", row["commit"]) for row in rows)
     assert all(row["command"] and row["machine"] for row in rows)
-    assert not re.search(r"\bnan\b", page)
+    assert not re.search(r"\bnan\b|\| not run ", page)
     assert f"results/{name}.md" in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
 
 
@@ -46,7 +46,7 @@ def test_the_readme_has_the_stored_figures() -> None:
         assert set(re.findall(r"\d+(?:\.\d+)?", claim)) <= held, claim
     summary = pages.scoreboard_page.summary(stored.rows_of("scoreboard")).splitlines()[2]
     (picture,) = re.findall(r"!\[.*", text)
-    assert re.findall(r"(\d+) s\b", picture) == re.findall(r"(\d+) s\b", summary)[:3]
+    assert re.findall(r"(\d+) s\b", picture) == re.findall(r"(\d+) s\b", summary)[:4]
 
 
 def test_the_scoreboards_summary_has_the_shortest_time_in_bold() -> None:
