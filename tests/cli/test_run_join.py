@@ -357,6 +357,7 @@ def test_a_machine_that_does_not_fit_changes_nothing() -> None:
 
 def test_a_port_that_cannot_be_reached_is_waited_for(caplog: pytest.LogCaptureFixture) -> None:
     pytest.importorskip("grpc")
+    caplog.set_level("INFO", "thinwire")
     with pytest.raises(ConfigError, match=r"cannot be reached \(.*Connection refused"):
         roster_of(1, key="key", at=f"thinwire://127.0.0.1:{free_port()}")
     assert caplog.text.count("waiting up to 0.3 s") == 1
