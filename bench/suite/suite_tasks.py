@@ -91,8 +91,14 @@ def prose() -> gpt_data.Text:
     return gpt_data.Text(text[:-60_000], text[-30_000:], "Python's documentation")
 
 
-def language(text: Callable[[], gpt_data.Text], lr: float, steps: int, muon: bool = False) -> Task:
-    """Returns the task of learning a text with the small GPT, 32 windows a step."""
+def language(
+    text: Callable[[], gpt_data.Text], lr: float, steps: int, muon: bool = False,
+    windows: int = 32, scored: int = 2048,
+) -> Task:  # fmt: skip
+    """Returns the task of learning a text with the small GPT.
+
+    A step has `windows` windows of the text, and the score has `scored` held-out ones.
+    """
 
     def optimizer(model: nn.Module) -> torch.optim.Optimizer:
         named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
@@ -107,14 +113,14 @@ def language(text: Callable[[], gpt_data.Text], lr: float, steps: int, muon: boo
 
     @torch.no_grad()
     def score(model: nn.Module) -> dict[str, float]:
-        x, y = text().judged(2048, SHAPE.context)
+        x, y = text().judged(scored, SHAPE.context)
         nats = [float(model.loss(*part)) for part in zip(x.chunk(16), y.chunk(16), strict=True)]
         return {"loss": sum(nats) / len(nats) / math.log(2)}
 
     return Task(
         model=lambda seed: GPT(SHAPE, seed),
         optimizer=optimizer,
-        batch=lambda draws: text().batch(0, 1, 32, SHAPE.context, draws),
+        batch=lambda draws: text().batch(0, 1, windows, SHAPE.context, draws),
         loss=lambda model, x, y: model.loss(x, y),
         score=score,
         steps=steps,
