@@ -20,8 +20,8 @@ from thinwire_cli.output import echo
 from thinwire_cli.place import Key, Place, place_of
 
 if TYPE_CHECKING:
-    from thinwire_cli.join.record import Record
-    from thinwire_cli.join.roster import Roster
+    from thinwire_cli.join.heartbeat import Heartbeat
+    from thinwire_cli.join.registry import Registry
 
 HEADS = ("machine", "state", "step", "loss", "steps/s", "waiting", "last seen")
 NOTHING = "-"
@@ -42,10 +42,10 @@ def status(
     It only reads, and the machines notice nothing. It takes a few seconds to
     see which of them are alive.
     """
-    from thinwire_cli.join.roster import BEAT
+    from thinwire_cli.join.registry import HEARTBEAT_INTERVAL
 
-    roster = open_run(place, key)
-    now = overview(roster)
+    registry = open_run(place, key)
+    now = overview(registry)
     while True:
         if as_json:
             typer.echo(json.dumps(now.to_json()))
@@ -56,14 +56,14 @@ def status(
                 echo(line)
         if not watch or now.state in ("finished", "stopped"):
             return
-        time.sleep(BEAT)
+        time.sleep(HEARTBEAT_INTERVAL)
         try:
-            now = overview(roster, is_first=False)
+            now = overview(registry, is_first=False)
         except ConfigError:
             # A listener exits with the last machine.
             if any(record.state in ("finished", "stopping") for record in now.records.values()):
                 return
-            roster.call(roster.look)
+            registry.call(registry.look)
 
 
 def stop(place: Place, key: Key = None) -> None:
@@ -72,19 +72,21 @@ def stop(place: Place, key: Key = None) -> None:
     Each script then gets SIGTERM, so that it can save, and each `thinwire run`
     exits with 0. The same commands continue the run.
     """
-    from thinwire_cli.join.record import BY_REQUEST, ENDED
-    from thinwire_cli.join.roster import BEAT, DEAD
+    from thinwire_cli.join.heartbeat import BY_REQUEST, ENDED
+    from thinwire_cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
 
-    roster = open_run(place, key)
-    roster.call(roster.look, 0)
-    if roster.call(roster.finisher, 0) is not None and not roster.alive(roster.seen, DEAD):
-        echo(f"the run in {roster.store} has finished already")
+    registry = open_run(place, key)
+    registry.call(registry.look, 0)
+    if registry.call(registry.finisher, 0) is not None and not registry.alive(
+        registry.seen, TAKEOVER_TIMEOUT
+    ):
+        echo(f"the run in {registry.store} has finished already")
         return
-    roster.call(roster.ask_to_stop, 0)
-    echo(f"the machines of {roster.store} are told to stop after a last round")
+    registry.call(registry.ask_to_stop, 0)
+    echo(f"the machines of {registry.store} are told to stop after a last round")
     ended: set[int] = set()
     while True:
-        records = roster.records(2 * DEAD)
+        records = registry.records(2 * TAKEOVER_TIMEOUT)
         for machine in (m for m, r in records.items() if r.state in ENDED and m not in ended):
             ended.add(machine)
             echo(
@@ -92,12 +94,12 @@ def stop(place: Place, key: Key = None) -> None:
             )
         if all(record.state in (*ENDED, "silent") for record in records.values()):
             break
-        time.sleep(BEAT / 10)
+        time.sleep(HEARTBEAT_INTERVAL / 10)
         try:
-            roster.call(roster.look, 0)
+            registry.call(registry.look, 0)
         except ConfigError:
             if any(r.state in ("starting", "training") for r in records.values()):
-                roster.call(roster.look, 2 * DEAD)
+                registry.call(registry.look, 2 * TAKEOVER_TIMEOUT)
             else:
                 break  # The listener has exited with the last machine.
     has_obeyed = {m for m, r in records.items() if r.reason == BY_REQUEST or r.state == "finished"}
@@ -106,28 +108,28 @@ def stop(place: Place, key: Key = None) -> None:
     echo("the run is stopped, and the same commands continue it")
 
 
-def open_run(place: str, key: Path | None) -> Roster:
+def open_run(place: str, key: Path | None) -> Registry:
     """Returns the records of the run of joined machines at a place that a user has typed.
 
     Raises:
         ConfigError: there is none, or it needs another key.
     """
     from thinwire.port import open_place
-    from thinwire_cli.join.roster import ASKS, Roster
+    from thinwire_cli.join.registry import ASKS, Registry
 
     where = place_of(place)
     if "://" not in where and not os.path.isdir(where):
         raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
-    roster = Roster(open_place(where, key=key))
-    if roster.store.restarts and roster.find(0) is None:
-        time.sleep(ASKS)  # A listener that has just started first asks its callers for a run.
-    if (seed := roster.find(0)) is None:
+    registry = Registry(open_place(where, key=key))
+    if registry.store.restarts and registry.find(0) is None:
+        time.sleep(ASKS)  # A new listener first asks its callers for a run.
+    if (seed := registry.find(0)) is None:
         raise ConfigError(
-            f"{roster.store} holds no run of `thinwire run --join`. For workers with tw.Bucket use "
-            "`thinwire bucket-status`, and for a hub `thinwire hub-status`"
+            f"{registry.store} holds no run of `thinwire run --join`. For workers with tw.Bucket "
+            "use `thinwire bucket-status`, and for a hub `thinwire hub-status`"
         )
-    roster.seed = seed
-    return roster
+    registry.seed = seed
+    return registry
 
 
 @dataclass(frozen=True)
@@ -144,7 +146,7 @@ class Overview:
 
     place: str
     machines: int
-    records: dict[int, Record]
+    records: dict[int, Heartbeat]
     ages: dict[int, float]
     is_done: bool
 
@@ -158,7 +160,7 @@ class Overview:
         return next((s for s in ("silent", "failed", "stopped") if s in states), "not started")
 
     @property
-    def front(self) -> Record | None:
+    def front(self) -> Heartbeat | None:
         """The record of the furthest machine, of those that train if any does."""
         records = self.records.values()
         return max(records, key=lambda r: (r.state == "training", r.step), default=None)
@@ -209,7 +211,7 @@ class Overview:
 
     def remarks(self) -> Iterator[str]:
         """Yields what the table does not show: reasons, errors, and losses that stand out."""
-        from thinwire_cli.join.record import far_from_others, name_far
+        from thinwire_cli.join.heartbeat import far_from_others, name_far
 
         for machine, record in self.records.items():
             said = [f"{record.state} {record.reason}"] * (record.state in ("stopping", "stopped"))
@@ -235,11 +237,11 @@ class Overview:
 
     def to_json(self) -> dict[str, Any]:
         """Returns the status as plain data; null stands for what is not known."""
-        from thinwire_cli.join.record import Record, far_from_others
+        from thinwire_cli.join.heartbeat import Heartbeat, far_from_others
 
-        front, far, machines = self.front or Record(), far_from_others(self.records), []
+        front, far, machines = self.front or Heartbeat(), far_from_others(self.records), []
         for machine in range(self.machines):
-            record = self.records.get(machine, Record())
+            record = self.records.get(machine, Heartbeat())
             trains = record.state == "training"
             machines.append({
                 "machine": machine,
@@ -271,26 +273,32 @@ def _local(seconds_from_now: float) -> time.struct_time:
     return time.localtime(time.time() + seconds_from_now)
 
 
-def overview(roster: Roster, is_first: bool = True) -> Overview:
+def overview(registry: Registry, is_first: bool = True) -> Overview:
     """Returns the state of a run. The first call watches who is alive: clocks may be wrong."""
     from dataclasses import replace
 
-    from thinwire_cli.join.record import ENDED
-    from thinwire_cli.join.roster import BEAT, DEAD
+    from thinwire_cli.join.heartbeat import ENDED
+    from thinwire_cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
 
-    roster.call(roster.look, 0)
+    registry.call(registry.look, 0)
     if is_first:
-        alive = roster.alive(roster.seen, 1.5 * BEAT, every=True)
+        alive = registry.alive(registry.seen, 1.5 * HEARTBEAT_INTERVAL, every=True)
         # A slow store may hold back a record that is recent by the clock.
-        recent = (m for m, seen in roster.seen.items() if time.time() - seen.record.time < 2 * DEAD)
-        roster.alive({*recent} - {*alive}, DEAD - 1.5 * BEAT, every=True)
-    roster.call(lambda: roster.look(whole=True), 0)
-    records, ages = roster.records(DEAD), {}
-    for machine, seen in roster.seen.items():
-        ages[machine] = round(roster.silent_for(machine), 1)
+        recent = (
+            m
+            for m, seen in registry.seen.items()
+            if time.time() - seen.record.time < 2 * TAKEOVER_TIMEOUT
+        )
+        registry.alive(
+            {*recent} - {*alive}, TAKEOVER_TIMEOUT - 1.5 * HEARTBEAT_INTERVAL, every=True
+        )
+    registry.call(lambda: registry.look(whole=True), 0)
+    records, ages = registry.records(TAKEOVER_TIMEOUT), {}
+    for machine, seen in registry.seen.items():
+        ages[machine] = round(registry.silent_for(machine), 1)
         if seen.at is None:
             ages[machine] = round(max(ages[machine], time.time() - seen.record.time), 1)
             if seen.record.state not in ENDED:
                 records[machine] = replace(seen.record, state="silent")
-    is_done = roster.call(roster.finisher, 0) is not None
-    return Overview(str(roster.store), roster.N, records, ages, is_done)
+    is_done = registry.call(registry.finisher, 0) is not None
+    return Overview(str(registry.store), registry.N, records, ages, is_done)

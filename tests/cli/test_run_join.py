@@ -23,15 +23,15 @@ from thinwire.base.encryption import make_key_file
 from thinwire.errors import ConfigError
 from thinwire.port import open_place
 from thinwire_cli import main
-from thinwire_cli.join import roster, slurm
+from thinwire_cli.join import registry, slurm
+from thinwire_cli.join.heartbeat import Heartbeat
 from thinwire_cli.join.options import Joining, check, joining_of
-from thinwire_cli.join.record import Record
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
 QUICK = (
     "import sys; sys.modules['torch'] = None; from thinwire_cli import main; "
-    "from thinwire_cli.join import roster; roster.BEAT, roster.DEAD = 0.1, 20; "
-    "roster.ASKS = 0.2; main()"
+    "from thinwire_cli.join import registry; registry.HEARTBEAT_INTERVAL = 0.1; "
+    "registry.TAKEOVER_TIMEOUT, registry.ASKS = 20, 0.2; main()"
 )
 """The command with quick records, where an import of torch fails."""
 SLURM = {
@@ -60,21 +60,23 @@ def kill_group(group: int) -> None:
 @pytest.fixture(autouse=True)
 def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machines]:
     monkeypatch.chdir(tmp_path)
-    for name, seconds in (("BEAT", 0.1), ("DEAD", 20), ("PATIENCE", 0.3)):
-        monkeypatch.setattr(roster, name, seconds)
+    for name, seconds in (("HEARTBEAT_INTERVAL", 0.1), ("TAKEOVER_TIMEOUT", 20), ("PATIENCE", 0.3)):
+        monkeypatch.setattr(registry, name, seconds)
     make_key_file(Path("key"))
     with Machines() as machines:
         yield machines
 
 
-def roster_of(machine: int, N: int = 2, key: str | None = None, at: str = "run") -> roster.Roster:
-    made = roster.Roster(open_place(at, key=key), N)
+def registry_of(
+    machine: int, N: int = 2, key: str | None = None, at: str = "run"
+) -> registry.Registry:
+    made = registry.Registry(open_place(at, key=key), N)
     made.open(machine, None)
     return made
 
 
-def records(key: str | None = None, at: str = "run", N: int = 2) -> dict[int, Record]:
-    (reader := roster_of(0, N, key, at)).look()
+def records(key: str | None = None, at: str = "run", N: int = 2) -> dict[int, Heartbeat]:
+    (reader := registry_of(0, N, key, at)).look()
     return reader.records(60)
 
 
@@ -161,7 +163,7 @@ def test_stop_ends_the_loops_of_all_machines_and_the_same_commands_continue(
         for command in ("stop", "status", "report"):
             with pytest.raises(SystemExit, match="2"):
                 main([command, "run", *key])
-    Path("run/machines/records/stop").write_text(f"stop run {roster_of(0, key='key').seed}")
+    Path("run/machines/records/stop").write_text(f"stop run {registry_of(0, key='key').seed}")
     time.sleep(0.5)
     assert first.poll() is None
     with pytest.raises(SystemExit, match=r"^$"):
@@ -275,44 +277,46 @@ def test_no_rank_outlives_a_killed_parent_and_its_number_is_free_again(
     run = machines.start("--join run --machine 1/2", "sh", "-c", script)
     rank = Path("/proc", str(int(run.stdout.readline())))
     with pytest.raises(ConfigError, match=r"machine 1 .* is running already"):
-        roster_of(1).admit(1)
+        registry_of(1).admit(1)
     assert rank.exists()
     getattr(os, kill)(run.pid, signal.SIGKILL)
     until(lambda: not rank.exists())
     run.wait()
-    monkeypatch.setattr(roster, "DEAD", 0.2)
-    assert roster_of(1).admit(1) == 2
+    monkeypatch.setattr(registry, "TAKEOVER_TIMEOUT", 0.2)
+    assert registry_of(1).admit(1) == 2
 
 
 def test_of_several_that_start_with_one_number_one_gets_it(monkeypatch) -> None:
-    rosters, together = [roster_of(0) for _ in range(4)], threading.Barrier(4)
-    monkeypatch.setattr(roster.Roster, "alive", lambda *_: [] * together.wait(30))
+    registries, together = [registry_of(0) for _ in range(4)], threading.Barrier(4)
+    monkeypatch.setattr(registry.Registry, "alive", lambda *_: [] * together.wait(30))
     with ThreadPoolExecutor(4) as threads:
-        tries = [threads.submit(each.admit, 0) for each in rosters]
+        tries = [threads.submit(each.admit, 0) for each in registries]
     assert sum(each.exception() is None for each in tries) == 1
 
 
 def test_a_run_of_an_earlier_release_that_has_ended_is_done(machines: Machines) -> None:
-    roster_of(0).store.create("machines/ended/1", b"")
+    registry_of(0).store.create("machines/ended/1", b"")
     run = machines.start("--join run --machine 0/2 false")
     assert ("has ended" in run.stderr.read(), run.wait(30)) == (True, 0)
 
 
 def test_a_run_keeps_its_seed_in_a_store_that_lets_old_objects_expire() -> None:
-    first = roster_of(0)
-    first.write(roster.RECORDS, 0, (1, 1, 1), Record(run=first.seed).to_bytes())
+    first = registry_of(0)
+    first.write(registry.HEARTBEATS, 0, (1, 1, 1), Heartbeat(run=first.seed).to_bytes())
     Path("run/machines/run").unlink()
-    assert roster_of(1).seed == first.seed
+    assert registry_of(1).seed == first.seed
 
 
 @pytest.mark.parametrize("has_trained", [False, True])
 def test_a_machine_puts_its_run_in_the_place_of_one_that_has_not_trained(has_trained) -> None:
-    old, new, copy = roster_of(1, at="old"), roster_of(0), {}
+    old, new, copy = registry_of(1, at="old"), registry_of(0), {}
     old.store.create("machines/ranks/0", b"8 16 1")
     old.store.create("machines/phases/0/2", b"[0, 2]")
     old.copy_into(copy)
     new.store.create("machines/ranks/0", b"1 16 1")
-    new.write(roster.RECORDS, 0, (1, 1, 1), Record(run=new.seed, reached=+has_trained).to_bytes())
+    new.write(
+        registry.HEARTBEATS, 0, (1, 1, 1), Heartbeat(run=new.seed, reached=+has_trained).to_bytes()
+    )
     old.store = new.store
     assert old.refill(copy) != has_trained
     assert new.find() == (new.seed if has_trained else old.seed)
@@ -322,12 +326,14 @@ def test_a_machine_puts_its_run_in_the_place_of_one_that_has_not_trained(has_tra
 
 def test_a_command_that_began_in_a_new_run_starts_again_in_the_one_that_lives(machines) -> None:
     run = machines.start("--join run --machine 0/2", "sh", "-c", "echo $PYTHONHASHSEED; cat")
-    assert int(run.stdout.readline()) == roster_of(0).seed
-    holder, copy = roster_of(1, at="old"), {}
+    assert int(run.stdout.readline()) == registry_of(0).seed
+    holder, copy = registry_of(1, at="old"), {}
     holder.copy_into(copy)
     holder.store = open_place("run")
     assert holder.refill(copy)
-    holder.write(roster.RECORDS, 1, (1, 1, 1), Record("training", run=holder.seed).to_bytes())
+    holder.write(
+        registry.HEARTBEATS, 1, (1, 1, 1), Heartbeat("training", run=holder.seed).to_bytes()
+    )
     assert int(run.stdout.readline()) == holder.seed
 
 
@@ -339,7 +345,7 @@ def test_a_bare_name_beside_a_key_may_be_a_host_and_becomes_no_folder(caplog) ->
 
 
 def test_a_machine_that_does_not_fit_changes_nothing() -> None:
-    roster_of(0, key="key")
+    registry_of(0, key="key")
     make_key_file(Path("other"))
     open_place("bucket").create("run.json", b"{}")
     before = sorted(Path().rglob("*"))
@@ -351,7 +357,7 @@ def test_a_machine_that_does_not_fit_changes_nothing() -> None:
         ({"at": "key/run"}, "Not a directory"),
     ):
         with pytest.raises(ConfigError, match=why):
-            roster_of(1, **wrong)
+            registry_of(1, **wrong)
     assert sorted(Path().rglob("*")) == before
 
 
@@ -359,7 +365,7 @@ def test_a_port_that_cannot_be_reached_is_waited_for(caplog: pytest.LogCaptureFi
     pytest.importorskip("grpc")
     caplog.set_level("INFO", "thinwire")
     with pytest.raises(ConfigError, match=r"cannot be reached \(.*Connection refused"):
-        roster_of(1, key="key", at=f"thinwire://127.0.0.1:{free_port()}")
+        registry_of(1, key="key", at=f"thinwire://127.0.0.1:{free_port()}")
     assert caplog.text.count("waiting up to 0.3 s") == 1
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from thinwire.port import open_place
 from thinwire_cli import main
-from thinwire_cli.join import roster
-from thinwire_cli.join.record import Record
+from thinwire_cli.join import registry
+from thinwire_cli.join.heartbeat import Heartbeat
 
 HOSTILE = "\x1b[2J<script>alert(1)</script>\n$x^$"
 
@@ -18,15 +18,15 @@ HOSTILE = "\x1b[2J<script>alert(1)</script>\n$x^$"
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     """Machines 0 and 1 train, with a clock that is a day late. 2 has failed, and 3 is dead."""
-    monkeypatch.setattr(roster, "BEAT", 0.05)
-    monkeypatch.setattr(roster, "DEAD", 1.0)
-    writer = roster.Roster(open_place(tmp_path / "run"), 5)
-    usual = Record("training", run=writer.open(0, None), start=1, time=time.time() - 86400)
+    monkeypatch.setattr(registry, "HEARTBEAT_INTERVAL", 0.05)
+    monkeypatch.setattr(registry, "TAKEOVER_TIMEOUT", 1.0)
+    writer = registry.Registry(open_place(tmp_path / "run"), 5)
+    usual = Heartbeat("training", run=writer.open(0, None), start=1, time=time.time() - 86400)
     usual = replace(usual, step=400, steps=1000, round=50, speed=2.0, waiting=0.25)
 
     def write(machine: int, beat: int, **own) -> None:
         writer.look()
-        writer.write(roster.RECORDS, machine, (1, beat, 1), replace(usual, **own).to_bytes())
+        writer.write(registry.HEARTBEATS, machine, (1, beat, 1), replace(usual, **own).to_bytes())
 
     def beat() -> None:
         for number in range(1, 2000):
@@ -38,7 +38,7 @@ def run(tmp_path, monkeypatch):
     write(2, 1, state="failed", reason=HOSTILE, error=HOSTILE, step=30)
     write(3, 1, time=time.time() + 3600)
     points = [[10.0 * n, 1 + n // 5, 40 * n, 3 - n / 5, 4.0, 0.1] for n in range(10)]
-    writer.write(roster.HISTORY, 0, (1, 1), json.dumps(points).encode())
+    writer.write(registry.HISTORY, 0, (1, 1), json.dumps(points).encode())
     ended = threading.Event()
     (thread := threading.Thread(target=beat)).start()
     while len(writer.seen) < 4:
@@ -87,8 +87,8 @@ def test_the_report_draws_four_figures_and_keeps_text_as_text(run, capsys, tmp_p
 
 
 def test_watch_ends_with_the_run(tmp_path, capsys) -> None:
-    writer = roster.Roster(open_place(tmp_path), 1)
-    record = Record("finished", run=writer.open(0, None), step=9, reached=9)
-    writer.write(roster.RECORDS, 0, (1, 1, 1), record.to_bytes())
+    writer = registry.Registry(open_place(tmp_path), 1)
+    record = Heartbeat("finished", run=writer.open(0, None), step=9, reached=9)
+    writer.write(registry.HEARTBEATS, 0, (1, 1, 1), record.to_bytes())
     assert "finished, at step 9" in printed(capsys, "status", tmp_path, "--watch")
     assert "has finished already" in printed(capsys, "stop", tmp_path)

@@ -18,7 +18,7 @@ from tests.groups.ways import Me
 from tests.optimizers import noise
 from tests.programs import other_engine
 from tests.waiting import until
-from thinwire.bucket import presence
+from thinwire.bucket import membership
 
 SHAPES = {"a": (48, 33), "b": (33,), "c": (2, 40), "d": (1, 5, 7), "e": (40, 64), "frozen": (9, 6)}
 
@@ -79,7 +79,7 @@ def trains(
         first, unwritten = optimizer.round, 0
         while optimizer.position < steps:
             if away and (worker, optimizer.position) == (N - 1, 2):
-                until((me.folder / f"bucket/lists/{away}").exists, 120)
+                until((me.folder / f"bucket/manifests/{away}").exists, 120)
             if away and (worker, optimizer.position) == (0, 2 * away + 3):
                 until((me.folder / f"bucket/rounds/{away + 1}/{N - 1}").exists, 120)
             for p in (p for p in model.parameters() if p.requires_grad):
@@ -99,10 +99,10 @@ def trains(
 
 def beside_an_earlier_release(me: Me) -> dict[str, Any]:
     """The first worker takes an update in parts for damaged, as releases without them do."""
-    from thinwire.bucket import lists
+    from thinwire.bucket import manifests
     from thinwire.wire.frame import Kind, unseal
 
     if me.rank == 0:
-        presence.STARTED = b"started"
-        lists.unseal = lambda frame, at, *_: unseal(frame, at, Kind.UPDATE)
+        membership.STARTED = b"started"
+        manifests.unseal = lambda frame, at, *_: unseal(frame, at, Kind.UPDATE)
     return trains(me, [(1, "copies"), (2, "copies")], tw.isoloco(H=2), steps=2)

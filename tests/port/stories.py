@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 import thinwire as tw
 from thinwire.base.encryption import read_key_file
-from thinwire.bucket import driver, lists
+from thinwire.bucket import driver, manifests
 from thinwire.port import loading_grpc
 from thinwire.port.address import Address
 
@@ -29,7 +29,7 @@ def listen(root: Path, url: str) -> None:
 def work(root: Path, url: str, rank: int, wait: float | None) -> None:
     """Trains up to the first round that counts all workers, from the one in the file `end` on."""
     driver.FIRST_PAUSE = driver.LONGEST_FOR_A_PORT = 0.1
-    lists.GRACE = 0.2
+    manifests.TURN_DELAY = 0.2
     if rank == 2:
         with loading_grpc():
             from thinwire.port import store

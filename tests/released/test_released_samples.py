@@ -124,12 +124,12 @@ def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path, rank
 
 @samples("records")
 def test_the_records_of_a_run_give_its_status_and_its_history(sample: Path) -> None:
-    now = overview(roster := open_run(str(sample / "run"), None))
+    now = overview(registry := open_run(str(sample / "run"), None))
     assert now.headline() == "finished, at step 100, round 12"
     assert [*now.remarks()] == [
         "machine 1: last error: MemoryError: the card is full (exit code 1)"
     ]
-    assert [point.step for point in roster.histories([0])[0]] == [1, 40, 53, 89, 100]
+    assert [point.step for point in registry.histories([0])[0]] == [1, 40, 53, 89, 100]
 
 
 def test_the_brake_continues_from_the_factors_that_a_site_of_a_bucket_has_stored() -> None:

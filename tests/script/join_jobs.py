@@ -168,7 +168,7 @@ def let_come_first(me, is_first):
             waits.touch()
         return await_run(*args)
 
-    protocol.await_run, protocol.GRACE = noted, 600.0  # However long machine 0 compiles.
+    protocol.await_run, protocol.TURN_DELAY = noted, 600.0  # However long machine 0 compiles.
     machine_data().shapes()
     until(lambda: is_first or waits.exists() or (me.folder / "run/state/0").exists())
 

@@ -17,7 +17,7 @@ from tests.script import join_ddp_jobs as ddp_jobs
 from tests.script import join_jobs as jobs
 from thinwire.base.store import open_store
 from thinwire.bucket.layout import fingerprint
-from thinwire.bucket.notes import notes_in, weights_of
+from thinwire.bucket.metadata import metadata_in, weights_of
 from thinwire.bucket.reader import latest_phase, newest_model, progress, settings_in
 
 pytestmark = pytest.mark.network
@@ -56,7 +56,7 @@ def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside)
     assert right[0] > right[1] - 0.1
     store = open_store(run.folder / "run")
     objects = {rank: store.get(f"rounds/3/{rank}") for rank in range(len(sizes))}
-    weights = weights_of(notes_in(objects, fingerprint(settings_in(store)), 3))
+    weights = weights_of(metadata_in(objects, fingerprint(settings_in(store)), 3))
     assert weights == pytest.approx([len(sizes) * size / sum(sizes) for size in sizes])
 
 

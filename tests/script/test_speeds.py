@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.groups.ways import Job, Run
 from tests.script import speed_jobs as jobs
 from tests.script.join_jobs import BATCH, ROWS
-from thinwire.bucket.notes import Note
+from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.split import Dealer, Plan, Split, lengths_in, splits_in
 from thinwire.script.joined.speeds import probe
 from thinwire.script.joined.speeds.first import Known, plan_of
@@ -95,7 +95,7 @@ def test_a_verdict_needs_lasting_evidence_of_time_that_matters() -> None:
     def rounds_until(*seconds):
         strain = []
         for number in range(1, 200):
-            notes = {m: Note(seconds=own, strain=strain) for m, own in enumerate(seconds)}
+            notes = {m: RoundMetadata(seconds=own, strain=strain) for m, own in enumerate(seconds)}
             verdict = verdict_of(notes, (1, 1), Work([8, 8]), 8)
             if verdict.steps:
                 return number, verdict.steps

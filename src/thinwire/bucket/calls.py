@@ -13,11 +13,11 @@ from thinwire.base.host import Bytes
 from thinwire.errors import TransportError
 
 R = TypeVar("R")
-SHORTEST, LONGEST = 0.02, 5.0
+MIN_POLL, MAX_POLL = 0.02, 5.0
 """Seconds between two looks of a worker that waits."""
-LAG = 10.0
+VISIBILITY_TIMEOUT = 10.0
 """Seconds after which an object that should be there counts as missing."""
-REMINDER = 60.0
+REMINDER_INTERVAL = 60.0
 """Seconds between two warnings of one wait."""
 
 

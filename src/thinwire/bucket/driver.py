@@ -13,7 +13,7 @@ from thinwire.base.backoff import doubling
 from thinwire.base.store import Store, lasts
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
-    REMINDER,
+    REMINDER_INTERVAL,
     Bind,
     Create,
     Names,
@@ -243,7 +243,7 @@ class Driver:
                     f"{self.store} has failed for {now - began:.0f} s to {what}: {why}. Start this "
                     "worker again when the store is back, or give Bucket more patience="
                 )
-            if warned is None or now - warned > REMINDER:
+            if warned is None or now - warned > REMINDER_INTERVAL:
                 warned = now
                 log_warning(
                     "unreachable", "%s: does not answer (%s); trying again", self.store, why

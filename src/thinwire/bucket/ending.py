@@ -17,9 +17,9 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.base.backoff import doubling
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoroutine, get
-from thinwire.bucket.layout import RoundList
-from thinwire.bucket.presence import Expected, roll_of
+from thinwire.bucket.calls import MIN_POLL, Create, Get, Names, Pause, StoreCoroutine, get
+from thinwire.bucket.layout import RoundManifest
+from thinwire.bucket.membership import Expected, read_membership
 from thinwire.bucket.whole_model import WholeModel
 from thinwire.errors import FrameError
 from thinwire.exchange.consensus import digest
@@ -46,7 +46,7 @@ class Ending:
         self._ended: tuple[int, str] | None = None
 
     def with_loaded(
-        self, whole: WholeModel, last: RoundList | None, N: int, coming: Expected
+        self, whole: WholeModel, last: RoundManifest | None, N: int, coming: Expected
     ) -> StoreCoroutine[None]:
         """Puts the mean of the workers that end now into the model, or warns that it cannot."""
         round, own = whole.worker.round, whole.model()
@@ -94,7 +94,7 @@ class Ending:
         round: int,
         checksum: str,
         expected: set[int],
-        last: RoundList | None,
+        last: RoundManifest | None,
         coming: Expected,
     ) -> StoreCoroutine[tuple[str, Sums]]:
         """Returns the folder of this end, and the checksums of the workers on its list."""
@@ -103,10 +103,10 @@ class Ending:
             turn += 1
         if not listed:
             yield Create(f"{folder}/{self._rank}", checksum.encode())
-        began, pauses = (yield Pause(0)), doubling(SHORTEST, min(1.0, self._wait / 4))
+        began, pauses = (yield Pause(0)), doubling(MIN_POLL, min(1.0, self._wait / 4))
         sums = {self._rank: checksum}
         while not listed:
-            roll = yield from roll_of(round, last)
+            roll = yield from read_membership(round, last)
             # A worker that has posted an update trains on, or ends without loaded weights.
             awaited = coming((expected | roll.here) - roll.left, roll, 0.0) - roll.posted
             silent = sorted((expected | roll.here) - sums.keys())
@@ -135,7 +135,7 @@ class Ending:
         total, began, warned = host.zeros(len(own)), (yield Pause(0)), False
         # The others take about as long to write theirs, but may have slower lines.
         for rank in sorted(sums):
-            weights, pauses = (own if rank == self._rank else None), doubling(SHORTEST, 1.0)
+            weights, pauses = (own if rank == self._rank else None), doubling(MIN_POLL, 1.0)
             while weights is None:
                 with suppress(FrameError):
                     frame = yield from get(f"{folder}/{rank}.weights")

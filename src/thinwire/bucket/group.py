@@ -12,9 +12,9 @@ from thinwire.base.log import for_own_code
 from thinwire.base.store import EncryptedStore
 from thinwire.bucket.calls import StoreCoroutine, unless_stopped
 from thinwire.bucket.driver import Driver, followed
-from thinwire.bucket.lists import USUAL_WAIT
-from thinwire.bucket.presence import Emptied
-from thinwire.bucket.protocol import USUAL_PATIENCE, ListedRounds
+from thinwire.bucket.manifests import DEFAULT_WAIT
+from thinwire.bucket.membership import StoreLost
+from thinwire.bucket.protocol import DEFAULT_STORE_TIMEOUT, ListedRounds
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto
 from thinwire.port import open_place
@@ -73,11 +73,11 @@ class Bucket(ListedRounds):
         where: str | Path,
         rank: int,
         N: int,
-        wait: float | None = USUAL_WAIT,
+        wait: float | None = DEFAULT_WAIT,
         every: int = 20,
         options: Mapping[str, Any] | None = None,
         key: str | Path | None = None,
-        patience: float = USUAL_PATIENCE,
+        patience: float = DEFAULT_STORE_TIMEOUT,
     ) -> None:
         if not str(where):
             raise ConfigError("Bucket was given an empty name; give a folder or a URL")
@@ -116,7 +116,7 @@ class Bucket(ListedRounds):
         if self._driver.outages > outages:
             round.mark_disturbed()
             if self.refills():  # The last call of the round may have reached a new listener.
-                with suppress(Emptied):
+                with suppress(StoreLost):
                     yield from unless_stopped(self._check_store(round.worker))
 
     def leave(self, worker: Worker) -> None:

@@ -68,7 +68,7 @@ def numbers(names: Iterable[str]) -> list[int]:
     return sorted(int(name) for name in names if name.isdecimal())
 
 
-def lives_in(names: Iterable[str]) -> list[tuple[int, str]]:
+def incarnations_in(names: Iterable[str]) -> list[tuple[int, str]]:
     """Returns number and name of each life in a folder of `lives`, the newest last."""
     return sorted((int(m[1]), m[2] or "") for name in names if (m := _LIFE.fullmatch(name)))
 
@@ -105,7 +105,7 @@ def fingerprint(settings: Mapping[str, Any]) -> int:
 
 
 @dataclass(frozen=True)
-class RoundList:
+class RoundManifest:
     """Says which updates count in a round.
 
     Args:
@@ -131,14 +131,14 @@ class RoundList:
     stages: list[list[int]] | None = None
 
     @staticmethod
-    def read(text: bytes | None, run: int, round: int, place: str) -> RoundList | None:
+    def read(text: bytes | None, run: int, round: int, place: str) -> RoundManifest | None:
         """Returns the list in an object; None if there is none, or it is damaged.
 
         Raises:
             ConfigError: it belongs to another run or round.
         """
         try:
-            listed = RoundList(**json.loads(text or b""))
+            listed = RoundManifest(**json.loads(text or b""))
         except (ValueError, TypeError):
             return None
         if listed.of not in (None, [run, round]):
@@ -157,7 +157,7 @@ class RoundList:
         """A checksum of what the round adds to the model."""
         return crc32(json.dumps([self.ranks, self.sums]).encode())
 
-    def follows(self, last: RoundList | None) -> bool:
+    def follows(self, last: RoundManifest | None) -> bool:
         """Returns whether its writer had applied that list before, as far as is known."""
         return last is None or self.after in (None, last.digest)
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from thinwire.base.backoff import doubling
 from thinwire.bucket.calls import (
-    LAG,
-    SHORTEST,
+    MIN_POLL,
+    VISIBILITY_TIMEOUT,
     Bind,
     Create,
     Names,
@@ -86,9 +86,9 @@ def run_or_nothing(place: str) -> StoreCoroutine[Run | None]:
     if not (taken := sorted(set(FOLDERS) & set((yield Names(""))))):
         return None
     # Another worker may be creating the run just now.
-    began, pauses = (yield Pause(0)), doubling(SHORTEST, 1.0)
+    began, pauses = (yield Pause(0)), doubling(MIN_POLL, 1.0)
     while (run := (yield from find_run(place))) is None:
-        if (yield Pause(next(pauses))) - began > LAG / 2:
+        if (yield Pause(next(pauses))) - began > VISIBILITY_TIMEOUT / 2:
             raise ConfigError(
                 f"{place} holds {'/, '.join(taken)}/ but no {SETTINGS}. If these are of a run, put "
                 f"its {SETTINGS} back; for a new run, give a folder of its own"
@@ -161,7 +161,7 @@ def _has_notes(run: Run) -> bool:
 
 def await_run(place: str, patience: float) -> StoreCoroutine[Run | None]:
     """Returns the run that some worker creates; None if there is none after so many seconds."""
-    began, pauses = (yield Pause(0)), doubling(SHORTEST, 1.0)
+    began, pauses = (yield Pause(0)), doubling(MIN_POLL, 1.0)
     while (run := (yield from find_run(place))) is None:
         if (yield Pause(next(pauses))) - began > patience:
             break

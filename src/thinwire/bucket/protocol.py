@@ -31,9 +31,9 @@ from thinwire.base.backoff import doubling
 from thinwire.base.log import for_own_code
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
-    LAG,
-    LONGEST,
-    SHORTEST,
+    MAX_POLL,
+    MIN_POLL,
+    VISIBILITY_TIMEOUT,
     Create,
     Get,
     Names,
@@ -44,17 +44,26 @@ from thinwire.bucket.calls import (
     get,
     unless_stopped,
 )
+from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint, clean_up
 from thinwire.bucket.ending import Ending
-from thinwire.bucket.layout import RoundList, fingerprint, frame_name, numbers
-from thinwire.bucket.lists import GRACE, USUAL_WAIT, Decided, Lists, Terms
-from thinwire.bucket.notes import (
-    Ended,
-    Note,
+from thinwire.bucket.layout import RoundManifest, fingerprint, frame_name, numbers
+from thinwire.bucket.manifests import DEFAULT_WAIT, TURN_DELAY, Decided, Manifests, Terms
+from thinwire.bucket.membership import (
+    Incarnation,
+    RoundMembership,
+    StoreLost,
+    arrive,
+    read_membership,
+    reads_parts,
+)
+from thinwire.bucket.metadata import (
     Notes,
+    RoundMetadata,
+    RunEnded,
     frames_in,
     has_ended,
+    metadata_in,
     name_changes,
-    notes_in,
     weights_of,
 )
 from thinwire.bucket.opening import (
@@ -65,9 +74,7 @@ from thinwire.bucket.opening import (
     run_or_nothing,
     write_settings,
 )
-from thinwire.bucket.presence import Emptied, Life, Roll, arrive, reads_parts, roll_of
 from thinwire.bucket.site import WholeWorker
-from thinwire.bucket.states import States, Stored, clean_up
 from thinwire.bucket.statistics import PostedStatistics
 from thinwire.errors import ConfigError, DivergedError, TransportError
 from thinwire.exchange import Auto, Feedback, Gather
@@ -87,7 +94,7 @@ from thinwire.transport.base import CommStep, Recv, Send
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")
-USUAL_PATIENCE = 3600.0
+DEFAULT_STORE_TIMEOUT = 3600.0
 """Seconds for which a store that is away is waited for."""
 
 
@@ -120,7 +127,7 @@ class ListedRounds(Group):
         N: int,
         wait: float | None,
         every: int,
-        patience: float = USUAL_PATIENCE,
+        patience: float = DEFAULT_STORE_TIMEOUT,
         place: str = "the bucket",
     ) -> None:
         whole(self, "N", N, 1, 65535)
@@ -133,10 +140,10 @@ class ListedRounds(Group):
         self.name = f"{self.word} {rank}"
         self._terms = Terms(place, rank, N, wait, patience, every, word=self.word)
         self._site: WholeWorker
-        self._life: Life
-        self._states: States
+        self._life: Incarnation
+        self._states: Checkpoints
         self._statistics: PostedStatistics
-        self._lists: Lists
+        self._lists: Manifests
         self._ending: Ending
         self._steps_began, self._alone = 0.0, 0
         self._first: int | None = None
@@ -151,7 +158,7 @@ class ListedRounds(Group):
         """The number that the frames of this run carry; 0 before the worker has joined."""
         return self._terms.run
 
-    def expected(self, ranks: set[int], roll: Roll, waited: float) -> set[int]:
+    def expected(self, ranks: set[int], roll: RoundMembership, waited: float) -> set[int]:
         """Returns whom a round waits for; see `presence.Expected`."""
         return ranks
 
@@ -172,7 +179,7 @@ class ListedRounds(Group):
     def connect(self, given: Given, site: SiteGroup, settings: Settings) -> Membership:
         members = Membership(Alone(), size=self.N, fixed=False, catches_up=True)
         # A site's ranks wait while the first one does, however short their own group's timeout is.
-        longest = self._terms.patience + (self.wait or 0.0) + USUAL_PATIENCE
+        longest = self._terms.patience + (self.wait or 0.0) + DEFAULT_STORE_TIMEOUT
         with members.keeping_problem():
             find_site(members, given, site, hard=longest)
         return members
@@ -273,10 +280,10 @@ class ListedRounds(Group):
         run = yield from self._open(own, run)
         terms, created = self._terms, run["name"] == own["name"]
         self._statistics = PostedStatistics(worker, self.rank, terms.run)
-        self._life = Life(self.rank, terms.place, run, self.refills)
-        self._states = States(self._site.whole, run, self._statistics)
-        self._lists = Lists(terms, self._life, self._states, self._site)
-        wait = self.wait or USUAL_WAIT
+        self._life = Incarnation(self.rank, terms.place, run, self.refills)
+        self._states = Checkpoints(self._site.whole, run, self._statistics)
+        self._lists = Manifests(terms, self._life, self._states, self._site)
+        wait = self.wait or DEFAULT_WAIT
         self._ending = Ending(self.rank, terms.run, wait, terms.patience, terms.closes)
         yield from self._take((yield from self._first_state(worker, created)))
         if (yield from self._catch_up(self._site.begin_empty_round(), careful=True)):
@@ -286,13 +293,13 @@ class ListedRounds(Group):
         if self.notes is not None:
             self.notes.news["other start"] = own["start"] != run["start"]
             self.notes.news["origin"] = run.get("origin", "")
-            roll = yield from roll_of(worker.round, self._lists.last)
+            roll = yield from read_membership(worker.round, self._lists.last)
             self._lists.left = roll.left
             if has_ended({self.rank: self.notes.own}, self._lists.last, roll.left):
                 self.notes.news["ended"] = True
                 return
         rested = yield from arrive(self.rank, worker.round, self._lists.last)
-        self._lists.lag, self._steps_began = max(LAG, wait), (yield Pause(0))
+        self._lists.lag, self._steps_began = max(VISIBILITY_TIMEOUT, wait), (yield Pause(0))
         if created:
             for_own_code("%s creates a new run in %s, at round 0", self.name, terms.place)
             return
@@ -339,12 +346,12 @@ class ListedRounds(Group):
                 if lost and not (self.refills() or numbers((yield Names("state")))):
                     yield from self._states.store(worker)
                 if self.notes is not None and self.notes.news.get("ended"):
-                    raise Ended
+                    raise RunEnded
                 counted = yield from self._run(round, None, late=worker.round > began)
-            except Emptied:
+            except StoreLost:
                 round.mark_disturbed()
-            except (Ended, Stopped) as why:
-                if isinstance(why, Ended) and self.notes is not None:
+            except (RunEnded, Stopped) as why:
+                if isinstance(why, RunEnded) and self.notes is not None:
                     self.notes.news = {**self.notes.news, "ended": True}
                 round.mark_disturbed()
                 self._site.give_up_round()
@@ -356,26 +363,26 @@ class ListedRounds(Group):
         self._steps_began = yield Pause(0)
 
     def _follow_to_end(self, round: Round) -> StoreCoroutine[None]:
-        """Applies the rounds of the others; raises `Ended` once the furthest has finished."""
-        worker, pauses = round.worker, doubling(SHORTEST, LONGEST)
+        """Applies the rounds of the others; raises `RunEnded` once the furthest has finished."""
+        worker, pauses = round.worker, doubling(MIN_POLL, MAX_POLL)
         while self.sits_out():
             yield from self._check_store(worker)
             yield from self._catch_up(round, careful=True)
-            roll = yield from roll_of(worker.round, self._lists.last)
+            roll = yield from read_membership(worker.round, self._lists.last)
             if has_ended({}, self._lists.last, roll.left):
-                raise Ended
+                raise RunEnded
             yield Pause(next(pauses))
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         """Tells the others not to wait for this worker any more."""
         # Its other ranks may have ended, so only a worker without any can store its model now.
         if self.refills() and worker.site.size == 1:
-            with suppress(ConfigError, Emptied):
+            with suppress(ConfigError, StoreLost):
                 yield from self._check_store(worker)
         if (yield from self._life.is_over()):
             return
         yield from self._states.store_buffers(worker, leaves=True)
-        roll = yield from roll_of(worker.round, None)
+        roll = yield from read_membership(worker.round, None)
         yield roll.mark(worker.round, self.rank, "left")
         if self.N > 1:
             yield from self._ending.without_loaded(worker.round)
@@ -384,7 +391,7 @@ class ListedRounds(Group):
         """Returns once the store holds this run, with whether it has lost objects meanwhile."""
         try:
             return (yield from self._life.check(self._terms.patience))
-        except Emptied:
+        except StoreLost:
             yield from self._refill(worker)
             return True
 
@@ -403,7 +410,7 @@ class ListedRounds(Group):
         yield from self._life.put_back()
         # Else a machine that comes later would train on from a finished model.
         for rank in sorted(self.finished() - {self.rank}):
-            yield Roll.of([], None).mark(worker.round, rank, "left")
+            yield RoundMembership.of([], None).mark(worker.round, rank, "left")
         if (last := self._lists.last) is not None:
             yield Create(f"lists/{worker.round - 1}", last.to_bytes())
             stored = yield from self._lists.read(worker.round - 1)
@@ -422,7 +429,7 @@ class ListedRounds(Group):
         The run begins with those of the founder, whichever machine is the quickest.
         """
         follows = self.notes is not None and self.rank != self.founder
-        return (self.wait or USUAL_WAIT) + GRACE * self.rank if follows else 0.0
+        return (self.wait or DEFAULT_WAIT) + TURN_DELAY * self.rank if follows else 0.0
 
     def _open(self, own: Run, run: Run | None) -> StoreCoroutine[Run]:
         """Returns the run that was found in the store, after creating it if there was none."""
@@ -449,13 +456,15 @@ class ListedRounds(Group):
         self._terms = replace(self._terms, exclusive=exclusive, run=fingerprint(run))
         return run
 
-    def _first_state(self, worker: Worker, created: bool) -> StoreCoroutine[Stored | None]:
+    def _first_state(
+        self, worker: Worker, created: bool
+    ) -> StoreCoroutine[StoredCheckpoint | None]:
         """Returns the newest state; None if this worker has stored its own as the first one."""
-        terms, began, pauses = self._terms, (yield Pause(0)), doubling(SHORTEST, 1.0)
+        terms, began, pauses = self._terms, (yield Pause(0)), doubling(MIN_POLL, 1.0)
         while (stored := (yield from self._states.newest(after=-1))) is None:
             waited, damaged = (yield Pause(0)) - began, sorted(self._states.damaged)
             begun = bool(damaged or (yield Names("lists")))
-            if waited > (LAG if begun else terms.patience):
+            if waited > (VISIBILITY_TIMEOUT if begun else terms.patience):
                 names = ", ".join(f"state/{n}" for n in damaged)
                 raise ConfigError(
                     f"{terms.place}: {f'{names} is damaged' if names else 'state/ is empty'}, so "
@@ -463,14 +472,14 @@ class ListedRounds(Group):
                     "runs has stored a state. If none runs, put a state back, or start a new run "
                     "in another folder"
                 )
-            turn = self._head_start() or GRACE * (1 + self.rank)
+            turn = self._head_start() or TURN_DELAY * (1 + self.rank)
             may = not begun and terms.closes and (created or waited > turn)
             if may and (yield from self._states.store(worker)):
                 return None
             yield Pause(next(pauses))
         return stored
 
-    def _take(self, stored: Stored | None) -> StoreCoroutine[None]:
+    def _take(self, stored: StoredCheckpoint | None) -> StoreCoroutine[None]:
         """Gives the worker a stored state; the local steps of its round go into the residual."""
         if stored is None:
             return
@@ -478,7 +487,7 @@ class ListedRounds(Group):
         self._lists.last = None  # The machine may be stopped before it has read the right one.
         self._follow((yield from self._lists.read(stored.round - 1)) if stored.round else None)
 
-    def _follow(self, listed: RoundList | None) -> None:
+    def _follow(self, listed: RoundManifest | None) -> None:
         """Takes a list as the last one, with what it has decided for the rounds to come."""
         self._lists.last = listed
         if listed is not None and self.notes is not None:
@@ -541,7 +550,7 @@ class ListedRounds(Group):
         return counted
 
     def _confirmed(
-        self, round: int, notes: dict[int, Note] | None, tried: PendingRound
+        self, round: int, notes: dict[int, RoundMetadata] | None, tried: PendingRound
     ) -> PendingRound:
         """Returns what a round commits; `notes` is None if this worker's update does not count."""
         if notes is None:
@@ -550,7 +559,7 @@ class ListedRounds(Group):
             tried = replace(tried, noted=largest_of([note.times for note in notes.values()]))
         return self._statistics.with_mean(tried, round)
 
-    def _check_releases(self, listed: RoundList) -> StoreCoroutine[None]:
+    def _check_releases(self, listed: RoundManifest) -> StoreCoroutine[None]:
         """Raises a ConfigError if the workers on a list can never count this worker's update."""
         for rank in listed.ranks:
             if (yield from reads_parts(rank)):
@@ -570,14 +579,14 @@ class ListedRounds(Group):
         run.worker.stats.asked(CommStep((Send(ALL_OTHERS, frame, len(frame)),)), self.rank)
         return frame
 
-    def _read_notes(self, objects: dict[int, bytes], worker: Worker) -> dict[int, Note]:
+    def _read_notes(self, objects: dict[int, bytes], worker: Worker) -> dict[int, RoundMetadata]:
         """Counts and returns the notes in a round's objects."""
         if self.notes is None:
             return {}
         frames = {rank: frames_in(data)[2] for rank, data in objects.items()}
         recvs = tuple(Recv(rank, len(frame)) for rank, frame in frames.items())
         worker.stats.answered(CommStep(recvs=recvs), [*frames.values()], self.rank)
-        return notes_in(objects, self.fingerprint, worker.round)
+        return metadata_in(objects, self.fingerprint, worker.round)
 
     def _read_updates(self, objects: dict[int, bytes], worker: Worker) -> dict[int, bytes]:
         """Counts and returns the updates in a round's objects."""
@@ -598,12 +607,12 @@ class ListedRounds(Group):
         seconds = max(own, last.took if last else 0.0)
         return seconds if timed is None else min(seconds, timed.seconds)
 
-    def _compare(self, round: int, listed: RoundList | None) -> None:
+    def _compare(self, round: int, listed: RoundManifest | None) -> None:
         if listed and listed.anchor is not None and listed.anchor != self._site.whole.digest():
             raise DivergedError([self.rank], "the anchor", round)
 
     def _applied(
-        self, worker: Worker, listed: RoundList, notes: dict[int, Note], posted: bool
+        self, worker: Worker, listed: RoundManifest, notes: dict[int, RoundMetadata], posted: bool
     ) -> StoreCoroutine[None]:
         """Does what follows a round; the first worker on its list keeps the store in order."""
         if posted and self.notes is not None:

@@ -22,21 +22,21 @@ from thinwire.base.store import Store
 from thinwire.base.value import Value
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import Get, Names, StoreCoroutine, get
+from thinwire.bucket.checkpoints import read_state
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.large import get_whole
 from thinwire.bucket.layout import (
     FROZEN,
-    RoundList,
+    RoundManifest,
     fingerprint,
     frame_name,
+    incarnations_in,
     inside_place,
-    lives_in,
     numbers,
 )
-from thinwire.bucket.notes import notes_in, weights_of
+from thinwire.bucket.membership import read_membership
+from thinwire.bucket.metadata import metadata_in, weights_of
 from thinwire.bucket.opening import Run, find_run
-from thinwire.bucket.presence import roll_of
-from thinwire.bucket.states import read_state
 from thinwire.errors import ConfigError, FrameError
 from thinwire.exchange import RoundContext
 from thinwire.exchange.partial_gather import outcome_of_listed
@@ -144,12 +144,14 @@ def _progress(place: str, last: int) -> StoreCoroutine[Status]:
     run, (*_, state) = yield from _run_in(place)
     round, lists = max(0, state - last), []
     while (text := (yield from get(f"lists/{round}"))) is not None or round < state:
-        lists.append(RoundList.read(text, fingerprint(run), round, place))
+        lists.append(RoundManifest.read(text, fingerprint(run), round, place))
         round += 1
-    roll = yield from roll_of(round, lists[-1] if lists else None)
+    roll = yield from read_membership(round, lists[-1] if lists else None)
     lives = {}
     for rank in numbers((yield Names("lives"))):
-        lives[rank] = max((n for n, _ in lives_in((yield Names(f"lives/{rank}")))), default=0)
+        lives[rank] = max(
+            (n for n, _ in incarnations_in((yield Names(f"lives/{rank}")))), default=0
+        )
     listed = tuple(tuple(each.ranks) for each in lists[-last:] if each)
     posted, left = tuple(sorted(roll.posted)), tuple(sorted(roll.left))
     return Status(run, round, listed, posted, left, state, lives)
@@ -252,7 +254,7 @@ def _replayed(
         over = any(n > round for n in numbers((yield Names("rounds"))))
         if (text := (yield from get(f"lists/{round}"))) is None and not over:
             return round, state.anchor, ""
-        listed = RoundList.read(text, number, round, place)
+        listed = RoundManifest.read(text, number, round, place)
         if listed is None or not listed.follows(last):
             return round, state.anchor, f"lists/{round} is missing or damaged"
         got = yield Get(tuple(frame_name(round, rank) for rank in listed.ranks))
@@ -265,7 +267,7 @@ def _replayed(
             H = Stages().then(listed.stages) if listed.stages else 1
             now = replace(ctx, H=H, round=round, key=Key(own["seed"], round, 0))
             updates = {rank: split_statistics(frame)[0] for rank, frame in frames.items()}
-            weights = weights_of(notes_in(frames, number, round))
+            weights = weights_of(metadata_in(frames, number, round))
             outcome = outcome_of_listed(updates, now, bound, weights)
         except FrameError as error:
             return round, state.anchor, f"rounds/{round} cannot be read: {error}"

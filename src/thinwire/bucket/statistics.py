@@ -12,7 +12,7 @@ from dataclasses import replace
 from torch import Tensor
 
 from thinwire.base.warning import log_warning
-from thinwire.bucket.notes import frames_in
+from thinwire.bucket.metadata import frames_in
 from thinwire.errors import FrameError
 from thinwire.exchange.partial_gather import ALL_OTHERS
 from thinwire.replica.statistics import statistics_in

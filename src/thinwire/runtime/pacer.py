@@ -4,7 +4,7 @@ Each rank sends its times with a round's first frames. When that round is applie
 the same numbers, and `choose` gives them the same stage. It begins with a round that no rank has
 begun to count, so a run with the finished schedule takes the same steps. Workers that come and go
 may have missed numbers. With late="auto" each chooses alone. With H="auto" a choice is only a wish,
-until the group has decided for all; see bucket/notes.py.
+until the group has decided for all; see bucket/metadata.py.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
-from thinwire.script.joined.launcher import NOTIFIED, STOPPING, Launcher
+from thinwire.script.joined.channel import NOTIFIED, STOPPING, Channel
 from thinwire_cli.join import keeper
 
 _KEEPER = "import os, runpy; runpy.run_path(os.environ.pop('_KEEPER'), run_name='__main__')"
@@ -39,7 +39,7 @@ class Child:
         stopped_by: the last signal to stop that this process has got; else 0.
     """
 
-    def __init__(self, launcher: Launcher) -> None:
+    def __init__(self, launcher: Channel) -> None:
         self._launcher, self.stopped_by = launcher, 0
         self._own, self._theirs = socket.socketpair()
 

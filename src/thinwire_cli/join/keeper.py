@@ -93,7 +93,7 @@ class Keeper:
         command: its process.
         witness: a process in its group, which reports each signal.
         reports: the pipe on which it does.
-        folder: see `thinwire/script/joined/launcher.py`.
+        folder: see `thinwire/script/joined/channel.py`.
     """
 
     def __init__(self, command: int, witness: int, reports: int, folder: Path) -> None:

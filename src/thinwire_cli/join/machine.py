@@ -21,8 +21,8 @@ from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.port import open_place
 from thinwire.port.address import SCHEME, Address
-from thinwire.script.joined.launcher import RUNNING, Launcher, State
-from thinwire_cli.join import roster as names
+from thinwire.script.joined.channel import RUNNING, Channel, State
+from thinwire_cli.join import registry as names
 from thinwire_cli.join import slurm
 from thinwire_cli.join.command import (
     checksum,
@@ -31,12 +31,12 @@ from thinwire_cli.join.command import (
     training_has_failed,
     without_secrets,
 )
+from thinwire_cli.join.heartbeat import BY_REQUEST, TEXT, Heartbeat
 from thinwire_cli.join.keeper import STOPS
 from thinwire_cli.join.options import ANY_HOST, Joining
-from thinwire_cli.join.record import BY_REQUEST, TEXT, Record
-from thinwire_cli.join.roster import NEW_RUN, RECORDS, Roster
+from thinwire_cli.join.registry import HEARTBEATS, NEW_RUN, Registry
 from thinwire_cli.join.serving import LAST_RECORDS, TOGETHER, Server
-from thinwire_cli.join.watcher import SILENT, Watcher
+from thinwire_cli.join.supervisor import SILENCE_TIMEOUT, Supervisor
 from thinwire_cli.signals import Interrupted
 
 AFTER_A_SIGNAL = 1.0
@@ -63,24 +63,24 @@ def run_machine(
     """
     show_log()
     store, listen = open_place(joining.where, key=key), joining.listen
-    roster, machine = Roster(store, joining.machines), joining.machine
+    registry, machine = Registry(store, joining.machines), joining.machine
     with ExitStack() as serving:
         server = None
         if listen is not None:
             assert key is not None
-            roster.find()  # A wrong key or size is refused before the port opens.
+            registry.find()  # A wrong key or size is refused before the port opens.
             server = Server(Path(joining.where), listen, key.resolve(), machine)
             server.open()
             serving.callback(server.close)
-            if roster.ask_callers(machine):
+            if registry.ask_callers(machine):
                 log_warning(
                     "old-run",
                     "another machine still trains a run, and has stored it in this empty folder. "
                     "This machine continues that run. For a new run, stop all machines first",
                 )
-        start = _Start(joining, roster, command, variables)
+        start = _Start(joining, registry, command, variables)
         try:
-            while (code := start.run(lambda: _greet(joining, roster, shared))) is None:
+            while (code := start.run(lambda: _greet(joining, registry, shared))) is None:
                 log_warning(
                     "old-run",
                     "another machine has brought the run that it trains, so the command starts "
@@ -103,87 +103,89 @@ class _Start:
     """
 
     def __init__(
-        self, joining: Joining, roster: Roster, command: list[str], variables: Variables
+        self, joining: Joining, registry: Registry, command: list[str], variables: Variables
     ) -> None:
-        self._joining, self._roster, self._command = joining, roster, command
+        self._joining, self._roster, self._command = joining, registry, command
         self._variables, self.stopped_by = variables, 0
 
     def run(self, greet: Callable[[], None]) -> int | None:
         """Returns the exit code; None if the command must start again, in another run."""
-        joining, roster, machine = self._joining, self._roster, self._joining.machine
-        if joining.may_be_host and roster.find() is None:
+        joining, registry, machine = self._joining, self._roster, self._joining.machine
+        if joining.may_be_host and registry.find() is None:
             log_warning(
                 "unreachable",
                 "waiting for machine 0 to make the folder %s. If you mean a listener, give its "
-                "port, too: --join HOST:PORT", roster.store,
+                "port, too: --join HOST:PORT", registry.store,
             )  # fmt: skip
-        seed = roster.open(machine, joining.creates)
-        roster.call(roster.look)
+        seed = registry.open(machine, joining.creates)
+        registry.call(registry.look)
         self._check_way()
-        number, done = roster.admit(machine), roster.call(roster.finisher)
-        last = roster.seen[machine].record if machine in roster.seen else Record()
+        number, done = registry.admit(machine), registry.call(registry.finisher)
+        last = registry.seen[machine].record if machine in registry.seen else Heartbeat()
         command = checksum(self._command, seed)
         has_changed = last.command not in (0, command)
-        record = Record(
+        record = Heartbeat(
             error=last.error, run=seed, start=number, life=1 + secrets.randbits(30),
             by_port=joining.by_port, command=last.command, reached=last.reached,
         )  # fmt: skip
         if done is not None:
-            text = f"the run in {roster.store} has ended; `thinwire export` writes its model"
+            text = f"the run in {registry.store} has ended; `thinwire export` writes its model"
             if has_changed and last.state == "finished":
                 raise ConfigError(f"{text}. {NEW_RUN}")
             log_warning("old-run", "%s. %s", text, NEW_RUN)
-            if last.state != "finished" and roster.seen:
+            if last.state != "finished" and registry.seen:
                 why = f"machine {done} has finished the run"
                 self._leave(replace(last, **self._own(record), state="finished", reason=why))
             return 0
-        if roster.stop and not self._continues(last):
+        if registry.stop and not self._continues(last):
             log_warning(
                 "stopped", "`thinwire stop` has stopped this run. Run this again to continue it"
             )
             self._leave(replace(last, **self._own(record), state="stopped", reason=BY_REQUEST))
             return 0
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
-            launcher = Launcher(Path(folder))
+            launcher = Channel(Path(folder))
             # Each look at an object store costs money.
             is_far = "://" in joining.where and not joining.where.startswith(SCHEME)
-            watcher = Watcher(roster, machine, record, launcher, names.BEAT / (1 if is_far else 5))
-            watcher.command = command
+            supervisor = Supervisor(
+                registry, machine, record, launcher, names.HEARTBEAT_INTERVAL / (1 if is_far else 5)
+            )
+            supervisor.command = command
             given = {"seed": seed, "life": record.life, "launcher": folder, "changed": has_changed}
-            return self._watched(watcher, launcher, self._environment(given), greet)
+            return self._watched(supervisor, launcher, self._environment(given), greet)
 
     @staticmethod
-    def _own(record: Record) -> dict[str, Any]:
+    def _own(record: Heartbeat) -> dict[str, Any]:
         return {"run": record.run, "start": record.start, "holds": [], "time": time.time()}
 
-    def _leave(self, record: Record) -> None:
-        roster, version = self._roster, (record.start, 0, 0)
-        roster.call(
-            lambda: roster.write(RECORDS, self._joining.machine, version, record.to_bytes())
+    def _leave(self, record: Heartbeat) -> None:
+        registry, version = self._roster, (record.start, 0, 0)
+        registry.call(
+            lambda: registry.write(HEARTBEATS, self._joining.machine, version, record.to_bytes())
         )
 
     def _check_way(self) -> None:
         """Raises a ConfigError if others use the folder without its listener, or the reverse."""
-        roster, by_port = self._roster, self._joining.by_port
-        others = [m for m, seen in roster.seen.items() if seen.record.by_port != by_port]
-        if roster.alive(others, names.DEAD):
+        registry, by_port = self._roster, self._joining.by_port
+        others = [m for m, seen in registry.seen.items() if seen.record.by_port != by_port]
+        if registry.alive(others, names.TAKEOVER_TIMEOUT):
             # A listener does not tell its clients what others write into its folder.
             raise ConfigError(
-                f"the other machines use {roster.store} {'without' if by_port else 'through'} "
+                f"the other machines use {registry.store} {'without' if by_port else 'through'} "
                 "a listener: give this one the same --join as theirs"
             )
 
-    def _continues(self, last: Record) -> bool:
+    def _continues(self, last: Heartbeat) -> bool:
         """Returns whether this start continues a stopped run; else a loop has brought it back."""
-        roster = self._roster
-        if last.reason == BY_REQUEST or not roster.seen:
-            roster.call(roster.continue_run)
+        registry = self._roster
+        if last.reason == BY_REQUEST or not registry.seen:
+            registry.call(registry.continue_run)
         # The user may be starting all machines again just now.
-        end = time.monotonic() + names.DEAD
-        while roster.stop and time.monotonic() < end:
-            time.sleep(names.BEAT / 4)
-            roster.call(roster.look)
-        return not roster.stop
+        end = time.monotonic() + names.TAKEOVER_TIMEOUT
+        while registry.stop and time.monotonic() < end:
+            time.sleep(names.HEARTBEAT_INTERVAL / 4)
+            registry.call(registry.look)
+        return not registry.stop
 
     def _environment(self, given: dict[str, Any]) -> dict[str, str]:
         joining, where = self._joining, self._joining.where
@@ -203,30 +205,30 @@ class _Start:
 
     def _watched(
         self,
-        watcher: Watcher,
-        launcher: Launcher,
+        supervisor: Supervisor,
+        launcher: Channel,
         environment: dict[str, str],
         greet: Callable[[], None],
     ) -> int | None:
-        watcher.start()
+        supervisor.start()
         try:
             greet()
-            code = watcher.child.run(self._command, environment)
+            code = supervisor.child.run(self._command, environment)
         except Interrupted as stop:
             name = signal.Signals(stop.code - 128).name
-            watcher.end("stopped", f"by {name}", AFTER_A_SIGNAL)
+            supervisor.end("stopped", f"by {name}", AFTER_A_SIGNAL)
             raise
         except ConfigError:
-            watcher.end("failed", "its command cannot be started", names.DEAD)
+            supervisor.end("failed", "its command cannot be started", names.TAKEOVER_TIMEOUT)
             raise
-        self.stopped_by = watcher.child.stopped_by
-        if watcher.is_outdated and not self.stopped_by:
-            watcher.end("stopped", "", 0.0)
+        self.stopped_by = supervisor.child.stopped_by
+        if supervisor.is_outdated and not self.stopped_by:
+            supervisor.end("stopped", "", 0.0)
             return None
-        state, reason, code = self._verdict(watcher, launcher, code)
+        state, reason, code = self._verdict(supervisor, launcher, code)
         # A listener that replaces a lost one must learn that the run is done.
-        patience = SILENT if state == "finished" else names.DEAD
-        if not watcher.end(state, reason, AFTER_A_SIGNAL if self.stopped_by else patience):
+        patience = SILENCE_TIMEOUT if state == "finished" else names.TAKEOVER_TIMEOUT
+        if not supervisor.end(state, reason, AFTER_A_SIGNAL if self.stopped_by else patience):
             log_warning(
                 "unreachable",
                 "this machine has %s, but could not tell %s",
@@ -237,15 +239,17 @@ class _Start:
             LOG.info("this machine was stopped %s. The same command continues the run", reason)
         return code
 
-    def _verdict(self, watcher: Watcher, launcher: Launcher, code: int) -> tuple[State, str, int]:
+    def _verdict(
+        self, supervisor: Supervisor, launcher: Channel, code: int
+    ) -> tuple[State, str, int]:
         """Returns the machine's last state, its reason, and the exit code."""
         stops = [signal.Signals[name] for name in STOPS]
-        if watcher.ended_for not in ("", BY_REQUEST):
-            return "finished", watcher.ended_for, 0
+        if supervisor.ended_for not in ("", BY_REQUEST):
+            return "finished", supervisor.ended_for, 0
         if launcher.is_stopping() or (launcher.was_signalled() and code == 0):
-            if (reason := watcher.why_it_stops()) == BY_REQUEST:
+            if (reason := supervisor.why_it_stops()) == BY_REQUEST:
                 return "stopped", reason, 0
-            return "stopped", reason, code or 128 + (watcher.child.stopped_by or signal.SIGTERM)
+            return "stopped", reason, code or 128 + (supervisor.child.stopped_by or signal.SIGTERM)
         if -code in stops:
             return "stopped", f"by {signal.Signals(-code).name}", code
         # `python train.py | tee log` exits with 0 whatever has become of the script.
@@ -260,9 +264,9 @@ class _Start:
         return "failed", how, code
 
 
-def _greet(joining: Joining, roster: Roster, shared: list[str]) -> None:
+def _greet(joining: Joining, registry: Registry, shared: list[str]) -> None:
     machine, N, listen = joining.machine, joining.machines, joining.listen
-    LOG.info("this is machine %d of %d, and the run is kept in %s", machine, N, roster.store)
+    LOG.info("this is machine %d of %d, and the run is kept in %s", machine, N, registry.store)
     if listen is not None and N > 1:
         _invite(joining, listen, shared)
 

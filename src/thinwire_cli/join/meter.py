@@ -8,8 +8,8 @@ from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
-from thinwire.script.joined.launcher import Status
-from thinwire_cli.join.record import RECENT, Point, Record
+from thinwire.script.joined.channel import Status
+from thinwire_cli.join.heartbeat import RECENT, Heartbeat, Point
 
 WINDOW = 60.0
 """Speed and waiting are those of so many seconds, or of `ROUNDS` rounds if these take longer."""
@@ -40,7 +40,7 @@ class Meter:
         self._taken, self._stepped, self._step_seconds = 0, math.inf, math.inf
         self._loss_from = (-math.inf, 0.0, 0)
 
-    def measured(self, record: Record, status: Status, now: float) -> Record:
+    def measured(self, record: Heartbeat, status: Status, now: float) -> Heartbeat:
         """Returns a record with what a status shows."""
         if status.taken < self._taken:  # torchrun has started the script again.
             self._begin()
@@ -106,10 +106,10 @@ class History:
         self.points, self.gap = points, gap
         if points:
             self.gap = max(gap, (points[-1].time - points[0].time) / POINTS)
-        self._last: Record | None = None
+        self._last: Heartbeat | None = None
         self._losses: list[float] = []
 
-    def add(self, record: Record, is_last: bool = False) -> bool:
+    def add(self, record: Heartbeat, is_last: bool = False) -> bool:
         """Takes each record that is written; returns whether that has added a point."""
         last, self._losses = self._last, [*self._losses, *record.losses[-1:]]
         if last is not None and record.time - last.time < (self.gap / 4 if is_last else self.gap):

@@ -25,11 +25,11 @@ from thinwire.base.store import open_store
 from thinwire.errors import ConfigError
 from thinwire.port import loading_grpc
 from thinwire.port.address import Address
-from thinwire.script.joined.launcher import RUNNING, State
-from thinwire_cli.join import roster as names
-from thinwire_cli.join.record import BY_REQUEST, Record
-from thinwire_cli.join.roster import Roster
-from thinwire_cli.join.watcher import SILENT
+from thinwire.script.joined.channel import RUNNING, State
+from thinwire_cli.join import registry as names
+from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
+from thinwire_cli.join.registry import Registry
+from thinwire_cli.join.supervisor import SILENCE_TIMEOUT
 
 if TYPE_CHECKING:
     from thinwire.port.listener import Listener
@@ -56,7 +56,7 @@ class Server:
 
     def __init__(self, folder: Path, address: Address, key: Path, machine: int) -> None:
         self._folder, self._address, self._key = folder, address, key
-        self._machine, self._roster = machine, Roster(open_store(folder, key=key))
+        self._machine, self._roster = machine, Registry(open_store(folder, key=key))
         user = os.getuid()
         self._claim = Path(tempfile.gettempdir()) / f"thinwire-{user}-port-{address.port}"
         self._listener: Listener | None = None
@@ -96,9 +96,11 @@ class Server:
         """Reads which run the folder holds; the methods below are about that one."""
         self._roster.seed = self._roster.stored_seed() or 0
 
-    def _others(self) -> dict[int, Record]:
+    def _others(self) -> dict[int, Heartbeat]:
         self._roster.look()
-        return {m: r for m, r in self._roster.records(SILENT).items() if m != self._machine}
+        return {
+            m: r for m, r in self._roster.records(SILENCE_TIMEOUT).items() if m != self._machine
+        }
 
     def running(self, states: Container[State] = (*RUNNING, "stopping")) -> list[int]:
         """Returns the other machines that need the port now."""
@@ -124,7 +126,7 @@ class Server:
         end = time.monotonic() + longest
         with suppress(OSError):
             while self._folder.is_dir() and time.monotonic() < end and is_needed():
-                time.sleep(names.BEAT / 10)
+                time.sleep(names.HEARTBEAT_INTERVAL / 10)
 
     def hand_over(self, machines: list[int]) -> None:
         """Leaves a successor behind, for these machines."""
@@ -157,7 +159,9 @@ class Server:
                 nonlocal end
                 if not self._claim.exists():
                     return False
-                if self.running() or (time.monotonic() - began < SILENT and self.unstarted()):
+                if self.running() or (
+                    time.monotonic() - began < SILENCE_TIMEOUT and self.unstarted()
+                ):
                     end = time.monotonic() + LINGERS
                     return True
                 return time.monotonic() < end and bool(self.uninformed())

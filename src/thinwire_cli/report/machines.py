@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 from thinwire.base.text import for_html
-from thinwire_cli.join.record import Point
+from thinwire_cli.join.heartbeat import Point
 from thinwire_cli.report.figures import Panel, style, svg
 from thinwire_cli.report.page import document, notes_box, swatch
 from thinwire_cli.status import HEADS, Overview

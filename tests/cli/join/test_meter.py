@@ -4,14 +4,14 @@ import json
 
 import pytest
 
-from thinwire.script.joined.launcher import Status
+from thinwire.script.joined.channel import Status
+from thinwire_cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_history
 from thinwire_cli.join.meter import POINTS, History, Meter
-from thinwire_cli.join.record import HISTORY_LIMIT, Record, read_history
 
 
-def after(meter: Meter, seconds: int, every: float) -> tuple[Record, Status]:
+def after(meter: Meter, seconds: int, every: float) -> tuple[Heartbeat, Status]:
     """Takes a step every so many seconds, with a loss of 2, and waits a quarter of the time."""
-    record = Record()
+    record = Heartbeat()
     for tenth in range(1, 10 * seconds + 1):
         n = int(tenth / 10 / every)
         status = Status(0, 100 + n, 0, n, rounds=n, loss_sum=2.0 * n, losses=n, waited=tenth / 40)
@@ -43,7 +43,7 @@ def test_a_wait_for_a_round_is_no_pause() -> None:
 def test_the_history_of_a_week_stays_small_and_covers_it() -> None:
     history = History([], 2.0)
     for second in range(0, 7 * 86400, 20):
-        history.add(Record(time=1.8e9 + second, step=second, losses=[1 / 3], speed=1.0))
+        history.add(Heartbeat(time=1.8e9 + second, step=second, losses=[1 / 3], speed=1.0))
     data = json.dumps(history.points).encode()
     assert POINTS / 2 <= len(points := read_history(data)) <= POINTS
     assert len(data) < HISTORY_LIMIT

@@ -13,20 +13,28 @@ from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import REMINDER, SHORTEST, Create, Get, Names, Pause, StoreCoroutine
+from thinwire.bucket.calls import (
+    MIN_POLL,
+    REMINDER_INTERVAL,
+    Create,
+    Get,
+    Names,
+    Pause,
+    StoreCoroutine,
+)
 from thinwire.bucket.group import Bucket
 from thinwire.bucket.layout import SETTINGS, inside_place
-from thinwire.bucket.lists import USUAL_WAIT
-from thinwire.bucket.notes import Notes
-from thinwire.bucket.presence import Roll
+from thinwire.bucket.manifests import DEFAULT_WAIT
+from thinwire.bucket.membership import RoundMembership
+from thinwire.bucket.metadata import Notes
 from thinwire.errors import ConfigError
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
 from thinwire.runtime.round import Round
-from thinwire.script.joined.attendance import Attendance, excused, founder_of, holding, just_ended
+from thinwire.script.joined.channel import HALTED, STOPPING, Channel, launcher_channel
 from thinwire.script.joined.data.loaders import MachineData, MachineShape
 from thinwire.script.joined.data.split import Plan
-from thinwire.script.joined.launcher import HALTED, STOPPING, Launcher, own_launcher
+from thinwire.script.joined.peers import PeerTracker, excused, holding, just_ended, seed_machine_of
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.speeds.first import Known, fixed_H, plans_at_start
 
@@ -67,11 +75,11 @@ class MachineGroup(Bucket):
         super().__init__(where, given["machine"], given["machines"], every=EVERY)
         self.phase, self.founder = phase, phase.founder
         self._life_of_launcher = given.get("life", 0)
-        self.notes, self._launcher = Notes(self.rank), own_launcher()
+        self.notes, self._launcher = Notes(self.rank), launcher_channel()
         self._driver.launcher = launcher = self._launcher
         is_port = self._driver.store.restarts
         self.refills = lambda: is_port or (launcher is not None and launcher.news().was_emptied)
-        self._attendance = Attendance(self.rank, self.N)
+        self._attendance = PeerTracker(self.rank, self.N)
         self._waited = 0.0
         self.left_out: set[int] = set()
         self.on_round_end: list[Callable[[], None]] = []
@@ -79,7 +87,7 @@ class MachineGroup(Bucket):
         if not given["own_data"]:
             self.skip_first_checksum()  # Notes compare the batches, which dropout cannot hide.
 
-    def expected(self, ranks: set[int], roll: Roll, waited: float) -> set[int]:
+    def expected(self, ranks: set[int], roll: RoundMembership, waited: float) -> set[int]:
         """Leaves out the machines whose records say that they will not come."""
         if self._launcher is None:
             return ranks - self.left_out
@@ -98,7 +106,7 @@ class MachineGroup(Bucket):
         """Returns the machines whose absence a record explains."""
         if self._launcher is None:
             return self.left_out
-        return excused(self._launcher.news().peers, self._waited < USUAL_WAIT / 2) | self.left_out
+        return excused(self._launcher.news().peers, self._waited < DEFAULT_WAIT / 2) | self.left_out
 
     def sits_out(self) -> bool:
         """Returns whether this machine is too slow to take part, and has not been told to stop."""
@@ -117,27 +125,27 @@ class MachineGroup(Bucket):
         yield from super().joining(worker)
         self._look_ahead()
 
-    def _wait_for_model(self, launcher: Launcher) -> StoreCoroutine[None]:
+    def _wait_for_model(self, launcher: Channel) -> StoreCoroutine[None]:
         """Returns once the store has a model, or no machine has one that it lacks."""
-        began, pauses, remind = (yield Pause(0)), doubling(SHORTEST, 1.0), 5.0
+        began, pauses, remind = (yield Pause(0)), doubling(MIN_POLL, 1.0), 5.0
         while not (yield Names("state")):
             if not (holders := holding(launcher.news().peers, self.phase.folder)):
                 return
             if (yield Pause(next(pauses))) - began > remind:
-                remind += REMINDER
+                remind += REMINDER_INTERVAL
                 LOG.info(
                     "%s waits for machine %d, which has the run's model, and stores it at its "
                     "next round", self.name, holders[0],
                 )  # fmt: skip
 
-    def _choose_founder(self, launcher: Launcher) -> StoreCoroutine[None]:
+    def _choose_founder(self, launcher: Channel) -> StoreCoroutine[None]:
         """If there is no run yet, finds the machine with whose model it begins."""
-        began, pauses = (yield Pause(0)), doubling(SHORTEST, 1.0)
+        began, pauses = (yield Pause(0)), doubling(MIN_POLL, 1.0)
         # Only the first phase begins from what the scripts have loaded.
         own = None if self.phase.folder else self.notes.own.step - 1
         while SETTINGS not in (yield Names("")):
-            is_late = (yield Pause(0)) - began > USUAL_WAIT
-            found = founder_of(launcher.news().peers, self.rank, self.founder, own, is_late)
+            is_late = (yield Pause(0)) - began > DEFAULT_WAIT
+            found = seed_machine_of(launcher.news().peers, self.rank, self.founder, own, is_late)
             if found is not None:
                 if found != self.founder and found == self.rank and own:
                     log_warning(
@@ -231,17 +239,17 @@ def _shapes(
     if N > 1:
         yield known.stored(machine)  # First, so that it is there when the shape is.
     yield Create(names[machine], text.encode())
-    began, pauses, remind = (yield Pause(0)), doubling(SHORTEST, 1.0), 5.0
+    began, pauses, remind = (yield Pause(0)), doubling(MIN_POLL, 1.0), 5.0
     while None in (stored := (yield Get(names))):
         missing = [each for each in range(N) if stored[each] is None]
-        launcher = own_launcher()
+        launcher = launcher_channel()
         will_come = launcher is None or {*missing} - just_ended(launcher.news().peers)
         if (waited := (yield Pause(next(pauses))) - began) > AT_START or not will_come:
             for each in missing:
                 yield known._replace(typed=0.0).stored(each)
                 yield Create(names[each], text.encode())
         elif waited > remind and rank == 0:
-            remind += REMINDER
+            remind += REMINDER_INTERVAL
             LOG.info(
                 "machine %d waits for machines %s to start; in %.0f s it begins without them",
                 machine, missing, AT_START - waited,

@@ -19,10 +19,10 @@ from thinwire.base.command import command_options, key_of_run
 from thinwire.bucket.calls import Create, Names, StoreCoroutine, get, unless_stopped
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import numbers
-from thinwire.bucket.protocol import USUAL_PATIENCE
+from thinwire.bucket.protocol import DEFAULT_STORE_TIMEOUT
 from thinwire.internals.torch import default_store
 from thinwire.port import open_place
-from thinwire.script.joined.launcher import own_launcher
+from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.rounds import switched
 
 _ASKED = count()
@@ -100,9 +100,9 @@ def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
 @cache
 def _driver() -> Driver:
     store = open_place(command_options()["join"]["where"], key=key_of_run(None))
-    driver = Driver(store, USUAL_PATIENCE)
+    driver = Driver(store, DEFAULT_STORE_TIMEOUT)
     driver.settled = True  # The command has tried the store, so a refusal means expired keys.
-    driver.launcher = own_launcher()
+    driver.launcher = launcher_channel()
     return driver
 
 

@@ -18,8 +18,8 @@ from torch import Tensor
 from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
+from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, Channel, Status
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.launcher import HALTED, NOTIFIED, STOPPING, Launcher, Status
 from thinwire.script.joined.loops import ExpectedEnd
 from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.rounds import ScriptRounds
@@ -41,7 +41,7 @@ class Reporter:
         data: this process's.
     """
 
-    def __init__(self, launcher: Launcher, data: MachineData) -> None:
+    def __init__(self, launcher: Channel, data: MachineData) -> None:
         self._launcher, self._status, self._losses = launcher, Status(), LossSum()
         self._end, self._is_first = ExpectedEnd(data), False
         # The step of each optimizer that has rounds, and that of all before them.
@@ -164,7 +164,7 @@ class Reporter:
 
 
 def _noted(
-    launcher: Launcher,
+    launcher: Channel,
     process: int,
     handler: Callable[[int, FrameType | None], Any],
     number: int,

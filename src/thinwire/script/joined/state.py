@@ -21,14 +21,14 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
-from thinwire.bucket.notes import BLOCK_ENDED, IN_BLOCK, Front, Note
+from thinwire.bucket.metadata import BLOCK_ENDED, IN_BLOCK, MostAdvanced, RoundMetadata
 from thinwire.internals.torch import default_store, is_capturing
 from thinwire.replica.held import params_of
 from thinwire.replica.site import local
 from thinwire.script.ending import all_agree
+from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.checks import DataChecks, Tally
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.launcher import own_launcher
 from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.speeds.pace import Pace
@@ -92,12 +92,12 @@ class StateInStore(StateKeeper):
         self._notes.on_notes.append(self.checks.compare)
         self.pace, self._has_own_schedule = Pace(data, machine, rounds), True
         self.on_step: list[Callable[[], None]] = []
-        # The `Note.block` of each other machine that has one; None until a round has shown them.
+        # The `block` of each other machine that has one; None until a round has shown them.
         self._blocks: list[int] | None = None
         rounds.taken = self._first_taken = taken
         self.earlier_steps, self.replaced_at = self.phase.step, -inf
         self._known = set(map(id, training_in(rounds.inner)))
-        self.front: Front | None = None
+        self.front: MostAdvanced | None = None
         self.next_phase: Phase | None = None
         self._was_behind = self.in_block = self._waits_in_block = False
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
@@ -106,7 +106,7 @@ class StateInStore(StateKeeper):
         rounds.runner.on_applied.append(lambda _: self._take_news())
         unsent = rounds.worker.unsent
         unsent.lacks = partial(_lacked_beyond_front, weakref.ref(self), unsent.lacks)
-        if (launcher := own_launcher()) is not None:
+        if (launcher := launcher_channel()) is not None:
             unsent.is_stopping = launcher.is_stopping
         self._take_news()
         other, self.origin = self._notes.news["other start"], self._notes.news["origin"]
@@ -226,7 +226,7 @@ class StateInStore(StateKeeper):
 
     def _write_note(self) -> None:
         rounds, pacer = self._rounds, self._rounds.runner.pacer
-        note = Note(
+        note = RoundMetadata(
             samples=rounds.skips.samples * rounds.worker.site.size,
             step=rounds.taken,
             rates=[
@@ -243,7 +243,7 @@ class StateInStore(StateKeeper):
         news, rounds = self._notes.news, self._rounds
         if news.get("stages") and rounds.worker.settings.auto_stages:
             rounds.runner.pacer.adopt(news["stages"])
-        before, front = self.front, Front(*news["front"]) if news.get("front") else None
+        before, front = self.front, MostAdvanced(*news["front"]) if news.get("front") else None
         if front is not None and front != before:
             earlier = before.rates if before else [0.0] * len(front.rates)
             self._has_own_schedule = _lie_between(self._notes.own.rates, earlier, front.rates)

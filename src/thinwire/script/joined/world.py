@@ -18,18 +18,18 @@ from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn
-from thinwire.bucket.notes import Note
+from thinwire.bucket.metadata import RoundMetadata
 from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
+from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.checks import Tally
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import MachineWrappers, name_in_store
-from thinwire.script.joined.launcher import own_launcher
 from thinwire.script.joined.machine import MachineGroup, own_ranks
 from thinwire.script.joined.phases import Phase, newest_phase
 from thinwire.script.joined.reporter import Reporter
@@ -70,7 +70,7 @@ class JoinedWorld(World):
     def __init__(self, data: MachineData) -> None:
         super().__init__()
         self._data, self._activity, self._tally = data, data.activity, Tally()
-        self.reporter = Reporter(launcher, data) if (launcher := own_launcher()) else None
+        self.reporter = Reporter(launcher, data) if (launcher := launcher_channel()) else None
         # The optimizers that were made since the last step.
         self._new: WeakSet[Optimizer] = WeakSet()
         self._activity.loaded = self._loaded
@@ -222,7 +222,7 @@ class JoinedWorld(World):
         if (loaded := LOADED.pop(optimizer, {})) and STEPS not in loaded and rank == 0:
             log_warning("partial-resume", OF_PREFIX)
         taken = loaded.get(STEPS, steps_taken(optimizer))
-        machine.notes.own = Note(step=taken + 1)
+        machine.notes.own = RoundMetadata(step=taken + 1)
         machine.notes.origin = loaded.get(RUN, "" if taken or phase.number else None)
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)

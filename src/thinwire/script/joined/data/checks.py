@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from thinwire.base.heap import objects_of
 from thinwire.base.warning import WarningName, log_warning
-from thinwire.bucket.notes import Note
+from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import is_capturing
 from thinwire.script.joined.data.loaders import DataPosition, MachineData
 from thinwire.script.joined.data.roles import WAY_OUT, is_first_rank
@@ -72,7 +72,7 @@ class DataChecks:
         self._bits: dict[int, tuple[int, int]] = {}
         self._all_bits: dict[int, Counter[str]] = defaultdict(Counter)
         self._alike: dict[int, list[bool]] = {}
-        self._earlier: Mapping[int, Note] = {}
+        self._earlier: Mapping[int, RoundMetadata] = {}
         self._furthest: Counter[int] = Counter()
         self._in_a_row: Counter[tuple[str, int]] = Counter()
         # The round and the epoch of the last evaluation, and how many in a row have had that round.
@@ -114,7 +114,7 @@ class DataChecks:
                     # When the function that trains returns, its schedule has ended.
                     weakref.finalize(each, _schedule_ended, weakref.ref(self), held)
 
-    def completed(self, note: Note) -> Note:
+    def completed(self, note: RoundMetadata) -> RoundMetadata:
         """Returns this machine's note with what it says of its data."""
         means, self._means, bits = self._means, [], ""
         if not self._rounds.evaluation.rollouts.is_first:  # That one is drawn before training.
@@ -134,7 +134,7 @@ class DataChecks:
 
     # The notes of all machines.
 
-    def compare(self, notes: Mapping[int, Note]) -> None:
+    def compare(self, notes: Mapping[int, RoundMetadata]) -> None:
         """Warns of what differs, after a round in which this machine has taken part."""
         machine, data = self._data.machine, self._data
         if (own := notes.get(machine)) is None:
@@ -253,8 +253,10 @@ class DataChecks:
             sorted([self._data.machine, rank]),
         )
 
-    def _compare_rates(self, rank: int, own: Note, other: Note) -> None:
-        before = [self._earlier.get(each, Note()).rates for each in (self._data.machine, rank)]
+    def _compare_rates(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
+        before = [
+            self._earlier.get(each, RoundMetadata()).rates for each in (self._data.machine, rank)
+        ]
         limit = 1 + 1e-6 if before == [own.rates, other.rates] else APART
         in_step = own.step == other.step and not (own.slower or other.slower)
         pairs = zip(own.rates, other.rates, strict=False) if in_step else ()

@@ -23,7 +23,7 @@ import torch
 from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import SHORTEST, Create, Get, Names, Pause, StoreCoroutine, get
+from thinwire.bucket.calls import MIN_POLL, Create, Get, Names, Pause, StoreCoroutine, get
 from thinwire.bucket.layout import SETTINGS
 from thinwire.errors import ConfigError
 from thinwire.resolve import resolve
@@ -146,7 +146,7 @@ def _of_all(folder: str, N: int) -> StoreCoroutine[list[Known]]:
 
 
 def _probes(machine: int, N: int) -> StoreCoroutine[list[Known]]:
-    began, pauses = (yield Pause(0)), doubling(SHORTEST, 1.0)
+    began, pauses = (yield Pause(0)), doubling(MIN_POLL, 1.0)
     yield Known(0, 0, *probe.measured()).stored(machine, "probes")
     while len((yield Names("machines/probes"))) < N:
         if (yield Pause(next(pauses))) - began > probe.PATIENCE:

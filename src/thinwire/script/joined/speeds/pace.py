@@ -11,7 +11,7 @@ from threading import current_thread, main_thread
 
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
-from thinwire.bucket.notes import Note
+from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.loops import counts_epochs
 from thinwire.script.joined.machine import MachineGroup
@@ -167,7 +167,7 @@ class Pace:
         worker.drift.stretch = float(mean / speed)
         return round(samples * speed ** (power - 1))
 
-    def completed(self, note: Note) -> Note:
+    def completed(self, note: RoundMetadata) -> RoundMetadata:
         """Returns this machine's note with what it says of its speed."""
         unread, self._unread = self._unread, []
         strain, is_slower, self._why_fixed = self._review.strain, self.speed < 1, self._hindrance()
@@ -181,7 +181,7 @@ class Pace:
             unread=[] if self._why_fixed or self._data.machines == 1 else unread,
         )
 
-    def _take_notes(self, notes: Mapping[int, Note]) -> None:
+    def _take_notes(self, notes: Mapping[int, RoundMetadata]) -> None:
         rounds, news = self._rounds, self._machine.notes.news
         H = H_at(rounds.H, rounds.worker.round - 1)
         plans = self._review.take(notes, H, self._why_fixed)

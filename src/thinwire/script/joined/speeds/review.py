@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import StoreCoroutine
-from thinwire.bucket.notes import Note
+from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.split import Plan, group_size
 from thinwire.script.joined.speeds.first import remember, store_plans
@@ -57,15 +57,19 @@ class Verdict(NamedTuple):
     steps: tuple[int, ...] = ()
 
 
-def verdict_of(notes: Mapping[int, Note], steps: Sequence[int], work: Work, H: int) -> Verdict:
+def verdict_of(
+    notes: Mapping[int, RoundMetadata], steps: Sequence[int], work: Work, H: int
+) -> Verdict:
     """Returns what the notes of a round of H steps show of a ratio.
 
     Example:
-        >>> notes = {0: Note(seconds=0.1), 1: Note(seconds=0.4)}
+        >>> notes = {0: RoundMetadata(seconds=0.1), 1: RoundMetadata(seconds=0.4)}
         >>> verdict_of(notes, (1, 1), Work([8, 8]), H=8).steps
         (4, 1)
     """
-    seconds = [notes.get(m, Note()).seconds if own else math.inf for m, own in enumerate(steps)]
+    seconds = [
+        notes.get(m, RoundMetadata()).seconds if own else math.inf for m, own in enumerate(steps)
+    ]
     if not min(seconds) > 0:
         return Verdict()
     before = max(Strain(*note.strain) for note in notes.values())
@@ -109,7 +113,7 @@ class Review:
         self._data, self._drive, self.strain = data, drive, Strain()
         self._rounds, self._remembers_at = 0, math.inf
 
-    def take(self, notes: Mapping[int, Note], H: int, hindrance: str) -> list[Plan]:
+    def take(self, notes: Mapping[int, RoundMetadata], H: int, hindrance: str) -> list[Plan]:
         """Returns the run's plans after a round.
 
         Args:
@@ -118,7 +122,7 @@ class Review:
             hindrance: why this machine cannot change its plan, for the log; or "".
         """
         data, plans, self._rounds = self._data, self._data.plans, self._rounds + 1
-        work, own = data.work(), notes.get(data.machine, Note())
+        work, own = data.work(), notes.get(data.machine, RoundMetadata())
         if any(note.plan != len(plans) - 1 for note in notes.values()):
             self.strain = Strain()
             return self._drive(store_plans(plans, work))  # A new listener may lack the last one.

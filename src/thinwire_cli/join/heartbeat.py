@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, NamedTuple, get_args
 
 from thinwire.base.text import one_line
-from thinwire.script.joined.launcher import State
+from thinwire.script.joined.channel import State
 
 LIMIT, HISTORY_LIMIT = 1 << 14, 1 << 16
 """The most bytes of a record, and of a history. Larger ones are not read."""
@@ -23,7 +23,7 @@ RECENT, FAR = 6, 1.3
 
 
 @dataclass(frozen=True)
-class Record:
+class Heartbeat:
     """What a machine is doing.
 
     Args:
@@ -76,20 +76,20 @@ class Record:
 
     def to_bytes(self) -> bytes:
         """Returns what `read` takes."""
-        usual = vars(Record())
+        usual = vars(Heartbeat())
         own = {name: value for name, value in asdict(self).items() if value != usual[name]}
         return json.dumps(own, separators=(",", ":")).encode()
 
     @staticmethod
-    def read(data: bytes | None) -> Record | None:
+    def read(data: bytes | None) -> Heartbeat | None:
         """Returns the record in an object; None if it is damaged or too large.
 
         Its texts are cut, and steer no terminal. Fields of later releases are left out.
         """
-        held, usual = _parsed(data, LIMIT), vars(Record())
+        held, usual = _parsed(data, LIMIT), vars(Heartbeat())
         if not isinstance(held, dict) or held.get("state", "starting") not in get_args(State):
             return None
-        own = {f.name: held[f.name] for f in fields(Record) if f.name in held}
+        own = {f.name: held[f.name] for f in fields(Heartbeat) if f.name in held}
         if not all(_is_like(value, usual[name]) for name, value in own.items()):
             return None
         if not all(map(_is_number, own.get("losses", ()))):
@@ -98,7 +98,7 @@ class Record:
             return None
         for name in own.keys() & {"reason", "error"}:
             own[name] = one_line(own[name], TEXT)
-        return Record(**own)
+        return Heartbeat(**own)
 
 
 class Point(NamedTuple):
@@ -140,7 +140,7 @@ def _is_like(value: object, usual: object) -> bool:
     return type(value) is type(usual) and (type(value) is not int or _is_number(value))
 
 
-def finisher(records: Mapping[int, Record], has_trained: bool) -> int | None:
+def finisher(records: Mapping[int, Heartbeat], has_trained: bool) -> int | None:
     """Returns a machine that has finished the run; None if the run is not done.
 
     A machine with less data may finish while others go further. Steps may differ by rounding.
@@ -157,7 +157,7 @@ def finisher(records: Mapping[int, Record], has_trained: bool) -> int | None:
     return None
 
 
-def far_from_others(records: Mapping[int, Record]) -> list[int]:
+def far_from_others(records: Mapping[int, Heartbeat]) -> list[int]:
     """Returns the machines whose loss stays far from that of most others.
 
     Of two machines, that is the one with the higher loss.
@@ -182,7 +182,7 @@ def far_from_others(records: Mapping[int, Record]) -> list[int]:
     return [machine for machine in sorted(losses) if is_far(machine)]
 
 
-def name_far(machine: int, records: Mapping[int, Record]) -> str:
+def name_far(machine: int, records: Mapping[int, Heartbeat]) -> str:
     """Returns the sentence for a machine that `far_from_others` has found."""
     own = records[machine]
     others = sorted(

@@ -55,7 +55,7 @@ class Peer(NamedTuple):
     steps: int = 0
 
 
-class News(NamedTuple):
+class ClusterView(NamedTuple):
     """What the launcher has read in the run's store.
 
     Args:
@@ -101,11 +101,11 @@ class Status:
     waits_since: float = 0.0
 
 
-class Launcher:
+class Channel:
     """The private folder. A full disk, or a folder that is gone, only makes its news stale."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self._text, self._news = folder, b"", News({})
+        self.folder, self._text, self._news = folder, b"", ClusterView({})
         self._status: int | None = None
 
     def mark(self, name: str, text: str = "") -> None:
@@ -130,7 +130,7 @@ class Launcher:
         """Returns whether a signal may be the reason if the script ends now."""
         return self.has(STOPPING) or self.has(NOTIFIED)
 
-    def tell(self, news: News) -> None:
+    def tell(self, news: ClusterView) -> None:
         """Gives the command the launcher's news."""
         if (text := json.dumps(news).encode()) != self._text:
             with suppress(OSError):
@@ -138,12 +138,12 @@ class Launcher:
                 os.replace(self.folder / "news.part", self.folder / "news")
                 self._text, self._news = text, news
 
-    def news(self) -> News:
+    def news(self) -> ClusterView:
         """Returns the launcher's newest news."""
         with suppress(OSError):
             if (text := (self.folder / "news").read_bytes()) != self._text:
                 peers, *flags = json.loads(text)
-                self._news = News({int(machine): Peer(*p) for machine, p in peers.items()}, *flags)
+                self._news = ClusterView({int(machine): Peer(*p) for machine, p in peers.items()}, *flags)
                 self._text = text
         return self._news
 
@@ -162,7 +162,7 @@ class Launcher:
 
 
 @cache
-def own_launcher() -> Launcher | None:
+def launcher_channel() -> Channel | None:
     """Returns the launcher of this process; None if that runs on another host, as with `srun`."""
     folder = command_options()["join"].get("launcher")
-    return Launcher(Path(folder)) if folder and os.path.isdir(folder) else None
+    return Channel(Path(folder)) if folder and os.path.isdir(folder) else None

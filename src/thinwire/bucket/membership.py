@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from thinwire.base.backoff import doubling
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
-    LONGEST,
-    REMINDER,
-    SHORTEST,
+    MAX_POLL,
+    MIN_POLL,
+    REMINDER_INTERVAL,
     Create,
     Names,
     Pause,
     StoreCoroutine,
     get,
 )
-from thinwire.bucket.layout import RoundList, fingerprint, lives_in, marks_in, numbers
+from thinwire.bucket.layout import RoundManifest, fingerprint, incarnations_in, marks_in, numbers
 from thinwire.bucket.opening import Run, find_run, write_settings
 from thinwire.errors import ConfigError, TransportError
 
@@ -26,11 +26,11 @@ STARTED = b"started; reads updates in parts"
 """What the object of a life holds. Releases that cannot read such updates write "started"."""
 
 
-class Emptied(Exception):
+class StoreLost(Exception):
     """The store has lost the run for good, as when a new listener has replaced the old one."""
 
 
-class Life:
+class Incarnation:
     """This process's claim to a rank of a run. Of two processes with one rank the later one has it.
 
     Args:
@@ -48,7 +48,7 @@ class Life:
 
     def begin(self) -> StoreCoroutine[None]:
         """Takes the rank."""
-        lives = lives_in((yield Names(self._folder)))
+        lives = incarnations_in((yield Names(self._folder)))
         self._own = (1 + max((number for number, _ in lives), default=0), self._own[1])
         yield self._claim()
 
@@ -57,7 +57,7 @@ class Life:
 
     def is_over(self) -> StoreCoroutine[bool]:
         """Returns whether a later process has this rank, or the run is gone."""
-        lives = lives_in((yield Names(self._folder)))
+        lives = incarnations_in((yield Names(self._folder)))
         if self._own in lives:
             return lives[-1] > self._own
         run = yield from find_run(self._place)
@@ -71,7 +71,7 @@ class Life:
             TransportError: the run has been gone for `patience` seconds.
             Emptied: the worker `refills`, and must now do so.
         """
-        began, warned, pauses = (yield Pause(0)), None, doubling(SHORTEST, LONGEST)
+        began, warned, pauses = (yield Pause(0)), None, doubling(MIN_POLL, MAX_POLL)
         while self._own not in self._not_replaced((yield Names(self._folder))):
             run = yield from find_run(self._place)
             if run is not None and fingerprint(run) != fingerprint(self._run):
@@ -80,7 +80,7 @@ class Life:
                     "joined. Start the worker again to join it, and give each run its own folder"
                 )
             if self._refills():
-                raise Emptied
+                raise StoreLost
             if run is not None or (yield from self._has_lists()):
                 yield from self.put_back()  # Old objects have expired.
                 return True
@@ -90,7 +90,7 @@ class Life:
                     f"the run in {self._place} has been gone for {now - began:.0f} s. Mount or "
                     "restore it, and start this worker again"
                 )
-            if warned is None or now - warned > REMINDER:
+            if warned is None or now - warned > REMINDER_INTERVAL:
                 warned = now
                 log_warning(
                     "unreachable",
@@ -113,11 +113,11 @@ class Life:
         """Returns whether the store still has a list of this run."""
         for round in numbers((yield Names("lists")))[-1:]:
             text = yield from get(f"lists/{round}")
-            return RoundList.read(text, fingerprint(self._run), round, self._place) is not None
+            return RoundManifest.read(text, fingerprint(self._run), round, self._place) is not None
         return False
 
     def _not_replaced(self, names: list[str]) -> list[tuple[int, str]]:
-        lives = lives_in(names)
+        lives = incarnations_in(names)
         if lives and lives[-1] > self._own:
             raise ConfigError(
                 f"another process was started as rank {self._rank} of the run in {self._place}, so "
@@ -128,13 +128,13 @@ class Life:
 
 def reads_parts(rank: int) -> StoreCoroutine[bool]:
     """Returns False if the newest process with this rank cannot read an update in parts."""
-    for number, name in lives_in((yield Names(f"lives/{rank}")))[-1:]:
+    for number, name in incarnations_in((yield Names(f"lives/{rank}")))[-1:]:
         return (yield from get(f"lives/{rank}/{number}.{name}".rstrip("."))) != b"started"
     return True
 
 
 @dataclass(frozen=True)
-class Roll:
+class RoundMembership:
     """What the names in a round's folder say.
 
     Args:
@@ -150,33 +150,35 @@ class Roll:
     marks: dict[int, int]
 
     @staticmethod
-    def of(names: list[str], last: RoundList | None) -> Roll:
+    def of(names: list[str], last: RoundManifest | None) -> RoundMembership:
         """Returns the roll of a round, from the names in its folder and the list before it."""
         marks, posted = marks_in(names), set(numbers(names))
         here = {rank for rank, (_, left) in marks.items() if not left}
         left = {*marks, *(last.left if last else ())} - here - posted
-        return Roll(posted, here, left, {rank: number for rank, (number, _) in marks.items()})
+        return RoundMembership(
+            posted, here, left, {rank: number for rank, (number, _) in marks.items()}
+        )
 
     def mark(self, round: int, rank: int, word: str) -> Create:
         """Returns the call that marks a rank as "here" or "left", in place of its earlier marks."""
         return Create(f"rounds/{round}/{rank}.{self.marks.get(rank, 0) + 1}.{word}", word.encode())
 
 
-Expected = Callable[[set[int], Roll, float], set[int]]
+Expected = Callable[[set[int], RoundMembership, float], set[int]]
 """Returns whom to wait for, given the ranks that have taken part, a roll, and the time waited."""
 
 
-def roll_of(round: int, last: RoundList | None) -> StoreCoroutine[Roll]:
+def read_membership(round: int, last: RoundManifest | None) -> StoreCoroutine[RoundMembership]:
     """Returns the roll of a round that follows this list."""
-    return Roll.of((yield Names(f"rounds/{round}")), last)
+    return RoundMembership.of((yield Names(f"rounds/{round}")), last)
 
 
-def arrive(rank: int, round: int, last: RoundList | None) -> StoreCoroutine[bool]:
+def arrive(rank: int, round: int, last: RoundManifest | None) -> StoreCoroutine[bool]:
     """Tells the others to wait for a worker in the open round; returns whether all had left.
 
     If all had left, the run begins again, and their goodbyes count no more.
     """
-    roll = yield from roll_of(round, last)
+    roll = yield from read_membership(round, last)
     rested = last is not None and roll.left >= {*last.ranks, *roll.here, *roll.posted}
     if round or roll.marks:
         for each in sorted({rank, *(roll.left if rested else ())}):

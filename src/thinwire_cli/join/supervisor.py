@@ -14,16 +14,24 @@ from typing import NamedTuple
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.script.joined.launcher import HALTED, STOPPING, Launcher, News, Peer, State, Status
-from thinwire_cli.join import roster as names
+from thinwire.script.joined.channel import (
+    HALTED,
+    STOPPING,
+    Channel,
+    ClusterView,
+    Peer,
+    State,
+    Status,
+)
+from thinwire_cli.join import registry as names
 from thinwire_cli.join.child import Child
+from thinwire_cli.join.heartbeat import BY_REQUEST, ENDED, Heartbeat, far_from_others, name_far
 from thinwire_cli.join.meter import History, Meter
-from thinwire_cli.join.record import BY_REQUEST, ENDED, Record, far_from_others, name_far
-from thinwire_cli.join.roster import HISTORY, RECORDS, TRAINED, Roster
+from thinwire_cli.join.registry import HEARTBEATS, HISTORY, TRAINED, Registry
 
 TICK = 0.1
 """Seconds between two looks at the script's status."""
-SILENT = 60.0
+SILENCE_TIMEOUT = 60.0
 """Seconds without a new record after which a machine counts as gone."""
 WHOLE = 20.0
 """Seconds after which it reads all records again, for their steps and losses."""
@@ -43,7 +51,7 @@ class _Futile(NamedTuple):
     rounds: int
 
 
-class Watcher:
+class Supervisor:
     """Runs beside one start of the command.
 
     Args:
@@ -61,17 +69,17 @@ class Watcher:
     """
 
     def __init__(
-        self, roster: Roster, machine: int, record: Record, launcher: Launcher, gap: float
+        self, registry: Registry, machine: int, record: Heartbeat, launcher: Channel, gap: float
     ) -> None:
-        self._roster, self._machine, self.record = roster, machine, record
+        self._roster, self._machine, self.record = registry, machine, record
         self._launcher, self._gap, self.child = launcher, gap, Child(launcher)
         self.command, self.is_outdated, self.ended_for = 0, False, ""
         self._meter, self._status = Meter(), Status()
         self._history = History(
-            roster.call(lambda: roster.histories([machine]))[machine], names.BEAT
+            registry.call(lambda: registry.histories([machine]))[machine], names.HEARTBEAT_INTERVAL
         )
         self._copy: dict[str, bytes] = {}
-        self._written: Record | None = None
+        self._written: Heartbeat | None = None
         self._name, self._beat, self._changes = "", 0, 0
         self._looked = self._wrote = self._read_all = self._kept = -math.inf
         self._asked = self._signalled = math.inf
@@ -156,54 +164,56 @@ class Watcher:
         version = record.start, self._beat, self._changes
         is_last, history = record.state in ENDED, self._history
         has_more = self._status.taken > 0 and history.add(record, is_last)
-        if (has_more and now - self._kept >= 3 * names.BEAT) or (is_last and self._status.taken):
+        if (has_more and now - self._kept >= 3 * names.HEARTBEAT_INTERVAL) or (
+            is_last and self._status.taken
+        ):
             data = json.dumps(history.points, separators=(",", ":")).encode()
             self._roster.write(HISTORY, self._machine, version[:2], data)
             self._kept = now
         # After the history: a listener may exit once it has seen the last record.
-        self._name = self._roster.write(RECORDS, self._machine, version, record.to_bytes())
+        self._name = self._roster.write(HEARTBEATS, self._machine, version, record.to_bytes())
         self._written, self._wrote = record, now
 
     # The records of all.
 
     def _exchange(self, now: float) -> None:
-        roster, self._looked = self._roster, now
+        registry, self._looked = self._roster, now
         whole = now - self._read_all > WHOLE
-        roster.look(whole)
-        if roster.has_strangers or self._name not in roster.names:
+        registry.look(whole)
+        if registry.has_strangers or self._name not in registry.names:
             self._check_run()
         if self._is_stranger:
             return
         has_news = not self._is_written
-        if has_news or now - self._wrote > names.BEAT - self._gap / 2:
+        if has_news or now - self._wrote > names.HEARTBEAT_INTERVAL - self._gap / 2:
             self._write()
         if self._last is not None:
             return
         self._tell()
         self._log_changes(whole)
         if (whole or has_news) and self._status.first_step >= 0:
-            if self._status.taken and roster.is_bare():
+            if self._status.taken and registry.is_bare():
                 self._refill()
-            roster.copy_into(self._copy)
+            registry.copy_into(self._copy)
         self._read_all = now if whole else self._read_all
         self._end_if_done(whole, now)
 
     def _check_run(self) -> None:
         """Acts if the store has lost this run, or holds another."""
-        roster, has_trained = self._roster, self._status.taken > 0
+        registry, has_trained = self._roster, self._status.taken > 0
         try:
-            stored = roster.stored_seed()
+            stored = registry.stored_seed()
         except ConfigError:
             stored = -1  # A run of another size.
-        if stored == roster.seed:
-            if self._name not in roster.names:
+        if stored == registry.seed:
+            if self._name not in registry.names:
                 self._written = None
                 # Another machine has been the first to refill it.
-                if has_trained and "run" in roster.store.names("machines"):
+                if has_trained and "run" in registry.store.names("machines"):
                     self._was_emptied = True
         elif has_trained:
             # A folder without any run may be a mount that has dropped, and will return.
-            if stored is not None or roster.store.restarts:
+            if stored is not None or registry.store.restarts:
                 self._is_stranger = not self._refill() and stored is not None
         elif stored is not None:
             self.is_outdated = self._is_stranger = True
@@ -222,18 +232,20 @@ class Watcher:
         return True
 
     def _tell(self) -> None:
-        roster, peers = self._roster, {}
-        for machine, record in roster.records(SILENT).items():
-            is_old = roster.seen[machine].at is None and time.time() - record.time > SILENT
+        registry, peers = self._roster, {}
+        for machine, record in registry.records(SILENCE_TIMEOUT).items():
+            is_old = (
+                registry.seen[machine].at is None and time.time() - record.time > SILENCE_TIMEOUT
+            )
             peers[machine] = Peer(
                 record.state, record.life, is_old, record.first_step, tuple(record.holds),
                 record.has_rounds, record.idle_at, record.steps,
             )  # fmt: skip
         peers.pop(self._machine, None)
-        self._launcher.tell(News(peers, roster.stop, self._was_emptied))
+        self._launcher.tell(ClusterView(peers, registry.stop, self._was_emptied))
 
     def _log_changes(self, whole: bool) -> None:
-        records = self._roster.records(SILENT)
+        records = self._roster.records(SILENCE_TIMEOUT)
         for machine, record in records.items():
             before, self._errors[machine] = self._errors.get(machine, record.error), record.error
             if record.has_rounds and record.state == "training":
@@ -279,15 +291,15 @@ class Watcher:
 
     def _end_if_done(self, whole: bool, now: float) -> None:
         """Ends a command that can add nothing to a finished run, and would cost much time."""
-        roster, own, status = self._roster, self.record, self._status
-        has_finished = any(seen.record.state == "finished" for seen in roster.seen.values())
+        registry, own, status = self._roster, self.record, self._status
+        has_finished = any(seen.record.state == "finished" for seen in registry.seen.values())
         if self.ended_for or not (has_finished and (whole or not self._has_finisher)):
             return
         self._has_finisher = True
-        if (finisher := roster.finisher()) is None:
+        if (finisher := registry.finisher()) is None:
             return
         # With a part of the data, a slower machine's script may end at an earlier step.
-        self._is_done, last = True, min(own.steps or math.inf, roster.seen[finisher].record.step)
+        self._is_done, last = True, min(own.steps or math.inf, registry.seen[finisher].record.step)
         if self._futile is None or self._futile.rounds != status.rounds:
             self._futile = _Futile(now, status.taken, status.rounds)
         goes_on = own.holds and not own.idle_at and status.taken > self._futile.taken + GOES_ON
@@ -298,7 +310,7 @@ class Watcher:
             why = f"this script would need {format_seconds(left)} to reach its end"
         elif goes_on and now - self._futile.since > TO_CATCH_UP:
             why = f"this script still takes steps after {format_seconds(TO_CATCH_UP)}"
-        elif not self._status.taken and TRAINED not in roster.store.names(""):
+        elif not self._status.taken and TRAINED not in registry.store.names(""):
             why = "the listener that had its model is lost"
         else:
             return

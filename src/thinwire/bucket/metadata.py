@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from thinwire.base.log import LOG
 from thinwire.base.schedules import Stages
 from thinwire.base.warning import log_warning
-from thinwire.bucket.layout import RoundList
+from thinwire.bucket.layout import RoundManifest
 from thinwire.errors import FrameError
 from thinwire.wire.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
 from thinwire.wire.statistics import split_statistics
@@ -25,7 +25,7 @@ IN_BLOCK, BLOCK_ENDED = 1, 2
 
 
 @dataclass(frozen=True)
-class Note:
+class RoundMetadata:
     """What one machine says in a round.
 
     Args:
@@ -74,7 +74,7 @@ class Note:
         return seal(Kind.HELLO, Address(run, round, rank, WATCH_PART), text.encode())
 
 
-class Front(NamedTuple):
+class MostAdvanced(NamedTuple):
     """The machine whose script is furthest, with that script's step and learning rates."""
 
     rank: int
@@ -82,7 +82,7 @@ class Front(NamedTuple):
     rates: list[float | None]
 
 
-class Ended(Exception):
+class RunEnded(Exception):
     """The furthest script has finished, and only machines that are behind it are left."""
 
 
@@ -93,7 +93,7 @@ def frames_in(data: bytes) -> tuple[bytes, bytes, bytes]:
     return update, statistics, note
 
 
-def read_note(frame: bytes, run: int, round: int, rank: int) -> Note:
+def read_metadata(frame: bytes, run: int, round: int, rank: int) -> RoundMetadata:
     """Returns the note in a frame.
 
     Raises:
@@ -103,22 +103,24 @@ def read_note(frame: bytes, run: int, round: int, rank: int) -> Note:
     try:
         # Notes of other releases have fields that this one does not need.
         held = json.loads(bytes(body)).items()
-        return Note(**{name: value for name, value in held if name in vars(Note())})
+        return RoundMetadata(
+            **{name: value for name, value in held if name in vars(RoundMetadata())}
+        )
     except (ValueError, TypeError, AttributeError) as error:
         raise FrameError(f"the note of machine {rank}, round {round}: {error}") from None
 
 
-def notes_in(objects: Mapping[int, bytes], run: int, round: int) -> dict[int, Note]:
+def metadata_in(objects: Mapping[int, bytes], run: int, round: int) -> dict[int, RoundMetadata]:
     """Returns the notes in a round's objects, in rank order."""
     frames = {rank: frames_in(objects[rank])[2] for rank in sorted(objects)}
-    return {rank: read_note(frame, run, round, rank) for rank, frame in frames.items() if frame}
+    return {rank: read_metadata(frame, run, round, rank) for rank, frame in frames.items() if frame}
 
 
-def weights_of(notes: Mapping[int, Note]) -> tuple[float, ...]:
+def weights_of(notes: Mapping[int, RoundMetadata]) -> tuple[float, ...]:
     """Returns a factor for each update, by its samples; none if these are equal or not known.
 
     Example:
-        >>> weights_of({0: Note(samples=8), 1: Note(samples=24)})
+        >>> weights_of({0: RoundMetadata(samples=8), 1: RoundMetadata(samples=24)})
         (0.5, 1.5)
     """
     samples = [note.samples for note in notes.values()]
@@ -127,36 +129,41 @@ def weights_of(notes: Mapping[int, Note]) -> tuple[float, ...]:
     return tuple(n * len(samples) / sum(samples) for n in samples)
 
 
-def front_of(listed: RoundList | None) -> Front | None:
+def most_advanced_of(listed: RoundManifest | None) -> MostAdvanced | None:
     """Returns the furthest script that a list knows of."""
-    return Front(*listed.front) if listed and listed.front else None
+    return MostAdvanced(*listed.front) if listed and listed.front else None
 
 
 def has_ended(
-    notes: Mapping[int, Note], last: RoundList | None, left: Container[int], H: int = 1
+    notes: Mapping[int, RoundMetadata], last: RoundManifest | None, left: Container[int], H: int = 1
 ) -> bool:
     """Returns whether the furthest script has finished, and none of these goes further.
 
     It may have taken up to H - 1 steps after its last round. A slower machine ends with it.
     """
-    front = front_of(last)
+    front = most_advanced_of(last)
     if front is None or front.rank not in left or front.rank in notes:
         return False
     return all(note.slower or note.step < front.step + H for note in notes.values())
 
 
 def concluded(
-    listed: RoundList, notes: Mapping[int, Note], last: RoundList | None, stages: Stages | None
-) -> RoundList:
+    listed: RoundManifest,
+    notes: Mapping[int, RoundMetadata],
+    last: RoundManifest | None,
+    stages: Stages | None,
+) -> RoundManifest:
     """Returns a new list with what follows from its notes."""
     if not notes or listed.of is None:
         return listed
-    fronts = [Front(rank, note.step, note.rates) for rank, note in notes.items()]
+    fronts = [MostAdvanced(rank, note.step, note.rates) for rank, note in notes.items()]
     # Its script may be in a long last evaluation, so it counts until it speaks again.
-    if (before := front_of(last)) is not None and before.rank not in notes:
+    if (before := most_advanced_of(last)) is not None and before.rank not in notes:
         fronts.append(before)
     _, round = listed.of
-    furthest = max(fronts, key=lambda front: front.step - notes.get(front.rank, Note()).slower)
+    furthest = max(
+        fronts, key=lambda front: front.step - notes.get(front.rank, RoundMetadata()).slower
+    )
     listed = replace(listed, front=[*furthest])
     if stages is None:
         return listed
@@ -179,21 +186,21 @@ class Notes:
         news: as plain data, the last list's "front" and "stages", and whether the run has "ended".
             Also whether a machine is behind or away ("apart"), whether this one had an "other
             start" than the run, the run's "origin", and the "next" phase, for which others left.
-            "blocks" has the `Note.block` of each other machine that has one, and "finished" the
+            "blocks" has the `block` of each other machine that has one, and "finished" the
             rank and the last step of each that has left while this one goes further. "away" has
             the machines that have stopped, and "stopping" says that this one was told to.
-            "plans" has the plans of steps once there are several, and "last" that of `Note`.
+            "plans" has the plans of steps once there are several, and "last" the last step.
         on_notes: functions that get the notes of each round in which this machine takes part.
     """
 
     def __init__(self, rank: int) -> None:
-        self._rank, self.own = rank, Note()
+        self._rank, self.own = rank, RoundMetadata()
         self.origin: str | None = None
         self.news: dict[str, Any] = {}
-        self.on_notes: list[Callable[[Mapping[int, Note]], None]] = []
+        self.on_notes: list[Callable[[Mapping[int, RoundMetadata]], None]] = []
         self._steps: dict[int, int] = {}
 
-    def compare(self, notes: Mapping[int, Note], left: Container[int]) -> None:
+    def compare(self, notes: Mapping[int, RoundMetadata], left: Container[int]) -> None:
         """Takes the notes of a round in which this machine has taken part."""
         self._steps |= {rank: note.step for rank, note in notes.items()}
         gone = [[r, step] for r, step in self._steps.items() if r in left and r not in notes]
@@ -204,7 +211,7 @@ class Notes:
 
 
 def name_changes(
-    last: RoundList | None, listed: RoundList, own: int, round: int, excused: set[int]
+    last: RoundManifest | None, listed: RoundManifest, own: int, round: int, excused: set[int]
 ) -> None:
     """Logs which other machines have come into a round, or have dropped out without a reason."""
     before = set(last.ranks if last else listed.ranks)

@@ -28,18 +28,18 @@ from thinwire.base.log import LOG
 from thinwire.base.store import EncryptedStore, Store, lasts
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire_cli.join.record import ENDED, Point, Record, finisher, read_history
+from thinwire_cli.join.heartbeat import ENDED, Heartbeat, Point, finisher, read_history
 
 R = TypeVar("R")
-BEAT = 2.0
+HEARTBEAT_INTERVAL = 2.0
 """Seconds between two records of a machine."""
-DEAD = 8.0
+TAKEOVER_TIMEOUT = 8.0
 """Seconds without a new record after which a machine's number is free."""
 PATIENCE = 300.0
 """Seconds for which a machine waits at its start for a listener, or for machine 0."""
 ASKS = 3.0
 """Seconds for which a listener with an empty folder waits for a machine that has the run."""
-RUN, RECORDS, HISTORY = "machines/run", "machines/records", "machines/history"
+RUN, HEARTBEATS, HISTORY = "machines/run", "machines/records", "machines/history"
 TRIED, STOP = "machines/tried", "stop"
 TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
@@ -57,12 +57,12 @@ class Seen:
         at: the reader's `watched` when that name was new; None if it was there at the first look.
     """
 
-    record: Record
+    record: Heartbeat
     version: tuple[int, int, int]
     at: float | None
 
 
-class Roster:
+class Registry:
     """The records of a run, for one reader.
 
     Args:
@@ -115,7 +115,7 @@ class Roster:
         while (seed := self.find()) is None:
             if time.monotonic() - began > PATIENCE:
                 raise ConfigError(f"no run has appeared in {store}: start machine 0 first")
-            time.sleep(BEAT / 8)
+            time.sleep(HEARTBEAT_INTERVAL / 8)
         if seed != self.seed:
             self.seed, self.seen = seed, {}
         return seed
@@ -128,7 +128,7 @@ class Roster:
         while self.find() is None:
             if time.monotonic() > end or others <= {*self.call(lambda: self.store.names(TRIED))}:
                 return False
-            time.sleep(BEAT / 20)
+            time.sleep(HEARTBEAT_INTERVAL / 20)
         return True
 
     def _holds_another_run(self) -> bool:
@@ -173,9 +173,9 @@ class Roster:
 
     def _seed_of_records(self) -> int | None:
         """Returns the seed that the records name: in some stores old objects expire."""
-        newest = _newest(self.store.names(RECORDS), self.N or 1 << 16)
+        newest = _newest(self.store.names(HEARTBEATS), self.N or 1 << 16)
         for _, name in newest.values():
-            if (record := Record.read(self.store.get(f"{RECORDS}/{name}"))) is not None:
+            if (record := Heartbeat.read(self.store.get(f"{HEARTBEATS}/{name}"))) is not None:
                 self.N = self.N or 1 + max(newest)
                 return record.run
         return None
@@ -184,23 +184,23 @@ class Roster:
 
     def look(self, whole: bool = False) -> None:
         """Reads the records whose news have changed; with `whole`, all new ones."""
-        names, is_first = self.store.names(RECORDS), not self._looked
+        names, is_first = self.store.names(HEARTBEATS), not self._looked
         now = time.monotonic()
-        self.watched += 0.0 if is_first else min(now - self._looked, 2 * BEAT)
+        self.watched += 0.0 if is_first else min(now - self._looked, 2 * HEARTBEAT_INTERVAL)
         self._looked, self.names, self.has_strangers = now, {*names}, False
         for machine, (version, name) in _newest(names, self.N).items():
             old = self.seen.get(machine)
             is_new = old is None or old.version != version
             if old is not None and not whole and old.version[::2] == version[::2]:
-                record: Record | None = old.record
+                record: Heartbeat | None = old.record
             else:
-                record = Record.read(self._get(f"{RECORDS}/{name}"))
+                record = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
             if record is not None and record.run != self.seed:
                 self.has_strangers = True
             elif record is not None:
                 at = self.watched if is_new or old is None else old.at
                 self.seen[machine] = Seen(record, version, None if is_first else at)
-        self.stop = STOP in names and self._get(f"{RECORDS}/{STOP}") == self._request()
+        self.stop = STOP in names and self._get(f"{HEARTBEATS}/{STOP}") == self._request()
 
     def _get(self, name: str) -> bytes | None:
         try:
@@ -212,7 +212,7 @@ class Roster:
         """Returns the seconds for which this reader has seen no new record of a machine."""
         return self.watched - (self.seen[machine].at or 0.0)
 
-    def records(self, silence: float) -> dict[int, Record]:
+    def records(self, silence: float) -> dict[int, Heartbeat]:
         """Returns all records; a machine that should write, and has not for so long, is silent."""
         return {
             m: replace(seen.record, state="silent")
@@ -236,7 +236,7 @@ class Roster:
                 return alive
             if self.watched - began >= seconds:
                 return alive
-            time.sleep(BEAT / 8)
+            time.sleep(HEARTBEAT_INTERVAL / 8)
             self.call(self.look)
 
     def finisher(self) -> int | None:
@@ -275,7 +275,7 @@ class Roster:
         )
         before = [int(n) for n in self.call(lambda: store.names(starts)) if n.isdecimal()]
         self.call(self.look)
-        if self.alive([machine], DEAD):
+        if self.alive([machine], TAKEOVER_TIMEOUT):
             raise taken
         start = 1 + max([0, *before, *(v[0] for v, _ in _all(self.names, machine))])
         # Of two that start at once, neither has seen a record of the other.
@@ -289,7 +289,7 @@ class Roster:
         """Stores a machine's record or history, and removes older ones; returns its name."""
         name = ".".join(map(str, (machine, *version)))
         self.store.create(f"{folder}/{name}", data)
-        there = self.names if folder == RECORDS else self.store.names(folder)
+        there = self.names if folder == HEARTBEATS else self.store.names(folder)
         older = sorted(each for each in _all(there, machine) if each[0] < version)
         # One stays: a listing may miss both a new name and one that is being removed.
         with suppress(Exception):
@@ -298,12 +298,12 @@ class Roster:
 
     def ask_to_stop(self) -> None:
         """Tells all machines to end after a last round."""
-        self.store.remove([f"{RECORDS}/{STOP}"])
-        self.store.create(f"{RECORDS}/{STOP}", self._request())
+        self.store.remove([f"{HEARTBEATS}/{STOP}"])
+        self.store.create(f"{HEARTBEATS}/{STOP}", self._request())
 
     def continue_run(self) -> None:
         """Takes back the request to stop."""
-        self.store.remove([f"{RECORDS}/{STOP}"])
+        self.store.remove([f"{HEARTBEATS}/{STOP}"])
         self.stop = False
 
     def _request(self) -> bytes:
@@ -328,13 +328,15 @@ class Roster:
     def refill(self, copy: dict[str, bytes]) -> bool:
         """Puts this run in the place of none, or of one that has not trained; returns if it has."""
         store = self.store
-        names = (name for _, name in _newest(store.names(RECORDS), 1 << 16).values())
-        records = filter(None, (Record.read(self._get(f"{RECORDS}/{name}")) for name in names))
+        names = (name for _, name in _newest(store.names(HEARTBEATS), 1 << 16).values())
+        records = filter(
+            None, (Heartbeat.read(self._get(f"{HEARTBEATS}/{name}")) for name in names)
+        )
         if any(r.run != self.seed and (r.reached or r.holds) for r in records):
             return False
         for machine, seen in self.seen.items():
             if seen.record.state == "finished":  # Nobody else will say so again.
-                self.write(RECORDS, machine, seen.version, seen.record.to_bytes())
+                self.write(HEARTBEATS, machine, seen.version, seen.record.to_bytes())
         # The run's name comes last: other launchers start their commands again when they see it.
         for name in sorted(copy, key=lambda name: name == RUN):
             if self._get(name) != copy[name]:
@@ -370,7 +372,7 @@ class Roster:
                     store, why, patience, mild=not self._reached,
                 )  # fmt: skip
             warned = True
-            time.sleep(BEAT / 4)
+            time.sleep(HEARTBEAT_INTERVAL / 4)
             store.renew()
 
 

@@ -19,10 +19,10 @@ from thinwire.base.backoff import doubling
 from thinwire.base.schedules import H_at, Stages
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
-    LAG,
-    LONGEST,
-    REMINDER,
-    SHORTEST,
+    MAX_POLL,
+    MIN_POLL,
+    REMINDER_INTERVAL,
+    VISIBILITY_TIMEOUT,
     Create,
     Get,
     Names,
@@ -30,18 +30,25 @@ from thinwire.bucket.calls import (
     StoreCoroutine,
     get,
 )
-from thinwire.bucket.layout import RoundList, frame_name, frame_sum, numbers
-from thinwire.bucket.notes import Ended, concluded, frames_in, has_ended, notes_in, read_note
-from thinwire.bucket.presence import Expected, Life, Roll, roll_of
+from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint
+from thinwire.bucket.layout import RoundManifest, frame_name, frame_sum, numbers
+from thinwire.bucket.membership import Expected, Incarnation, RoundMembership, read_membership
+from thinwire.bucket.metadata import (
+    RunEnded,
+    concluded,
+    frames_in,
+    has_ended,
+    metadata_in,
+    read_metadata,
+)
 from thinwire.bucket.site import WholeWorker
-from thinwire.bucket.states import States, Stored
 from thinwire.errors import ConfigError, FrameError, TransportError
 from thinwire.replica.worker import Worker
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 
-GRACE = 5.0
+TURN_DELAY = 5.0
 """Seconds after which the next worker in order makes a list that the one before it has not made."""
-USUAL_WAIT = 60.0
+DEFAULT_WAIT = 60.0
 """Seconds after which a round goes on without workers that are silent."""
 PART = 0.15
 """A worker that waits pauses for this part of the time waited so far."""
@@ -85,12 +92,12 @@ class Terms:
 class Decided:
     """A round that is over: its list and frames or, if these cannot be read, a later state."""
 
-    listed: RoundList | None
+    listed: RoundManifest | None
     frames: Frames
-    later: Stored | None = None
+    later: StoredCheckpoint | None = None
 
 
-class Lists:
+class Manifests:
     """One worker's part in deciding rounds.
 
     Attributes:
@@ -100,20 +107,22 @@ class Lists:
         awaited: for each rank, the milliseconds for which it has waited for that one.
     """
 
-    def __init__(self, terms: Terms, life: Life, states: States, site: WholeWorker) -> None:
+    def __init__(
+        self, terms: Terms, life: Incarnation, states: Checkpoints, site: WholeWorker
+    ) -> None:
         self._terms, self._life, self._states, self._site = terms, life, states, site
-        self.last: RoundList | None = None
+        self.last: RoundManifest | None = None
         self.left: set[int] = set()
-        self.lag = LAG
+        self.lag = VISIBILITY_TIMEOUT
         self.awaited: Counter[int] = Counter()
         self._warned: set[tuple[int, int]] = set()
 
-    def read(self, round: int) -> StoreCoroutine[RoundList | None]:
+    def read(self, round: int) -> StoreCoroutine[RoundManifest | None]:
         """Returns the list of a round; None if there is none, or it is damaged."""
         return self._parsed((yield from get(f"lists/{round}")), round)
 
-    def _parsed(self, text: bytes | None, round: int) -> RoundList | None:
-        return RoundList.read(text, self._terms.run, round, self._terms.place)
+    def _parsed(self, text: bytes | None, round: int) -> RoundManifest | None:
+        return RoundManifest.read(text, self._terms.run, round, self._terms.place)
 
     def past(self, worker: Worker, careful: bool) -> StoreCoroutine[Decided | None]:
         """Returns the worker's round if it is over, and None if it is open.
@@ -151,15 +160,15 @@ class Lists:
         terms, round, began = self._terms, worker.round, (yield Pause(0))
         known = yield from self._known(round)
         limit = float("inf") if terms.wait is None else terms.wait + extra
-        longest = min(LONGEST, (terms.wait or USUAL_WAIT) / 4)
-        roll, look, complete = Roll.of([], self.last), 0.0, None
-        remind = extra + (terms.wait or USUAL_WAIT) / 2
+        longest = min(MAX_POLL, (terms.wait or DEFAULT_WAIT) / 4)
+        roll, look, complete = RoundMembership.of([], self.last), 0.0, None
+        remind = extra + (terms.wait or DEFAULT_WAIT) / 2
         while True:
             waited = (yield Pause(0)) - began
             yield from self._life.check_if_refills()
             if waited >= look:
                 # To list a folder costs as much as a dozen reads.
-                roll, look = (yield from roll_of(round, self.last)), _next_look(waited)
+                roll, look = (yield from read_membership(round, self.last)), _next_look(waited)
                 self.left = roll.left
             coming = expected((known | roll.here) - roll.left, roll, waited)
             silent = sorted({*coming, terms.rank} - have.keys())
@@ -171,19 +180,19 @@ class Lists:
             silent = [rank for rank in silent if rank not in have and rank not in roll.posted]
             complete = None if silent else waited if complete is None else complete
             before = {rank for rank in have if rank < terms.rank}
-            turn = GRACE * len(before & expected(before, roll, waited))
+            turn = TURN_DELAY * len(before & expected(before, roll, waited))
             due = waited >= limit or (complete is not None and waited - complete >= turn)
-            if due and roll.left and (notes := notes_in(have, terms.run, round)):
+            if due and roll.left and (notes := metadata_in(have, terms.run, round)):
                 H = H_at(self._site.H, round)
                 if has_ended(notes, self.last, roll.left, H):
-                    raise Ended
+                    raise RunEnded
             closes = due and terms.closes and bool(have)
             if closes or waited >= remind:
                 yield from self._life.check(terms.patience)
                 if (yield from _has_gone_on(round)):
                     return (yield from self._collect(worker, None, have))
             if closes:
-                roll = yield from roll_of(round, self.last)
+                roll = yield from read_membership(round, self.last)
                 # With wait=None a worker that has just returned is waited for, too.
                 returned = roll.here & expected(roll.here, roll, waited)
                 if waited >= limit or not returned - roll.posted - have.keys():
@@ -194,9 +203,9 @@ class Lists:
                     "worker ends the round. Remove that object, and start this worker again"
                 )
             if waited >= remind:
-                remind = waited + REMINDER
+                remind = waited + REMINDER_INTERVAL
                 self._remind(round, silent, waited - limit)
-            now = yield Pause(max(SHORTEST, min(longest, PART * waited)))
+            now = yield Pause(max(MIN_POLL, min(longest, PART * waited)))
             self.awaited.update(dict.fromkeys(silent, int(1e3 * (now - began - waited))))
 
     def _known(self, round: int) -> StoreCoroutine[set[int]]:
@@ -230,7 +239,7 @@ class Lists:
         log_warning("waiting", "rank %d, round %d: waits for rank 0: %s", terms.rank, round, why)
 
     def _close(
-        self, worker: Worker, have: Frames, roll: Roll, took: float
+        self, worker: Worker, have: Frames, roll: RoundMembership, took: float
     ) -> StoreCoroutine[Decided]:
         """Makes the list, with all frames that are there now; another worker may be first."""
         round, compare = worker.round, worker.settings.watch.compare
@@ -238,11 +247,11 @@ class Lists:
             got = yield Get(tuple(frame_name(round, rank) for rank in new))
             have |= self._whole(round, dict(zip(new, got, strict=True)))
         ranks = sorted(have)
-        listed = RoundList(
+        listed = RoundManifest(
             ranks, sorted(roll.left - have.keys()), [frame_sum(have[rank]) for rank in ranks],
             [self._terms.run, round], self.last.digest if self.last else None, float(f"{took:.3g}"),
         )  # fmt: skip
-        notes = notes_in(have, self._terms.run, round)
+        notes = metadata_in(have, self._terms.run, round)
         H = self._site.H
         listed = concluded(listed, notes, self.last, H if isinstance(H, Stages) else None)
         if compare and round % compare == 0:
@@ -252,7 +261,7 @@ class Lists:
         return (yield from self._collect(worker, None, have))
 
     def _collect(
-        self, worker: Worker, listed: RoundList | None, have: Frames
+        self, worker: Worker, listed: RoundManifest | None, have: Frames
     ) -> StoreCoroutine[Decided]:
         """Reads a round that is over.
 
@@ -260,7 +269,7 @@ class Lists:
             ConfigError: one of its objects stays missing or damaged, and there is no later state.
         """
         terms, round, began = self._terms, worker.round, (yield Pause(0))
-        pauses, warned = doubling(SHORTEST, min(LONGEST, self.lag / 10)), False
+        pauses, warned = doubling(MIN_POLL, min(MAX_POLL, self.lag / 10)), False
         while True:
             yield from self._life.check_if_refills()
             listed = listed or (yield from self.read(round))
@@ -313,7 +322,7 @@ class Lists:
                     at = Address(self._terms.run, round, rank, BUFFER_PART)
                     unseal(statistics, at, Kind.VECTOR)
                 if note:
-                    read_note(note, self._terms.run, round, rank)
+                    read_metadata(note, self._terms.run, round, rank)
             except FrameError as error:
                 if (round, rank) not in self._warned:
                     log_warning(

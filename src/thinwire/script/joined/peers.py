@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from thinwire.bucket.notes import Note
-from thinwire.bucket.presence import Roll
-from thinwire.script.joined.launcher import RUNNING, Peer
+from thinwire.bucket.membership import RoundMembership
+from thinwire.bucket.metadata import RoundMetadata
+from thinwire.script.joined.channel import RUNNING, Peer
 
 Peers = Mapping[int, Peer]
 
 
-class Attendance:
+class PeerTracker:
     """Decides whom the rounds of one machine wait for.
 
     Args:
@@ -31,13 +31,15 @@ class Attendance:
         self._lives: dict[int, int] = {}
         self._step, self.has_stopped = 0, False
 
-    def take(self, notes: Mapping[int, Note]) -> None:
+    def take(self, notes: Mapping[int, RoundMetadata]) -> None:
         """Takes the notes of a round in which this machine has taken part."""
         self._lives |= {machine: note.life for machine, note in notes.items()}
-        self._step = notes.get(self._machine, Note(step=self._step)).step
+        self._step = notes.get(self._machine, RoundMetadata(step=self._step)).step
         self.has_stopped = any(note.stop for note in notes.values())
 
-    def expected(self, peers: Peers, known: set[int], roll: Roll, is_long: bool) -> set[int]:
+    def expected(
+        self, peers: Peers, known: set[int], roll: RoundMembership, is_long: bool
+    ) -> set[int]:
         """Returns the machines that a round waits for.
 
         Args:
@@ -86,7 +88,9 @@ def holding(peers: Peers, folder: str) -> list[int]:
     return sorted(m for m, p in peers.items() if p.state == "training" and folder in p.holds)
 
 
-def founder_of(peers: Peers, machine: int, usual: int, own: int | None, now: bool) -> int | None:
+def seed_machine_of(
+    peers: Peers, machine: int, usual: int, own: int | None, now: bool
+) -> int | None:
     """Returns the machine with whose model a new run begins; None if it is too early to tell.
 
     That is the usual one, unless it has stopped, or it has no checkpoint and another one has.
@@ -99,7 +103,7 @@ def founder_of(peers: Peers, machine: int, usual: int, own: int | None, now: boo
         now: whether to decide without machines that are still starting.
 
     Example:
-        >>> founder_of({1: Peer("training", first_step=800)}, 0, 0, 0, False)
+        >>> seed_machine_of({1: Peer("training", first_step=800)}, 0, 0, 0, False)
         1
     """
     steps = {m: peer.first_step for m, peer in peers.items() if peer.state in RUNNING}

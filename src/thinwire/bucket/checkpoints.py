@@ -40,7 +40,7 @@ CHEAP = 1 << 20
 
 
 @dataclass(frozen=True, eq=False)
-class Stored:
+class StoredCheckpoint:
     """A state from the store, the rounds that it has done, and its frame of statistics, if any."""
 
     round: int
@@ -48,7 +48,9 @@ class Stored:
     statistics: bytes = b""
 
 
-def read_state(number: int, like: StateTransfer, run: int) -> StoreCoroutine[Stored | None]:
+def read_state(
+    number: int, like: StateTransfer, run: int
+) -> StoreCoroutine[StoredCheckpoint | None]:
     """Returns the state of that round in the shapes of `like`; None if it is lost or damaged."""
     host.make_room()
     if (frame := (yield from get_whole(f"state/{number}"))) is None:
@@ -64,10 +66,10 @@ def read_state(number: int, like: StateTransfer, run: int) -> StoreCoroutine[Sto
     except FrameError as error:
         log_warning("damaged-file", "state/%d is damaged, and is not used: %s", number, error)
         return None
-    return Stored(number, state, bytes(statistics))
+    return StoredCheckpoint(number, state, bytes(statistics))
 
 
-class States:
+class Checkpoints:
     """Stores one worker's model in its run, and finds the newest state there.
 
     Args:
@@ -89,7 +91,7 @@ class States:
         self._at_start = {name: _sum(t) for name, t in self._untrained(worker).items()}
         self._changed: set[str] = set()
 
-    def newest(self, after: int) -> StoreCoroutine[Stored | None]:
+    def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
         """Returns the newest whole state that is later than a round, or None."""
         for number in numbers((yield Names("state")))[::-1]:
             if number > after and number not in self.damaged:

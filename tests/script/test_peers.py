@@ -2,12 +2,12 @@
 
 import pytest
 
-from thinwire.bucket.notes import Note
-from thinwire.bucket.presence import Roll
-from thinwire.script.joined.attendance import Attendance, founder_of, just_ended
-from thinwire.script.joined.launcher import Peer
+from thinwire.bucket.membership import RoundMembership
+from thinwire.bucket.metadata import RoundMetadata
+from thinwire.script.joined.channel import Peer
+from thinwire.script.joined.peers import PeerTracker, just_ended, seed_machine_of
 
-NOBODY = Roll(set(), set(), set(), {})
+NOBODY = RoundMembership(set(), set(), set(), {})
 TRAINS = Peer("training", life=5, has_rounds=True)
 
 
@@ -27,20 +27,20 @@ TRAINS = Peer("training", life=5, has_rounds=True)
     ],
 )
 def test_a_round_waits_only_for_a_machine_that_will_come(peer, is_long, is_awaited) -> None:
-    (attendance := Attendance(0, 2)).take({0: Note(step=80), 1: Note(life=5)})
+    (attendance := PeerTracker(0, 2)).take({0: RoundMetadata(step=80), 1: RoundMetadata(life=5)})
     assert attendance.expected({1: peer}, {0, 1}, NOBODY, is_long) == ({1} if is_awaited else set())
 
 
 def test_a_machine_that_has_just_returned_is_awaited() -> None:
-    (attendance := Attendance(0, 2)).take({0: Note(), 1: Note(life=5)})
-    here = Roll(set(), {1}, set(), {})
+    (attendance := PeerTracker(0, 2)).take({0: RoundMetadata(), 1: RoundMetadata(life=5)})
+    here = RoundMembership(set(), {1}, set(), {})
     assert attendance.expected({1: Peer("starting", life=6)}, {1}, here, False) == {1}
 
 
 def test_machines_that_all_start_again_wait_for_each_other() -> None:
     peers = {1: Peer("starting"), 2: Peer("stopped")}
-    assert Attendance(0, 4).expected(peers, {0}, NOBODY, False) == {1}
-    assert Attendance(0, 4).expected(peers | {3: TRAINS}, {3}, NOBODY, False) == {3}
+    assert PeerTracker(0, 4).expected(peers, {0}, NOBODY, False) == {1}
+    assert PeerTracker(0, 4).expected(peers | {3: TRAINS}, {3}, NOBODY, False) == {3}
 
 
 def test_a_new_run_waits_for_a_machine_whose_failure_is_old() -> None:
@@ -60,4 +60,4 @@ def test_a_new_run_waits_for_a_machine_whose_failure_is_old() -> None:
     ],
 )
 def test_a_new_run_begins_from_a_checkpoint_if_machine_0_has_none(first, own, now, founder) -> None:
-    assert founder_of({0: first}, 1, 0, own, now) == founder
+    assert seed_machine_of({0: first}, 1, 0, own, now) == founder

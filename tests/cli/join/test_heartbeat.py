@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from thinwire_cli.join.record import (
+from thinwire_cli.join.heartbeat import (
     LIMIT,
     TEXT,
+    Heartbeat,
     Point,
-    Record,
     far_from_others,
     finisher,
     read_history,
@@ -25,14 +25,14 @@ JSON = st.recursive(
 
 
 def test_a_record_reads_back_also_with_fields_of_a_later_release() -> None:
-    record = Record("failed", "why", step=7, losses=[0.5], holds=["/phase-1"])
-    assert Record.read(record.to_bytes()) == record
-    assert Record.read(record.to_bytes()[:-1] + b',"later":1}') == record
+    record = Heartbeat("failed", "why", step=7, losses=[0.5], holds=["/phase-1"])
+    assert Heartbeat.read(record.to_bytes()) == record
+    assert Heartbeat.read(record.to_bytes()[:-1] + b',"later":1}') == record
 
 
 def test_the_largest_record_that_a_launcher_writes_is_within_the_limit() -> None:
     text, holds = "\U0001f600" * TEXT, ["/optimizer-99999/phase-99999"] * 16
-    assert Record.read(Record("failed", text, text, holds=holds).to_bytes()).reason == text
+    assert Heartbeat.read(Heartbeat("failed", text, text, holds=holds).to_bytes()).reason == text
 
 
 @pytest.mark.parametrize(
@@ -49,22 +49,22 @@ def test_the_largest_record_that_a_launcher_writes_is_within_the_limit() -> None
     ids=range(7),
 )
 def test_a_damaged_or_large_record_is_none(data: bytes) -> None:
-    assert Record.read(data) is None
+    assert Heartbeat.read(data) is None
 
 
 @settings(derandomize=True, max_examples=100, deadline=None, database=None)
-@given(st.dictionaries(st.sampled_from(sorted(vars(Record()))), JSON, max_size=3), JSON)
+@given(st.dictionaries(st.sampled_from(sorted(vars(Heartbeat()))), JSON, max_size=3), JSON)
 def test_whatever_is_read_can_be_shown(held, history) -> None:
     usual = {"state": "training", "step": 5, "steps": 9, "speed": 1.0}
-    if record := Record.read(json.dumps(usual | held).encode()):
+    if record := Heartbeat.read(json.dumps(usual | held).encode()):
         now = Overview("run", 1, {0: record}, {0: 1.0}, False)
         assert all(line.isascii() <= line.isprintable() for line in now.lines())
         json.dumps(now.to_json(), allow_nan=False)
     assert all(type(p) is Point for p in read_history(json.dumps([history]).encode()))
 
 
-def ended(state: str, step: int) -> Record:
-    return Record(state, step=step, reached=step)
+def ended(state: str, step: int) -> Heartbeat:
+    return Heartbeat(state, step=step, reached=step)
 
 
 def test_a_run_is_done_when_the_furthest_script_has_finished() -> None:
@@ -88,11 +88,11 @@ def test_a_run_is_done_when_the_furthest_script_has_finished() -> None:
     ],
 )
 def test_a_loss_that_stays_far_is_found(losses, far) -> None:
-    records = {m: Record("training", losses=[loss] * 6) for m, loss in enumerate(losses)}
+    records = {m: Heartbeat("training", losses=[loss] * 6) for m, loss in enumerate(losses)}
     assert far_from_others(records) == far
 
 
 @pytest.mark.parametrize("losses", [[2.0] * 5, [2.0, 1.0] + [2.0] * 4])
 def test_a_loss_that_is_far_for_a_moment_is_not(losses) -> None:
-    records = {0: Record("training", losses=[1.0] * 6), 1: Record("training", losses=losses)}
+    records = {0: Heartbeat("training", losses=[1.0] * 6), 1: Heartbeat("training", losses=losses)}
     assert far_from_others(records) == []
