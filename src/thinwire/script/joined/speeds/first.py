@@ -1,10 +1,11 @@
-"""The plan with which a run begins, and the objects that hold its plans.
+"""Chooses a run's initial plan, and reads and writes its plans in the store.
 
-    machines/speeds/2     what machine 2 knew of its speed at the start; see `Known`
-    machines/probes/2     what its matrix products have shown, if they were needed
-    machines/plans/0      the first `Plan`; each change adds an object
+    machines/speeds/2     what machine 2 knew about its speed at the start; see `Known`
+    machines/probes/2     the result of its benchmark, if one was needed
+    machines/plans/0      the initial `Plan`; each rebalancing adds an object
 
-Each object is created once. So all machines take the same plans, also those that return.
+Each object is created once and never overwritten. So all machines follow the same plans, including
+those that rejoin.
 """
 
 from __future__ import annotations
@@ -32,142 +33,182 @@ from thinwire.script.joined.data.loaders import MachineShape
 from thinwire.script.joined.data.roles import is_first_rank
 from thinwire.script.joined.data.split import Plan, fits
 from thinwire.script.joined.speeds import probe
-from thinwire.script.joined.speeds.ratio import EQUAL_BEFORE, Work, speeds_of, steps_for
+from thinwire.script.joined.speeds.ratio import (
+    EQUAL_IF_ESTIMATED,
+    MAX_STEPS_IN_RATIO,
+    Work,
+    speeds_of,
+    steps_for,
+)
 
 
 class Known(NamedTuple):
-    """What a machine knows of its speed before any step; 0 stands for nothing.
+    """What a machine knows about its speed before its first step; 0 means unknown.
+
+    It is stored as a JSON list, so the order of the fields must not change.
 
     Args:
-        typed: its `--speed`.
-        seconds: what a step took in its last run of this command.
+        user_speed: the value of its `--speed`.
+        step_seconds: the time of one step in its last run of this command.
         hardware: see `probe.hardware`.
-        rate: the operations a second of one rank.
+        flops: the floating-point operations per second of one rank.
     """
 
-    typed: float = 0.0
-    seconds: float = 0.0
+    user_speed: float = 0.0
+    step_seconds: float = 0.0
     hardware: str = ""
-    rate: float = 0.0
+    flops: float = 0.0
 
     @staticmethod
     def own() -> Known:
-        """Returns what this machine knows."""
-        seconds, file = 0.0, _memory()
-        with suppress(OSError, ValueError):
-            seconds = float(file.read_text()) if file else 0.0
-        return Known(command_options()["join"].get("speed") or 0.0, seconds, probe.hardware())
+        """Returns what this machine knows about its speed."""
+        step_seconds = 0.0
+        file = _cache_file()
+        if file is not None:
+            with suppress(OSError, ValueError):
+                step_seconds = float(file.read_text())
+        user_speed = command_options()["join"].get("speed") or 0.0
+        return Known(user_speed, step_seconds, probe.hardware())
 
     @staticmethod
     def read(data: bytes | None) -> Known:
-        """Returns what an object holds; nothing if it is missing or damaged."""
+        """Parses a stored object; returns the defaults if it is missing or corrupt."""
         with suppress(ValueError, TypeError):
             known = Known(*json.loads(data or b""))
-            if all(0 <= number < math.inf for number in (known.typed, known.seconds, known.rate)):
+            numbers = (known.user_speed, known.step_seconds, known.flops)
+            if all(0 <= number < math.inf for number in numbers):
                 return known
         return Known()
 
     def stored(self, machine: int, folder: str = "speeds") -> Create:
-        """Returns the call that stores it."""
+        """Returns the request that writes this to the store."""
         return Create(f"machines/{folder}/{machine}", json.dumps(self).encode())
 
 
-def _memory() -> Path | None:
-    if not (command := command_options()["join"].get("command")):
+def _cache_file() -> Path | None:
+    """Returns the file that caches this command's step time; None if the command is unknown."""
+    command = command_options()["join"].get("command")
+    if not command:
         return None
-    # Machines of other kinds may share a home folder.
-    name = f"{command} {processor()} {torch.cuda.device_count()}"
+    # The hardware is part of the key, since different machines may share a home folder.
+    key = f"{command} {processor()} {torch.cuda.device_count()}"
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    return Path(cache, "thinwire", "speeds", hashlib.sha256(name.encode()).hexdigest()[:32])
+    return Path(cache, "thinwire", "speeds", hashlib.sha256(key.encode()).hexdigest()[:32])
 
 
-def remember(seconds: float) -> None:
-    """Keeps what a step takes for this machine's next run of the command, if its disk allows."""
-    if (file := _memory()) is not None:
+def cache_step_time(seconds: float) -> None:
+    """Saves the step time for this machine's next run of the command; ignores disk errors."""
+    file = _cache_file()
+    if file is not None:
         with suppress(OSError):
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(f"{seconds}\n")
 
 
 def fixed_H() -> int:
-    """Returns the H that the command has chosen: 0 for "auto", and 1 for a schedule."""
+    """Returns the sync interval H that the command sets: 0 for "auto", and 1 for a schedule."""
     H = resolve({}, "wrapper", command_options())["H"]
-    return H if isinstance(H, int) else int(H != "auto")
+    if isinstance(H, int):
+        return H
+    return 0 if H == "auto" else 1
 
 
 def plans_at_start(
     machine: int, shapes: Sequence[MachineShape], work: Work, has_loader: bool
 ) -> StoreCoroutine[list[Plan]]:
-    """Returns the run's plans, after making the first one if there is none.
+    """Returns the run's plans, after creating the initial one if there is none.
 
     Args:
-        machine: this one; all have stored what they know.
-        shapes: those of all machines.
-        work: what the plan must suit.
-        has_loader: whether a loader may be divided, so that a speed is needed before any step.
+        machine: this machine's index. All machines have already stored their `Known`.
+        shapes: the ranks, batch size and gradient accumulation of each machine.
+        work: the workload that the plan must fit.
+        has_loader: whether a loader may be sharded, which needs the speeds before the first step.
     """
-    known, given = (yield from _of_all("speeds", len(shapes))), command_options()["join"]
-    if given.get("speed") not in (None, known[machine].typed) and is_first_rank():
+    known = yield from _read_all("speeds", len(shapes))
+    options = command_options()["join"]
+    speed_has_changed = options.get("speed") not in (None, known[machine].user_speed)
+    if speed_has_changed and is_first_rank():
         log_warning(
             "slow-machine",
             "--speed %g is ignored, since this run has begun with another speed for this machine. "
-            "It holds for a new run", given["speed"],
+            "It holds for a new run", options["speed"],
         )  # fmt: skip
-    if plans := (yield from _read_plans([], work)):
+    plans = yield from _read_plans([], work)
+    if plans:
         return plans
-    seconds, how = [1.0] * len(shapes), ""
+
+    step_times = [1.0] * len(shapes)
+    source = ""
     if SETTINGS in (yield Names("")):
-        pass  # An earlier release has begun this run, and has divided its data.
-    elif any(each.typed for each in known):
-        seconds, how = [1 / (each.typed or 1.0) for each in known], "typed"
-    elif work.H or (given["own_data"] and has_loader):
-        pass  # H is each machine's steps; and whether own data may be cut is not known yet.
-    elif all(each.seconds for each in known):
-        seconds, how = [each.seconds for each in known], "remembered"
-    elif has_loader and not _are_alike(known):
-        probed = yield from _probes(machine, len(shapes))
-        if all(each.rate for each in probed) and not _are_alike(probed):
-            # Each rank has a card, and a batch, of its own.
-            each = zip(shapes, probed, strict=True)
-            seconds, how = [(s.batch or 1) * s.accumulates / p.rate for s, p in each], "estimated"
-    if how != "remembered":
-        seconds = [own / min(seconds) for own in seconds]
-    speeds = speeds_of(seconds, 1.0 if how == "typed" else EQUAL_BEFORE)
-    return (yield from store_plans([Plan(steps_for(speeds, work), how)], work))
+        pass  # An earlier release started this run without a plan, and already sharded its data.
+    elif any(each.user_speed for each in known):
+        step_times = [1 / (each.user_speed or 1.0) for each in known]
+        source = "typed"
+    elif work.H or (options["own_data"] and has_loader):
+        # With a fixed H, every machine takes H steps. With --own-data, it is not known yet whether
+        # a slower machine may read only a part of its data.
+        pass
+    elif all(each.step_seconds for each in known):
+        step_times = [each.step_seconds for each in known]
+        source = "remembered"
+    elif has_loader and not _have_same_hardware(known):
+        probed = yield from _benchmark_all(machine, len(shapes))
+        if all(each.flops for each in probed) and not _have_same_hardware(probed):
+            # The number of ranks does not matter, since each has its own GPU and its own batch.
+            step_times = [
+                (shape.batch or 1) * shape.accumulates / result.flops
+                for shape, result in zip(shapes, probed, strict=True)
+            ]
+            source = "estimated"
+    if source != "remembered":
+        # These times are only relative, and `speeds_of` must not take them for a few milliseconds.
+        step_times = [each / min(step_times) for each in step_times]
+    speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
+    return (yield from store_plans([Plan(steps_for(speeds, work), source)], work))
 
 
-def _are_alike(known: Sequence[Known]) -> bool:
-    return all(each.hardware == known[0].hardware != "" for each in known)
+def _have_same_hardware(known: Sequence[Known]) -> bool:
+    """Returns whether the hardware of all machines is known, and the same."""
+    first = known[0].hardware
+    return first != "" and all(each.hardware == first for each in known)
 
 
-def _of_all(folder: str, N: int) -> StoreCoroutine[list[Known]]:
+def _read_all(folder: str, N: int) -> StoreCoroutine[list[Known]]:
+    """Returns what each of the N machines has stored in a folder."""
     stored = yield Get(tuple(f"machines/{folder}/{machine}" for machine in range(N)))
     return list(map(Known.read, stored))
 
 
-def _probes(machine: int, N: int) -> StoreCoroutine[list[Known]]:
-    began, pauses = (yield Pause(0)), doubling(MIN_POLL, 1.0)
+def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[Known]]:
+    """Runs this machine's benchmark, waits for the others until a timeout, and returns all."""
+    start = yield Pause(0)
+    pauses = doubling(MIN_POLL, 1.0)
     yield Known(0, 0, *probe.measured()).stored(machine, "probes")
     while len((yield Names("machines/probes"))) < N:
-        if (yield Pause(next(pauses))) - began > probe.PATIENCE:
+        now = yield Pause(next(pauses))
+        if now - start > probe.TIMEOUT_SECONDS:
             break
-    return (yield from _of_all("probes", N))
+    return (yield from _read_all("probes", N))
 
 
 def store_plans(plans: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
-    """Stores the last of these plans, unless another machine was first; returns all of the run."""
+    """Stores the last of these plans unless another machine was first; returns the run's plans."""
     yield Create(f"machines/plans/{len(plans) - 1}", json.dumps(plans[-1]).encode())
     return (yield from _read_plans(plans[:-1], work))
 
 
-def _read_plans(known: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
+def _read_plans(already_read: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
     """Returns all plans of the run, given its first ones.
 
     Raises:
-        ConfigError: one is damaged.
+        ConfigError: a stored plan is corrupt.
     """
-    plans = list(known)
-    while (data := (yield from get(name := f"machines/plans/{len(plans)}"))) is not None:
+    plans = list(already_read)
+    while True:
+        name = f"machines/plans/{len(plans)}"
+        data = yield from get(name)
+        if data is None:
+            return plans
         try:
             plans.append(plan_of(json.loads(data), work))
         except (ValueError, TypeError):
@@ -175,17 +216,17 @@ def _read_plans(known: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]
                 f"{name} of the run is damaged, so this machine cannot tell which data is its own. "
                 "`thinwire export` writes the model; start a new run from it"
             ) from None
-    return plans
 
 
-def plan_of(held: Any, work: Work) -> Plan:
-    """Returns the plan in plain data; raises a ValueError or a TypeError if it is none."""
-    steps, how, epoch, at = held
-    numbers = all(type(n) is int and n >= 0 for n in (*steps, epoch, at))
-    if not (numbers and len(steps) == len(work.samples) and 0 < max(steps) <= 64):
-        raise ValueError(held)
-    if how not in ("", "typed", "remembered", "estimated", "measured"):
-        raise ValueError(held)
+def plan_of(fields: Any, work: Work) -> Plan:
+    """Builds a plan from decoded JSON; raises a ValueError or a TypeError if that is invalid."""
+    steps, source, epoch, position = fields
+    if not all(type(n) is int and n >= 0 for n in (*steps, epoch, position)):
+        raise ValueError(fields)
+    if len(steps) != len(work.samples) or not 0 < max(steps) <= MAX_STEPS_IN_RATIO:
+        raise ValueError(fields)
+    if source not in ("", "typed", "remembered", "estimated", "measured"):
+        raise ValueError(fields)
     if max(steps) > 1 and not fits(work.samples, steps):
-        raise ValueError(held)
-    return Plan(tuple(steps), how, epoch, at)
+        raise ValueError(fields)
+    return Plan(tuple(steps), source, epoch, position)

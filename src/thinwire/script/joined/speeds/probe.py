@@ -1,6 +1,7 @@
-"""A second of matrix products, from which a machine's speed is estimated before its first step.
+"""Estimates a machine's speed before its first step, by one second of matrix multiplications.
 
-They run in a process of their own, since a script may fork, or choose its card, only later.
+The benchmark runs in a subprocess, so that it does not initialize CUDA in the script's process: the
+script may still fork, or select its GPU.
 """
 
 from __future__ import annotations
@@ -17,42 +18,53 @@ import torch
 
 from thinwire.runs.machine import processor
 
-SECONDS, PATIENCE = 1.0, 90.0
-"""How long the products run, and how long their process may take."""
+BENCHMARK_SECONDS = 1.0
+"""How long the matrix multiplications run."""
+TIMEOUT_SECONDS = 90.0
+"""How long the benchmark's subprocess may take."""
 
 
 def hardware() -> str:
-    """Returns a name that is equal for equally fast ranks; "" if only `measured` can tell."""
+    """Returns a name that equally fast ranks share; "" if only `measured` can find it."""
     if not torch.cuda.device_count():
         return f"{processor()}, {torch.get_num_threads()} threads"
-    return str(torch.cuda.get_device_name()) if torch.cuda.is_initialized() else ""  # type: ignore[no-untyped-call]
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return ""  # Asking for the GPU's name would initialize CUDA.
+    return str(torch.cuda.get_device_name())
 
 
 def measured() -> tuple[str, float]:
-    """Returns this rank's `hardware`, and its operations a second; 0 if the products fail."""
+    """Returns this rank's `hardware` and its FLOP/s; ("", 0.0) if the benchmark fails."""
     command = [sys.executable, "-m", __name__, str(torch.get_num_threads())]
     with suppress(OSError, ValueError, IndexError, subprocess.SubprocessError):
-        ended = subprocess.run(command, capture_output=True, timeout=PATIENCE, check=True)
-        name, rate = json.loads(ended.stdout.splitlines()[-1])
-        return name, rate
+        result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS, check=True)
+        name, flops = json.loads(result.stdout.splitlines()[-1])
+        return name, flops
     return "", 0.0
 
 
-def _operations_a_second() -> float:
-    cards = torch.cuda.device_count()
-    if cards:
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")) % cards)
-    side, device, dtype = (4096, "cuda", torch.float16) if cards else (384, "cpu", torch.float32)
-    matrix = torch.linspace(-1, 1, side * side, device=device).view(side, side).to(dtype)
-    # The shortest, so that other programs on the machine do not count.
-    shortest, products, end = math.inf, 0, time.perf_counter() + SECONDS
-    while (began := time.perf_counter()) < end or products < 2:
-        (matrix @ matrix)[0, 0].item()
-        shortest, products = min(shortest, time.perf_counter() - began), products + 1
-    return 2 * side**3 / shortest
+def _measure_flops() -> float:
+    gpus = torch.cuda.device_count()
+    if gpus:
+        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")) % gpus)
+    size = 4096 if gpus else 384
+    device = "cuda" if gpus else "cpu"
+    dtype = torch.float16 if gpus else torch.float32
+    matrix = torch.linspace(-1, 1, size * size, device=device).view(size, size).to(dtype)
+    # The shortest time is used, so that other programs on the machine do not affect the result.
+    shortest = math.inf
+    repeats = 0
+    deadline = time.perf_counter() + BENCHMARK_SECONDS
+    while True:
+        start = time.perf_counter()
+        if start >= deadline and repeats >= 2:
+            return 2 * size**3 / shortest
+        (matrix @ matrix)[0, 0].item()  # `item` waits for the GPU.
+        shortest = min(shortest, time.perf_counter() - start)
+        repeats += 1
 
 
 if __name__ == "__main__":
     torch.set_num_threads(int(sys.argv[1]))
-    found = _operations_a_second()
-    sys.stdout.write(f"\n{json.dumps([hardware(), found])}\n")
+    measured_flops = _measure_flops()
+    sys.stdout.write(f"\n{json.dumps([hardware(), measured_flops])}\n")

@@ -1,4 +1,4 @@
-"""The ratio of steps that suits the machines' speeds. No clock, and no store."""
+"""Computes the step ratio that fits the machines' speeds, without using a clock or the store."""
 
 from __future__ import annotations
 
@@ -9,21 +9,28 @@ from typing import NamedTuple
 from thinwire.script.joined.data.split import fits
 
 SLOWEST = 16
-"""A machine that is more than so many times slower would make rounds too long for what it adds."""
-NOISE = 0.004
-"""Steps that differ by fewer seconds count as equally long."""
-EQUAL, EQUAL_BEFORE = 0.9, 0.8
-"""A speed above this counts as the highest one: if it is measured in this run, and if it is not."""
-CLOSE = 1.03
-"""A smaller ratio is chosen if it is at most so many times slower. It pads less, and keeps H."""
+"""A machine that is slower by a larger factor would make rounds too long for what it adds."""
+MAX_STEPS_IN_RATIO = 64
+"""The largest term that a step ratio may have."""
+NOISE_SECONDS = 0.004
+"""Step times that differ by less than this count as equal."""
+EQUAL_IF_MEASURED = 0.9
+"""A relative speed above this counts as 1, if it was measured in this run."""
+EQUAL_IF_ESTIMATED = 0.8
+"""A relative speed above this counts as 1, if it comes from a benchmark or an earlier run."""
+TOLERANCE = 1.03
+"""A ratio with smaller terms wins if it is slower by at most this factor.
+
+It needs less padding, and lets H stay as it is.
+"""
 
 
 class Work(NamedTuple):
-    """What a ratio must suit, beside the speeds.
+    """The workload that a step ratio must fit, in addition to the speeds.
 
     Args:
-        samples: for each machine, those of one step.
-        size: the samples of an epoch; 0 if that is not known.
+        samples: for each machine, the samples of one step.
+        size: the samples of an epoch; 0 if that is unknown.
         H: the steps of a round; 0 if the run chooses them.
     """
 
@@ -32,49 +39,66 @@ class Work(NamedTuple):
     H: int = 0
 
 
-def speeds_of(seconds: Sequence[float], equal: float = EQUAL) -> list[float]:
-    """Returns each machine's speed as a part of the highest, given the seconds of its steps.
+def speeds_of(seconds: Sequence[float], equal_above: float = EQUAL_IF_MEASURED) -> list[float]:
+    """Returns each machine's speed relative to the fastest, given the step times in seconds.
 
     Example:
         >>> speeds_of([0.1, 0.105, 0.4]), speeds_of([0.001, 0.003])
         ([1.0, 1.0, 0.25], [1.0, 1.0])
     """
-    least = min(seconds)
-    return [1.0 if own < max(least + NOISE, least / equal) else least / own for own in seconds]
+    shortest = min(seconds)
+    slower_from = max(shortest + NOISE_SECONDS, shortest / equal_above)
+    return [1.0 if each < slower_from else shortest / each for each in seconds]
 
 
 def lag(steps: Sequence[int], speeds: Sequence[float]) -> list[float]:
-    """Returns how long each machine needs for its steps, if the fastest needs 1 for the most."""
-    return [own and own / max(steps) / speed for own, speed in zip(steps, speeds, strict=True)]
+    """Returns the time that each machine needs for its steps of a ratio.
+
+    The unit is the time in which the fastest machine takes `max(steps)` steps.
+    """
+    return [n / max(steps) / speed if n else 0.0 for n, speed in zip(steps, speeds, strict=True)]
 
 
-def seconds_for_data(steps: Sequence[int], speeds: Sequence[float], work: Work) -> float:
-    """Returns a number in proportion to the time of an epoch, with its padding."""
-    together = sum(own * samples for own, samples in zip(steps, work.samples, strict=True))
-    turns = math.ceil(work.size / together) if work.size else 1 / together
-    return turns * max(steps) * max(lag(steps, speeds))
+def relative_epoch_time(steps: Sequence[int], speeds: Sequence[float], work: Work) -> float:
+    """Returns a number that is proportional to the time of an epoch, including its padding."""
+    # In one cycle of the ratio, each machine takes its number of steps once.
+    cycle_samples = sum(n * samples for n, samples in zip(steps, work.samples, strict=True))
+    cycles = math.ceil(work.size / cycle_samples) if work.size else 1 / cycle_samples
+    return cycles * max(steps) * max(lag(steps, speeds))
 
 
-def steps_for(speeds: Sequence[float], work: Work, leaves_out: bool = True) -> tuple[int, ...]:
-    """Returns how many steps each machine takes in the same time; 0 if it takes no part.
+def steps_for(speeds: Sequence[float], work: Work, exclude_slow: bool = True) -> tuple[int, ...]:
+    """Returns how many steps each machine takes in the same time; 0 for an excluded machine.
 
     Args:
-        speeds: each as a part of the highest; 0 for a machine that takes no part already.
-        work: the run's.
-        leaves_out: whether a machine that is too slow gets no steps.
+        speeds: relative to the fastest machine; 0 for a machine that is already excluded.
+        work: the run's workload.
+        exclude_slow: whether a machine that is too slow gets no steps.
 
     Example:
         >>> steps_for([1, 0.5, 0.26, 0.125], Work([8] * 4)), steps_for([1, 0.01], Work([8, 8]))
         ((8, 4, 2, 1), (1, 0))
     """
-    speeds = [0.0 if leaves_out and speed * SLOWEST * CLOSE < 1 else speed for speed in speeds]
-    # A round must end with a step of each machine, or the others would wait for that step.
-    most = [n for n in range(1, 65) if (work.H % n == 0 if work.H else n <= SLOWEST)]
-    ratios = [tuple(max(math.ceil(s), min(n, int(s * n * CLOSE))) for s in speeds) for n in most]
-    # Waiting counts more, since a script that counts steps gains no time by more data.
+    if exclude_slow:
+        speeds = [0.0 if speed * SLOWEST * TOLERANCE < 1 else speed for speed in speeds]
+    if work.H:
+        # Every machine must finish a step at the end of a round, or the others would wait for it.
+        largest_terms = [n for n in range(1, MAX_STEPS_IN_RATIO + 1) if work.H % n == 0]
+    else:
+        largest_terms = list(range(1, SLOWEST + 1))
+    ratios = [tuple(_steps_at(speed, n) for speed in speeds) for n in largest_terms]
+    # Waiting gets extra weight, since a script with a fixed number of steps does not finish any
+    # sooner if those steps cover more data.
     costs = {
-        steps: seconds_for_data(steps, speeds, work) * max(lag(steps, speeds)) ** 2
+        steps: relative_epoch_time(steps, speeds, work) * max(lag(steps, speeds)) ** 2
         for steps in ratios
         if max(steps) == 1 or fits(work.samples, steps)
     }
-    return next(steps for steps, cost in costs.items() if cost <= CLOSE * min(costs.values()))
+    # The ratios are ordered by their largest term, so this is the smallest that is good enough.
+    return next(steps for steps, cost in costs.items() if cost <= TOLERANCE * min(costs.values()))
+
+
+def _steps_at(speed: float, steps_of_fastest: int) -> int:
+    """Returns a machine's steps in the time of the fastest one's; at least 1 unless excluded."""
+    steps = min(steps_of_fastest, int(speed * steps_of_fastest * TOLERANCE))
+    return max(math.ceil(speed), steps)

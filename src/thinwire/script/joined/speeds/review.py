@@ -1,8 +1,8 @@
-"""Compares a run's plan with the speeds that its rounds measure, and changes it or warns.
+"""Compares a run's plan with the speeds that its rounds measure, and rebalances or warns.
 
-A verdict follows from the notes of one round alone, so all machines come to it in that round. For
-that a note carries the evidence of earlier rounds, and the first place in the data that its
-machine has not read.
+The verdict depends only on the metadata of one round, so all machines reach the same verdict in the
+same round. To make that possible, each machine's round metadata carries the evidence from earlier
+rounds, and the first position in the data that the machine has not read.
 """
 
 from __future__ import annotations
@@ -16,142 +16,179 @@ from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.split import Plan, group_size
-from thinwire.script.joined.speeds.first import remember, store_plans
+from thinwire.script.joined.speeds.first import cache_step_time, store_plans
 from thinwire.script.joined.speeds.ratio import (
     Work,
     lag,
-    seconds_for_data,
+    relative_epoch_time,
     speeds_of,
     steps_for,
 )
 
-GAIN, ROUNDS, LOST = 1.1, 4, 2000
-"""Another ratio must be so many times faster, for so many rounds in a row, in which it would have
-saved so many milliseconds."""
-CLEAR, CLEARLY_LOST = 1.8, 300
-"""If it is at least so many times faster, one round and so many milliseconds suffice."""
+MIN_SPEEDUP = 1.1
+"""Another step ratio is considered only if it is faster by at least this factor."""
+MIN_ROUNDS = 4
+"""The consecutive rounds in which it must have been faster."""
+MIN_SAVED_MS = 2000
+"""The milliseconds that it must have been able to save in these rounds."""
+LARGE_SPEEDUP = 1.8
+"""From this speedup on, one round is enough evidence."""
+MIN_SAVED_MS_IF_LARGE = 300
+"""Replaces `MIN_SAVED_MS` if the speedup is large."""
 WARNS = 1.25
-"""If the plan cannot change, the log warns from this gain on."""
+"""If the plan cannot change, a warning is logged from this speedup on."""
 
 
-class Strain(NamedTuple):
-    """For how many rounds in a row another ratio would have been faster, and by how many ms."""
+class ImbalanceStreak(NamedTuple):
+    """The consecutive rounds in which another ratio would have been faster, and the time saved."""
 
     rounds: int = 0
-    lost: int = 0
+    saved_ms: int = 0
 
 
 class Verdict(NamedTuple):
-    """What a round has shown.
+    """What one round shows about the current step ratio.
 
     Args:
-        strain: with this round.
-        speeds: those of the machines.
-        gain: how many times faster `steps` would be.
-        steps: the ratio that suits the speeds; empty unless the evidence suffices.
+        strain: the streak of imbalanced rounds, including this one.
+        speeds: each machine's speed, relative to the fastest.
+        speedup: the factor by which `steps` would be faster.
+        steps: the ratio that fits the speeds; empty unless there is enough evidence for it.
     """
 
-    strain: Strain = Strain()
+    strain: ImbalanceStreak = ImbalanceStreak()
     speeds: Sequence[float] = ()
-    gain: float = 1.0
+    speedup: float = 1.0
     steps: tuple[int, ...] = ()
 
 
 def verdict_of(
-    notes: Mapping[int, RoundMetadata], steps: Sequence[int], work: Work, H: int
+    metadata: Mapping[int, RoundMetadata], steps: Sequence[int], work: Work, H: int
 ) -> Verdict:
-    """Returns what the notes of a round of H steps show of a ratio.
+    """Judges the ratio `steps` by each machine's metadata from a round of H steps.
 
     Example:
-        >>> notes = {0: RoundMetadata(seconds=0.1), 1: RoundMetadata(seconds=0.4)}
-        >>> verdict_of(notes, (1, 1), Work([8, 8]), H=8).steps
+        >>> metadata = {0: RoundMetadata(seconds=0.1), 1: RoundMetadata(seconds=0.4)}
+        >>> verdict_of(metadata, (1, 1), Work([8, 8]), H=8).steps
         (4, 1)
     """
-    seconds = [
-        notes.get(m, RoundMetadata()).seconds if own else math.inf for m, own in enumerate(steps)
+    # An excluded machine counts as infinitely slow, so it stays excluded.
+    step_times = [
+        metadata.get(machine, RoundMetadata()).seconds if n else math.inf
+        for machine, n in enumerate(steps)
     ]
-    if not min(seconds) > 0:
-        return Verdict()
-    before = max(Strain(*note.strain) for note in notes.values())
-    speeds, is_sure = speeds_of(seconds), before.rounds + 1 >= ROUNDS
-    better = steps_for(speeds, work)
-    now, then = (max(lag(each, speeds)) for each in (steps, better))
-    for_data = seconds_for_data(steps, speeds, work) / seconds_for_data(better, speeds, work)
-    gain = max(now / then, for_data)
-    if gain < GAIN:
+    if not min(step_times) > 0:
+        return Verdict()  # A machine is absent, or has not measured its steps yet.
+    previous = max(ImbalanceStreak(*each.strain) for each in metadata.values())
+    speeds = speeds_of(step_times)
+    is_persistent = previous.rounds + 1 >= MIN_ROUNDS
+
+    best_steps = steps_for(speeds, work)
+    current_time = max(lag(steps, speeds))
+    best_time = max(lag(best_steps, speeds))
+    current_epoch_time = relative_epoch_time(steps, speeds, work)
+    best_epoch_time = relative_epoch_time(best_steps, speeds, work)
+    speedup = max(current_time / best_time, current_epoch_time / best_epoch_time)
+    if speedup < MIN_SPEEDUP:
         return Verdict(speeds=speeds)
-    lost = 1e3 * min(seconds) * now * H * (1 - 1 / gain)
-    strain = Strain(before.rounds + 1, before.lost + int(lost))
-    is_enough = strain.lost >= CLEARLY_LOST if gain >= CLEAR else is_sure and strain.lost >= LOST
-    if not is_sure:  # A machine that is left out stays out, so a slow start must not be enough.
-        better = steps_for(speeds, work, leaves_out=False)
-    return Verdict(strain, speeds, gain, better if is_enough and better != tuple(steps) else ())
+
+    saved_ms = 1e3 * min(step_times) * current_time * H * (1 - 1 / speedup)
+    streak = ImbalanceStreak(previous.rounds + 1, previous.saved_ms + int(saved_ms))
+    if speedup >= LARGE_SPEEDUP:
+        has_evidence = streak.saved_ms >= MIN_SAVED_MS_IF_LARGE
+    else:
+        has_evidence = is_persistent and streak.saved_ms >= MIN_SAVED_MS
+    if not is_persistent:
+        # Exclusion is permanent, so a slow start must not be enough to exclude a machine.
+        best_steps = steps_for(speeds, work, exclude_slow=False)
+    if has_evidence and best_steps != tuple(steps):
+        return Verdict(streak, speeds, speedup, best_steps)
+    return Verdict(streak, speeds, speedup)
 
 
 def next_plan(last: Plan, steps: tuple[int, ...], unread: Sequence[int], work: Work) -> Plan:
-    """Returns the plan that begins at the first possible place, from an epoch and a position on."""
-    epoch, at = max(tuple(unread), (last.epoch, last.at))
-    # Where a group of both plans ends, so that a stream which resumes later finds its groups.
-    both = math.lcm(*(group_size(work.samples, each) for each in (last.steps, steps)))
-    return Plan(steps, "measured", epoch, both * math.ceil(at / both))
+    """Returns a plan that starts as early as possible from `unread`, an epoch and a position."""
+    epoch, position = max(tuple(unread), (last.epoch, last.at))
+    # It starts where a group of batches ends under both plans, so that a stream which resumes later
+    # finds the boundaries of its groups.
+    alignment = math.lcm(group_size(work.samples, last.steps), group_size(work.samples, steps))
+    return Plan(steps, "measured", epoch, alignment * math.ceil(position / alignment))
 
 
 class Review:
     """Acts on the verdicts of one optimizer's rounds, on a machine's first rank.
 
     Args:
-        data: this process's, which has the plans.
-        drive: runs a coroutine in the run's own folder.
+        data: this process's data sharding, which holds the plans.
+        drive: runs a coroutine against the run's top-level folder in the store.
 
     Attributes:
-        strain: as of the last round.
+        strain: the streak of imbalanced rounds, as of the last round.
     """
 
     def __init__(
         self, data: MachineData, drive: Callable[[StoreCoroutine[list[Plan]]], list[Plan]]
     ) -> None:
-        self._data, self._drive, self.strain = data, drive, Strain()
-        self._rounds, self._remembers_at = 0, math.inf
+        self._data = data
+        self._drive = drive
+        self.strain = ImbalanceStreak()
+        self._rounds = 0
+        # The step time is cached once a plan has proved wrong, and then at doubling intervals.
+        self._next_cache_round = math.inf
 
-    def take(self, notes: Mapping[int, RoundMetadata], H: int, hindrance: str) -> list[Plan]:
-        """Returns the run's plans after a round.
+    def take(self, metadata: Mapping[int, RoundMetadata], H: int, why_fixed: str) -> list[Plan]:
+        """Reviews a round, and returns the run's plans after it.
 
         Args:
-            notes: of that round.
-            H: its steps.
-            hindrance: why this machine cannot change its plan, for the log; or "".
+            metadata: each machine's metadata from that round.
+            H: the steps of that round.
+            why_fixed: why this machine cannot change its plan, for the log; "" if it can.
         """
-        data, plans, self._rounds = self._data, self._data.plans, self._rounds + 1
-        work, own = data.work(), notes.get(data.machine, RoundMetadata())
-        if any(note.plan != len(plans) - 1 for note in notes.values()):
-            self.strain = Strain()
-            return self._drive(store_plans(plans, work))  # A new listener may lack the last one.
-        verdict = verdict_of(notes, plans[-1].steps, work, H)
+        data = self._data
+        plans = data.plans
+        self._rounds += 1
+        work = data.work()
+        own = metadata.get(data.machine, RoundMetadata())
+        if any(each.plan != len(plans) - 1 for each in metadata.values()):
+            self.strain = ImbalanceStreak()
+            # The newest plan is stored again, since a new listener's store may lack it.
+            return self._drive(store_plans(plans, work))
+
+        verdict = verdict_of(metadata, plans[-1].steps, work, H)
         self.strain = verdict.strain
-        if verdict.steps:
-            self._remembers_at = min(self._remembers_at, self._rounds)
-        changes = verdict.steps and all(note.unread for note in notes.values())
-        if own.seconds and (changes or self._rounds >= self._remembers_at):
-            self._remembers_at = 2 * self._rounds
-            remember(own.seconds)
-        if changes:
-            unread = max(note.unread for note in notes.values())
-            new = next_plan(plans[-1], verdict.steps, unread, work)
-            return self._drive(store_plans([*plans, new], work))
-        if verdict.steps and verdict.gain >= WARNS and verdict.strain.rounds >= ROUNDS:
-            self._warn(verdict, hindrance or "Another machine's script holds the plan")
+        has_better_ratio = bool(verdict.steps)
+        if has_better_ratio:
+            self._next_cache_round = min(self._next_cache_round, self._rounds)
+        # A machine that cannot change its plan reports no unread position.
+        rebalances = has_better_ratio and all(each.unread for each in metadata.values())
+        if own.seconds and (rebalances or self._rounds >= self._next_cache_round):
+            self._next_cache_round = 2 * self._rounds
+            cache_step_time(own.seconds)
+        if rebalances:
+            unread = max(each.unread for each in metadata.values())
+            new_plan = next_plan(plans[-1], verdict.steps, unread, work)
+            return self._drive(store_plans([*plans, new_plan], work))
+        if has_better_ratio and verdict.speedup >= WARNS and verdict.strain.rounds >= MIN_ROUNDS:
+            self._warn(verdict, why_fixed or "Another machine's script holds the plan")
         return plans
 
-    def _warn(self, verdict: Verdict, hindrance: str) -> None:
-        data, speeds = self._data, verdict.speeds
+    def _warn(self, verdict: Verdict, why_fixed: str) -> None:
+        """Logs, once in a process, which `--speed` values a new run should get."""
+        data = self._data
         if data.has_named_speeds:
             return
-        data.has_named_speeds, lags = True, lag(data.plans[-1].steps, speeds)
-        typed = [f"--speed {s:.2g} on machine {m}" for m, s in enumerate(speeds) if 0 < s < 1]
+        data.has_named_speeds = True
+        times = lag(data.plans[-1].steps, verdict.speeds)
+        straggler = times.index(max(times))
+        flags = [
+            f"--speed {speed:.2g} on machine {machine}"
+            for machine, speed in enumerate(verdict.speeds)
+            if 0 < speed < 1
+        ]
         log_warning(
             "slow-machine",
             "machine %d is slow for its part of the steps, so the others wait, and the run takes "
             "%.2g times as long as it could. %s. For a new run, give %s",
-            lags.index(max(lags)), verdict.gain, hindrance,
-            f"{', '.join(typed)}, and none on the others" if typed else "--speed 1 on all machines",
+            straggler, verdict.speedup, why_fixed,
+            f"{', '.join(flags)}, and none on the others" if flags else "--speed 1 on all machines",
         )  # fmt: skip
