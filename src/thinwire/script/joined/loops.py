@@ -1,9 +1,11 @@
-"""Estimates at which step a script will end, from the loops around its step.
+"""Estimates a script's total number of steps, from the source code of its training loops.
 
-It reads `for epoch in range(args.epochs)`, a loop over a loader, `while step < steps`, and
+It understands `for epoch in range(args.epochs)`, a loop over a loader, `while step < steps`, and
 `if step >= steps: break`. It calls none of the script's functions. Training does not depend on the
-estimate: it is shown by `thinwire status`, and tells a last evaluation from an earlier one.
-`counts_epochs` reads the same loops. It decides how a slower machine's progress is counted.
+estimate: `thinwire status` shows it, and it distinguishes the final evaluation from earlier ones.
+
+`counts_epochs` inspects the same loops. Its result decides how a slower machine's progress is
+counted.
 """
 
 from __future__ import annotations
@@ -29,16 +31,17 @@ _OPERATORS: dict[type, Any] = {
     ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul,
     ast.FloorDiv: operator.floordiv,
 }  # fmt: skip
-PASS_BATCHES_ON = ("enumerate", "tqdm", "track")
-AT_LEAST_EVERY = 1024
-"""Steps between two estimates. Early ones come sooner: after 2, 4, 8, ... steps."""
+ITERATOR_WRAPPERS = ("enumerate", "tqdm", "track")
+"""Functions that iterate over their first argument, and yield one item for each of its items."""
+MAX_ESTIMATE_INTERVAL = 1024
+"""The most steps between two estimates. Early ones come sooner: after 2, 4, 8, ... steps."""
 
 
 class ExpectedEnd:
-    """The last step of one training.
+    """Estimates the last step of one training.
 
     Args:
-        data: this process's, which knows how many batches the current epoch has left.
+        data: this process's data sharding, which knows how many batches the epoch has left.
     """
 
     def __init__(self, data: MachineData) -> None:
@@ -46,58 +49,72 @@ class ExpectedEnd:
         self.forget()
 
     def forget(self) -> None:
-        """Begins anew, for a further training."""
-        self._calls = self._last = 0
-        self._first: tuple[int, int] | None = None
+        """Resets the estimate, for a further training in the same script."""
+        self._calls = 0
+        self._estimate = 0
+        # The step at which the remaining iterations were first known, and their number then.
+        self._baseline: tuple[int, int] | None = None
 
     def after_step(self, step: int) -> int:
-        """Returns the step at which the script will end; 0 if that is not known."""
+        """Returns the step at which the script will end; 0 if that is unknown."""
         self._calls += 1
-        if self._calls & (self._calls - 1) and self._calls % AT_LEAST_EVERY:
-            return self._last
+        is_power_of_two = self._calls.bit_count() == 1
+        if not (is_power_of_two or self._calls % MAX_ESTIMATE_INTERVAL == 0):
+            return self._estimate
         latest = self._data.latest()
-        loops = list(_loops_around(inspect.currentframe()))
-        ends = [limit for loop, names in loops for limit in _limits(loop, names, step)]
-        if (left := _turns_left(loops, latest.batches() if latest else None)) is not None:
-            # A step may take several turns of the innermost loop.
-            began, before = self._first = self._first or (step, left)
-            if before > left:
-                ends.append(step + left * (step - began) // (before - left))
-        self._last = min(ends, default=0)
-        return self._last
+        loops = list(_enclosing_loops(inspect.currentframe()))
+        ends = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
+        left = _iterations_left(loops, latest.batches() if latest else None)
+        if left is not None:
+            if self._baseline is None:
+                self._baseline = (step, left)
+            first_step, first_left = self._baseline
+            if first_left > left:
+                # With gradient accumulation a step takes several iterations of the innermost loop,
+                # so this extrapolates from the steps per iteration so far.
+                ends.append(step + left * (step - first_step) // (first_left - left))
+        self._estimate = min(ends, default=0)
+        return self._estimate
 
 
 def counts_epochs() -> bool:
-    """Returns whether the script's step lies in a loop over a loader that nothing can leave."""
-    for loop, names in _loops_around(inspect.currentframe()):
-        if isinstance(loop, ast.For) and _reads_loader(loop.iter, names):
+    """Returns whether the script steps inside a loop over a loader, without `break` or `return`."""
+    for loop, variables in _enclosing_loops(inspect.currentframe()):
+        if isinstance(loop, ast.For) and _reads_loader(loop.iter, variables):
             return not any(isinstance(node, (ast.Break, ast.Return)) for node in ast.walk(loop))
     return False
 
 
-def _reads_loader(node: ast.expr, names: Mapping[str, Any]) -> bool:
+def _reads_loader(node: ast.expr, variables: Mapping[str, Any]) -> bool:
+    """Returns whether an expression is a `DataLoader`, possibly wrapped as by `enumerate`."""
     if isinstance(node, ast.Call):
-        passes_on = getattr(node.func, "id", getattr(node.func, "attr", "")) in PASS_BATCHES_ON
-        return passes_on and any(_reads_loader(each, names) for each in node.args[:1])
+        function_name = getattr(node.func, "id", getattr(node.func, "attr", ""))
+        if function_name not in ITERATOR_WRAPPERS or not node.args:
+            return False
+        return _reads_loader(node.args[0], variables)
     with suppress(Exception):
-        held = _value(node, names)
-        return isinstance(held, DataLoader) or isinstance(vars(held)["iterable"], DataLoader)
+        value = _evaluate(node, variables)
+        # A tqdm progress bar keeps what it wraps in `iterable`.
+        return isinstance(value, DataLoader) or isinstance(vars(value)["iterable"], DataLoader)
     return False
 
 
-def _loops_around(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[str, Any]]]:
-    """Yields the script's loops that are running, from the inside out, each with its variables."""
+def _enclosing_loops(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[str, Any]]]:
+    """Yields the script's running loops, innermost first, each with the variables in its scope."""
     while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in PASS_ON:
-            code, line = frame.f_code, frame.f_lineno
-            first = 0 if code.co_name == "<module>" else code.co_firstlineno
-            around = [
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in PASS_ON:
+            code = frame.f_code
+            line = frame.f_lineno
+            first_line = 0 if code.co_name == "<module>" else code.co_firstlineno
+            enclosing = [
                 loop
                 for loop in _loops_in(code.co_filename)
-                if first <= loop.lineno <= line <= (loop.end_lineno or 0)
+                if first_line <= loop.lineno <= line <= (loop.end_lineno or 0)
             ]
-            names = names_of(frame) if around else {}
-            yield from ((loop, names) for loop in sorted(around, key=lambda loop: -loop.lineno))
+            variables = names_of(frame) if enclosing else {}
+            for loop in sorted(enclosing, key=lambda each: -each.lineno):
+                yield loop, variables
         frame = frame.f_back
 
 
@@ -109,59 +126,88 @@ def _loops_in(file: str) -> list[Loop]:
     return []
 
 
-def _turns_left(
+def _iterations_left(
     loops: list[tuple[Loop, Mapping[str, Any]]], batches: tuple[int, int] | None
 ) -> int | None:
-    """Returns the turns that the innermost loop has left in all; None if a loop has no length."""
-    left, each = 0, 1
-    for depth, (loop, names) in enumerate(loops):
-        turns = _turns_of(loop, names) or (batches if depth == 0 else None)
-        if turns is None or not turns[1] or isinstance(loop, ast.While):
+    """Returns how often the innermost loop's body will still run; None if a loop has no length.
+
+    Args:
+        loops: the running loops, innermost first.
+        batches: the remaining and the total batches of the current epoch, if there is one.
+    """
+    if not loops:
+        return None
+    left = 0
+    inner_iterations = 1  # Those of the innermost loop, for one iteration of the current loop.
+    for depth, (loop, variables) in enumerate(loops):
+        progress = _range_progress(loop, variables)
+        if progress is None and depth == 0:
+            progress = batches
+        if progress is None or isinstance(loop, ast.While):
             return None
-        left, each = left + turns[0] * each, each * turns[1]
-    return left if loops else None
+        remaining, total = progress
+        if not total:
+            return None
+        left += remaining * inner_iterations
+        inner_iterations *= total
+    return left
 
 
-def _turns_of(loop: Loop, names: Mapping[str, Any]) -> tuple[int, int] | None:
-    """Returns the turns that a loop over a range has left, and those that it has in all."""
+def _range_progress(loop: Loop, variables: Mapping[str, Any]) -> tuple[int, int] | None:
+    """Returns the remaining and the total iterations of a loop over a range; else None."""
     if not isinstance(loop, ast.For):
         return None
     calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
     call = next((c for c in calls if getattr(c.func, "id", "") in ("range", "trange")), None)
-    bounds = [_number(each, names) for each in call.args] if call else []
+    bounds = [_evaluate_int(each, variables) for each in call.args] if call else []
     with suppress(TypeError, ValueError, OverflowError):
-        turns = range(*bounds)  # type: ignore[arg-type]
-        return len(turns) - 1 - turns.index(_number(loop.target, names)), len(turns)  # type: ignore[arg-type]
+        values = range(*bounds)  # type: ignore[arg-type]
+        total = len(values)
+        index = values.index(_evaluate_int(loop.target, variables))  # type: ignore[arg-type]
+        return total - 1 - index, total
     return None
 
 
-def _limits(loop: Loop, names: Mapping[str, Any], step: int) -> Iterator[int]:
-    """Yields the numbers with which a loop compares its count of steps, to decide if it ends."""
-    tests = [loop.test] if isinstance(loop, ast.While) else []
+def _step_limits(loop: Loop, variables: Mapping[str, Any], step: int) -> Iterator[int]:
+    """Yields the numbers with which a loop's exit conditions compare its step counter."""
+    conditions = [loop.test] if isinstance(loop, ast.While) else []
     for node in ast.walk(loop):
         if isinstance(node, ast.If) and isinstance(node.body[-1], (ast.Break, ast.Return)):
-            tests.append(node.test)
-    for node in (node for test in tests for node in ast.walk(test)):
-        if isinstance(node, ast.Compare):
-            count, limit = _number(node.left, names), _number(node.comparators[0], names)
-            # In the first steps, any counter is near the step.
-            if count is not None and limit is not None and 4 < step <= limit:
-                yield from [limit] * (abs(count - step) <= 1)
+            conditions.append(node.test)
+    for condition in conditions:
+        for node in ast.walk(condition):
+            if not isinstance(node, ast.Compare):
+                continue
+            counter = _evaluate_int(node.left, variables)
+            limit = _evaluate_int(node.comparators[0], variables)
+            if counter is None or limit is None:
+                continue
+            # The step counter is recognized by its value. In the first steps, any counter is close.
+            is_step_counter = step > 4 and abs(counter - step) <= 1
+            if is_step_counter and step <= limit:
+                yield limit
 
 
-def _number(node: ast.expr, names: Mapping[str, Any]) -> int | None:
+def _evaluate_int(node: ast.expr, variables: Mapping[str, Any]) -> int | None:
+    """Returns the value of an expression; None if it cannot be evaluated, or is no `int`."""
     with suppress(Exception):
-        return found if type(found := _value(node, names)) is int else None
+        value = _evaluate(node, variables)
+        if type(value) is int:
+            return value
     return None
 
 
-def _value(node: ast.expr, names: Mapping[str, Any]) -> Any:
+def _evaluate(node: ast.expr, variables: Mapping[str, Any]) -> Any:
+    """Evaluates names, attributes, items of a dict, literals and integer arithmetic, or raises."""
     if isinstance(node, ast.Name):
-        return names[node.id]
+        return variables[node.id]
     if isinstance(node, ast.Attribute):
-        return getattr(_value(node.value, names), node.attr)
-    if isinstance(node, ast.Subscript) and type(held := _value(node.value, names)) is dict:
-        return held[_value(node.slice, names)]
+        return getattr(_evaluate(node.value, variables), node.attr)
+    if isinstance(node, ast.Subscript):
+        container = _evaluate(node.value, variables)
+        if type(container) is dict:  # Indexing any other type might run the script's code.
+            return container[_evaluate(node.slice, variables)]
     if isinstance(node, ast.BinOp):
-        return _OPERATORS[type(node.op)](_number(node.left, names), _number(node.right, names))
+        apply = _OPERATORS[type(node.op)]
+        return apply(_evaluate_int(node.left, variables), _evaluate_int(node.right, variables))
     return ast.literal_eval(node)
