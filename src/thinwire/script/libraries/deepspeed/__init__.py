@@ -1,4 +1,4 @@
-"""The patches of DeepSpeed, under `--join`."""
+"""Patches DeepSpeed, in join mode."""
 
 from __future__ import annotations
 
@@ -17,33 +17,33 @@ from thinwire.internals.deepspeed import (
     watch_gathering,
 )
 
-METHODS = {
+METHOD_WRAPPERS = {
     MAKE_OPTIMIZER: "make_optimizer",
     MODEL_STEP: "take_step",
     GATHER_STATE: "gather_state",
     "save_checkpoint": "save_checkpoint",
     "load_checkpoint": "load_checkpoint",
 }
-"""Methods of an engine, and the function of engine.py that runs each."""
+"""For each patched method of `DeepSpeedEngine`, the function in engine.py that wraps it."""
 
 
 def install(module: Any) -> None:
     """Patches the classes of `deepspeed.runtime.engine`."""
-    for method, function in METHODS.items():
-        around(module.DeepSpeedEngine, method, partial(_in_rounds, function))
-    around(module.DeepSpeedDataLoader, "__len__", _length)
+    for method, wrapper_name in METHOD_WRAPPERS.items():
+        around(module.DeepSpeedEngine, method, partial(_call_wrapper, wrapper_name))
+    around(module.DeepSpeedDataLoader, "__len__", _sharded_length)
     watch_gathering(import_module("deepspeed.runtime.zero").GatheredParameters)
 
 
-def _in_rounds(function: str, engine: Any, call: Callable[[], Any]) -> Any:
-    from thinwire.script.libraries.deepspeed import engine as in_engine
+def _call_wrapper(wrapper_name: str, engine: Any, original: Callable[[], Any]) -> Any:
+    from thinwire.script.libraries.deepspeed import engine as wrappers
 
-    return getattr(in_engine, function)(engine, call)
+    return getattr(wrappers, wrapper_name)(engine, original)
 
 
-def _length(loader: Any, whole: Callable[[], int]) -> int:
-    """Returns the length of the `DataLoader` that DeepSpeed makes for an epoch; it is divided."""
+def _sharded_length(loader: Any, original: Callable[[], int]) -> int:
+    """Returns the length of the `DataLoader` that DeepSpeed creates per epoch, which is sharded."""
     if loader.curriculum_learning_enabled:
-        return whole()
-    given = {"sampler": loader.data_sampler, "drop_last": loader.dataloader_drop_last}
-    return len(DataLoader(loader.dataset, loader.batch_size, **given))
+        return original()
+    options = {"sampler": loader.data_sampler, "drop_last": loader.dataloader_drop_last}
+    return len(DataLoader(loader.dataset, loader.batch_size, **options))

@@ -1,14 +1,14 @@
-"""Rounds for a machine that trains with DeepSpeed.
+"""Runs rounds for a machine that trains with DeepSpeed.
 
-Rounds move the weights that the model computes with: whole ones up to ZeRO-2, and `Partitions`
-with ZeRO-3. A step overwrites these from DeepSpeed's float32 master weights, so the masters first
-make the same move.
+Rounds update the weights that the model computes with: the full parameters up to ZeRO-2, and a
+`Zero3ModelView` with ZeRO-3. An optimizer step overwrites these from DeepSpeed's float32 master
+weights, so the same update is applied to the master weights before that step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, cast
 
@@ -25,93 +25,104 @@ from thinwire.replica.held import params_of
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.state import StateInStore
 from thinwire.script.joined.world import JoinedWorld
-from thinwire.script.libraries.deepspeed.partitions import Partitions
-from thinwire.script.libraries.deepspeed.stand_in import StandIn
+from thinwire.script.libraries.deepspeed.partitions import Zero3ModelView
+from thinwire.script.libraries.deepspeed.stand_in import ProxyOptimizer
 from thinwire.script.libraries.torch import follower
 from thinwire.script.loads import LOADED, STEPS
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.patch import replaced
 
 Call = Callable[[], Any]
-GATHERED = (
+GATHERED_WARNING = (
     "the script evaluates or saves inside GatheredParameters, and so reads this machine's own "
     "weights between two rounds. For the model that all machines agree on, evaluate outside the "
     "block, and save with save_16bit_model() or save_checkpoint()"
 )
 
 
-class FollowedEngine:
-    """Keeps an engine's partitions and master weights equal to what its rounds write.
+class EngineAdapter:
+    """Keeps an engine's partitions and master weights in sync with what its rounds write.
 
     Args:
-        engine: the engine, at its first step.
-        partitions: its model, with ZeRO-3.
-        rounds: those of its `StandIn`.
+        engine: the DeepSpeed engine, at its first step.
+        view: its model as the rounds see it with ZeRO-3; None with a lower stage.
+        rounds: the rounds of its `ProxyOptimizer`.
     """
 
-    def __init__(self, engine: Any, partitions: Partitions | None, rounds: ScriptRounds) -> None:
-        self.engine, self._partitions, self.rounds = engine, partitions, rounds
+    def __init__(self, engine: Any, view: Zero3ModelView | None, rounds: ScriptRounds) -> None:
+        self.engine = engine
+        self._view = view
+        self.rounds = rounds
         self.params = [p for group in deepspeed.groups_of(engine.optimizer) for p in group]
-        # Whether rounds have written what the partitions, or the master weights, still lack.
-        self._written = self._masters_behind = True
+        # Whether rounds have written values that the partitions, or the master weights, still lack.
+        self._partitions_stale = True
+        self._masters_stale = True
         self._decayed: dict[int, float] = {}
         keeper = cast(StateInStore, rounds.state_keeper)
-        # DeepSpeed fixes what trains when an engine is made. It clears gradients after each pass,
-        # and its own skips are steps.
-        keeper.has_phases = keeper.counts_skips = False
+        # DeepSpeed fixes the trainable parameters when the engine is created.
+        keeper.has_phases = False
+        # It clears gradients after each pass, and the steps that it skips already count as steps.
+        keeper.counts_skips = False
         self._stale_gradients = keeper.has_other_weights
-        rounds.around_write = self._writing
-        rounds.may_show = lambda: not self.is_gathered()  # There one rank may run the model alone.
-        rounds.after_inner_step.insert(0, self._count_decay)
-        rounds.worker.tracked.on_written.append(self._note_write)
+        rounds.around_write = self._around_write
+        # Inside `GatheredParameters`, one rank may run the model alone.
+        rounds.may_show = lambda: not self.is_gathered()
+        rounds.after_inner_step.insert(0, self._count_weight_decay)
+        rounds.worker.tracked.on_written.append(self._mark_stale)
         rounds.on_detach.callback(self._detach)
-        _FOLLOWED.append(self)
-        self._write()
-        if partitions is not None:
+        _ADAPTERS.append(self)
+        self._write_partitions()
+        if view is not None:
+            # Evaluations run on the engine's module, and never on the view that the rounds have.
             rounds.evaluation.remove(rounds)
             trained = set(map(id, self.params))
             in_order = [p for p in engine.module.parameters() if id(p) in trained]
             rounds.evaluation.add(rounds, [engine.module], in_order)
-            rounds.remove_at_detach(engine.module.register_state_dict_pre_hook(_state_is_read))
+            rounds.remove_at_detach(engine.module.register_state_dict_pre_hook(_warn_if_gathered))
 
     def local_step(self, step: Call) -> None:
-        """Takes a step of the engine's optimizer, and a round if one is due."""
-        stand_in = cast(StandIn, self.rounds.inner)
-        stand_in.take_rates()
-        stand_in.step(real_step=partial(self._real_step, step))
-        self._write()
+        """Takes a step of the engine's optimizer, and runs a round if one is due."""
+        proxy = cast(ProxyOptimizer, self.rounds.inner)
+        proxy.copy_hyperparameters()
+        proxy.step(real_step=partial(self._real_step, step))
+        self._write_partitions()
 
     def _real_step(self, step: Call) -> None:
-        if self._masters_behind:
-            self._move_masters()
+        if self._masters_stale:
+            self._update_masters()
         with ExitStack() as hooks:
-            if self._stale_gradients:  # They belong to the weights that the run's have replaced.
+            if self._stale_gradients:
+                # They were computed for weights that the run's global model has since replaced.
                 real = self.engine.basic_optimizer
                 hooks.enter_context(real.register_step_pre_hook(_zero_gradients))
             step()
-        self._stale_gradients, self._decayed = False, dict(self.rounds.worker.inner_watch.decayed)
-        self.read()
+        self._stale_gradients = False
+        self._decayed = dict(self.rounds.worker.inner_watch.decayed)
+        self.read_partitions()
 
-    def _count_decay(self) -> None:
-        # DeepSpeed decays all of a partition, whichever gradients it leaves on the parameters.
+    def _count_weight_decay(self) -> None:
+        # DeepSpeed decays a whole partition, whichever gradients it leaves on the parameters.
         watch = self.rounds.worker.inner_watch
         watch.decayed = self._decayed
         if not getattr(self.engine.optimizer, "overflow", False):
             watch.count_decay(of_all=True)
 
     def _detach(self) -> None:
-        """Leaves the engine with the run's model, in its master weights, too."""
-        _FOLLOWED.remove(self)
-        # After a last round all ranks are here. But `destroy_process_group()` has stopped NCCL by
-        # now, and then nobody can gather the partitions again.
+        """Leaves the engine with the global model, in its master weights, too."""
+        _ADAPTERS.remove(self)
+        # After a final round all ranks arrive here, so a collective is safe. But if the script has
+        # called `destroy_process_group()`, NCCL has stopped, and the partitions cannot be gathered.
         if follower().is_ending and self.rounds.has_finished and is_running(dist.group.WORLD):
-            self._write()
+            self._write_partitions()
         for master, weights in deepspeed.masters_of(self.engine.optimizer):
             master.copy_(weights)
 
     @contextmanager
-    def saved_masters(self) -> Iterator[None]:
-        """Puts the agreed model into the master weights, too; the host keeps this rank's own."""
+    def global_model_in_masters(self) -> Iterator[None]:
+        """Temporarily puts the global model into both the weights and the master weights.
+
+        This rank's own master weights are kept on the CPU meanwhile.
+        """
         pairs = deepspeed.masters_of(self.engine.optimizer)
         with self.rounds.saved_model(), ExitStack() as undo:
             for master, weights in pairs:
@@ -120,123 +131,148 @@ class FollowedEngine:
             yield
 
     def is_gathered(self) -> bool:
-        """Returns whether the script has gathered weights; warns if they are not the agreed."""
+        """Returns whether the script has gathered weights; warns if they are the local model's."""
         gathered = any(map(deepspeed.is_gathered, self.params))
         if gathered and self.rounds.worker.members.is_first and self.rounds.holds_own_weights():
-            warn_once("local-score", GATHERED)
+            warn_once("local-score", GATHERED_WARNING)
         return gathered
 
-    def read(self) -> None:
+    def read_partitions(self) -> None:
         """Lets the rounds see what the engine has written to its partitions."""
-        if self._partitions is not None:
-            self._partitions.read()
+        if self._view is not None:
+            self._view.read()
 
-    def _note_write(self) -> None:
-        self._written = self._masters_behind = True
+    def _mark_stale(self) -> None:
+        self._partitions_stale = True
+        self._masters_stale = True
 
-    def _write(self) -> None:
-        if self._partitions is not None:
-            self._masters_behind |= self._partitions.write(self._written)
-        self._written = False
+    def _write_partitions(self) -> None:
+        if self._view is not None:
+            changed_on_any_rank = self._view.write(self._partitions_stale)
+            if changed_on_any_rank:
+                self._masters_stale = True
+        self._partitions_stale = False
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
-        """Passes on to the partitions what rounds write in a block."""
-        # Ranks reach a script's end each at its own time, so none may wait for the others there.
-        if together := not follower().is_ending:
-            self.read()
+    def _around_write(self) -> Iterator[None]:
+        """Copies to the partitions what rounds write inside the block."""
+        # Ranks reach the end of a script at different times, so none may start a collective there.
+        collectives_allowed = not follower().is_ending
+        if collectives_allowed:
+            self.read_partitions()
         yield
-        if together:
-            self._write()
+        if collectives_allowed:
+            self._write_partitions()
 
-    def _move_masters(self) -> None:
+    def _update_masters(self) -> None:
+        """Applies to the master weights the change that rounds have made to the weights."""
         for pair in deepspeed.masters_of(self.engine.optimizer):
             for master, weights in zip(*map(piecewise.pieces, pair), strict=True):
-                # What 16 bits could not show stays: it holds steps that no round has seen yet.
+                # The part of a master weight that 16 bits cannot represent is kept, since it holds
+                # steps that no round has seen yet.
                 master.copy_(master - master.to(weights.dtype) + weights.to(master.device))
-        self._masters_behind = False
+        self._masters_stale = False
 
 
-_FOLLOWED: list[FollowedEngine] = []
-"""The engines whose rounds run."""
+_ADAPTERS: list[EngineAdapter] = []
+"""The adapters of the engines whose rounds are running."""
 
 
 def make_optimizer(_: Any, make: Call) -> Any:
-    """Lets an engine make its optimizer; some take a step for that, which is no training."""
+    """Lets an engine create its optimizer, and ignores the step that some take to initialize."""
     with replaced(follower(), "ignores_steps", True):
         return make()
 
 
 def take_step(engine: Any, model_step: Call) -> Any:
-    """Makes an engine's step a local step, also one that it skips after an overflow."""
-    if (followed := _followed(engine) or _attach(engine)) is None:
+    """Runs an engine's step as a local step, including one that it skips after an overflow."""
+    adapter = _adapter_of(engine)
+    if adapter is None:
+        adapter = _attach(engine)
+    if adapter is None:
         return model_step()
-    with replaced(engine.optimizer, "step", partial(followed.local_step, engine.optimizer.step)):
+    with replaced(engine.optimizer, "step", partial(adapter.local_step, engine.optimizer.step)):
         return model_step()
 
 
 def save_checkpoint(engine: Any, save: Call) -> Any:
-    """Saves the agreed model, with this machine's own moments."""
-    with followed.saved_masters() if (followed := _followed(engine)) else nullcontext():
+    """Saves the global model, with this machine's own optimizer state."""
+    adapter = _adapter_of(engine)
+    if adapter is None:
+        return save()
+    with adapter.global_model_in_masters():
         return save()
 
 
 def load_checkpoint(engine: Any, load: Call) -> Any:
     """Loads a checkpoint, and lets running rounds see its weights."""
-    loaded = load()
-    if (followed := _followed(engine)) is not None:
-        followed.read()
-    return loaded
+    result = load()
+    adapter = _adapter_of(engine)
+    if adapter is not None:
+        adapter.read_partitions()
+    return result
 
 
 def gather_state(engine: Any, gather: Call) -> Any:
-    """Returns the whole agreed model of ZeRO-3, on the first rank."""
-    if (followed := _followed(engine)) is None:
+    """Returns the full state dict of the global model under ZeRO-3, on the first rank."""
+    adapter = _adapter_of(engine)
+    if adapter is None:
         return gather()
-    with followed.rounds.saved_model():
+    with adapter.rounds.saved_model():
         state = gather()
         if state and engine.device.type == "cpu":
-            # There it may hold the model's memory, which gets this machine's own values back.
+            # On a CPU the tensors may alias the model, which gets its local weights back after this
+            # block. Each is cloned once, so tied weights stay tied.
             copies = {id(tensor): tensor.clone() for tensor in state.values()}
             state.update({name: copies[id(tensor)] for name, tensor in state.items()})
         return state
 
 
-def _followed(engine: Any) -> FollowedEngine | None:
-    return next((each for each in _FOLLOWED if each.engine is engine), None)
+def _adapter_of(engine: Any) -> EngineAdapter | None:
+    return next((adapter for adapter in _ADAPTERS if adapter.engine is engine), None)
 
 
-def _attach(engine: Any) -> FollowedEngine | None:
-    """Gives an engine rounds; None if it steps a plain optimizer, which gets them as any does."""
+def _attach(engine: Any) -> EngineAdapter | None:
+    """Starts rounds for an engine.
+
+    Returns None if the engine steps a plain optimizer, which gets its rounds like any other.
+    """
     if (feature := deepspeed.unsupported(engine)) is not None:
         raise ConfigError(
             f"--join and --listen do not work with DeepSpeed's {feature}. Turn that off, and use "
             "plain ZeRO of stage 0 to 3"
         )
-    if engine.optimizer is (real := engine.basic_optimizer):
+    real = engine.basic_optimizer
+    if engine.optimizer is real:
         return None
-    groups, world = deepspeed.groups_of(engine.optimizer), cast(JoinedWorld, follower().world)
-    held = {id(p) for group in groups for p in group}
+    groups = deepspeed.groups_of(engine.optimizer)
+    world = cast(JoinedWorld, follower().world)
+
+    # The rounds of earlier optimizers of the same parameters end first.
+    param_ids = {id(p) for group in groups for p in group}
     for old in list(follower().rounds):
-        params = next((e.params for e in _FOLLOWED if e.rounds is old), params_of(old.inner))
-        if held & set(map(id, params)):
+        old_params = next((a.params for a in _ADAPTERS if a.rounds is old), params_of(old.inner))
+        if param_ids & set(map(id, old_params)):
             follower().release(old, finish=True)
-    model, partitions = engine.module, None
+
+    model = engine.module
+    view: Zero3ModelView | None = None
     if engine.zero_optimization_partition_weights():
-        partitions = Partitions(engine)
-        model, groups = partitions.model, [list(map(partitions.shown, g)) for g in groups]
-    # The log names an optimizer by its class.
-    kind = type(type(real).__name__, (StandIn,), {})
-    optimizer = kind(real, groups, deepspeed.device_of_masters(engine.optimizer))
+        view = Zero3ModelView(engine)
+        model = view.model
+        groups = [list(map(view.counterpart, group)) for group in groups]
+    # The log names an optimizer by its class, so the proxy's class gets the real one's name.
+    proxy_class = type(type(real).__name__, (ProxyOptimizer,), {})
+    optimizer = proxy_class(real, groups, deepspeed.device_of_masters(engine.optimizer))
     phase = Phase(world.number_of(optimizer))
     LOADED[optimizer] = {STEPS: engine.global_steps}
-    return FollowedEngine(engine, partitions, world.start_phase([model], optimizer, phase))
+    return EngineAdapter(engine, view, world.start_phase([model], optimizer, phase))
 
 
-def _state_is_read(module: nn.Module, *_: Any) -> None:
-    for each in _FOLLOWED:
-        if each.engine.module is module:
-            each.is_gathered()
+def _warn_if_gathered(module: nn.Module, *_: Any) -> None:
+    for adapter in _ADAPTERS:
+        if adapter.engine.module is module:
+            adapter.is_gathered()
 
 
 def _zero_gradients(optimizer: torch.optim.Optimizer, *_: Any) -> None:

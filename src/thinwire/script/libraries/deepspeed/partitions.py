@@ -1,8 +1,8 @@
-"""Shows a model of ZeRO-3 as FSDP2 would hold it: each rank has whole rows of each tensor.
+"""Presents a ZeRO-3 model in FSDP2's layout, where each rank holds whole rows of each tensor.
 
-ZeRO-3 cuts a tensor's entries into equal partitions. If the ranks divide its rows, both are the
-same memory. Of any other tensor each rank keeps a copy of its rows, and gets the few entries at
-their ends from its neighbours.
+ZeRO-3 flattens a tensor and splits it into equal partitions. If the number of rows is divisible by
+the number of ranks, both layouts share the same memory. For any other tensor each rank keeps a copy
+of its rows, and exchanges the few elements at their ends with its neighbours.
 """
 
 from __future__ import annotations
@@ -22,118 +22,158 @@ from thinwire.replica.site import local
 from thinwire.replica.whole import Mirror
 
 
-class Rows:
-    """This rank's rows of one parameter. All ranks must make each call together.
+class RowShard:
+    """This rank's rows of one parameter. Every call is a collective, which all ranks must make.
 
     Args:
-        p: the parameter.
+        p: the ZeRO-3 parameter.
         mesh: the ranks that share it, on the device of its partition.
-        device: the one whose tensors these ranks can send.
+        device: the device whose tensors these ranks' backend can send.
 
     Attributes:
-        shown: a parameter of the real shape that holds these rows.
+        sharded_param: a parameter of the full shape, whose local shard is these rows.
     """
 
     def __init__(self, p: Tensor, mesh: DeviceMesh, device: torch.device) -> None:
-        self._p, self._mesh, self._device, ranks = p, mesh, device, mesh.size()
-        shape, held = deepspeed.layout_of(p)[0], deepspeed.partition_of(p)
-        entries, width = math.prod(shape), math.prod(shape[1:])
-        self._flat = _cut(entries, len(held), ranks)
-        # A scalar has no rows, so each rank holds it.
-        self._rows = (
-            _cut(entries, -(-shape[0] // ranks) * width, ranks) if shape else [range(1)] * ranks
-        )
-        n = len(self._rows[mesh.get_local_rank()])
-        own = held[:n] if self._rows == self._flat else held.new_empty(n)
-        own = own.view((n // max(width, 1), *shape[1:]) if shape else ())
+        self._p = p
+        self._mesh = mesh
+        self._device = device
+        ranks = mesh.size()
+        shape = deepspeed.layout_of(p)[0]
+        partition = deepspeed.partition_of(p)
+        numel = math.prod(shape)
+        row_size = math.prod(shape[1:])
+        # The elements of the flattened tensor that each rank holds, in each of the two layouts.
+        self._partition_ranges = _split_range(numel, len(partition), ranks)
+        if shape:
+            rows_per_rank = (shape[0] + ranks - 1) // ranks
+            self._row_ranges = _split_range(numel, rows_per_rank * row_size, ranks)
+        else:
+            self._row_ranges = [range(1)] * ranks  # A scalar has no rows, so it is replicated.
+        local_numel = len(self._row_ranges[mesh.get_local_rank()])
+        if self._row_ranges == self._partition_ranges:
+            shard = partition[:local_numel]
+        else:
+            shard = partition.new_empty(local_numel)
+        shard = shard.view((local_numel // max(row_size, 1), *shape[1:]) if shape else ())
         if shape and ranks > 1:
-            like, module = torch.empty(shape, device="meta"), import_dtensor()
-            own = module.DTensor.from_local(
-                own, mesh, [module.Shard(0)], shape=like.shape, stride=like.stride()
+            full = torch.empty(shape, device="meta")
+            dtensor = import_dtensor()
+            shard = dtensor.DTensor.from_local(
+                shard, mesh, [dtensor.Shard(0)], shape=full.shape, stride=full.stride()
             )
-        self.shown = nn.Parameter(own, p.requires_grad)
+        self.sharded_param = nn.Parameter(shard, p.requires_grad)
         self.read()
 
     def read(self) -> None:
         """Copies the partitions into the rows."""
-        self._copy(deepspeed.partition_of(self._p), self._flat, self._own(), self._rows)
+        partition = deepspeed.partition_of(self._p)
+        self._reshard(partition, self._partition_ranges, self._flat_rows(), self._row_ranges)
 
     def write(self) -> None:
         """Copies the rows into the partitions."""
-        self._copy(self._own(), self._rows, deepspeed.partition_of(self._p), self._flat)
+        rows = self._flat_rows()
+        partition = deepspeed.partition_of(self._p)
+        self._reshard(rows, self._row_ranges, partition, self._partition_ranges)
 
-    def _own(self) -> Tensor:
-        return local(self.shown).data.view(-1)
+    def _flat_rows(self) -> Tensor:
+        return local(self.sharded_param).data.view(-1)
 
-    def _copy(
-        self, source: Tensor, has: Sequence[range], target: Tensor, wants: Sequence[range]
+    def _reshard(
+        self,
+        source: Tensor,
+        source_ranges: Sequence[range],
+        target: Tensor,
+        target_ranges: Sequence[range],
     ) -> None:
-        if has == wants and source.data_ptr() == target.data_ptr():
+        """Copies from one layout to another, given the elements that each rank holds in each."""
+        same_layout = source_ranges == target_ranges
+        if same_layout and source.data_ptr() == target.data_ptr():
             return
         rank = self._mesh.get_local_rank()
-        sent = [_overlap(source, has[rank], other) for other in wants]
-        views = [_overlap(target, wants[rank], other) for other in has]
-        views[rank].copy_(sent[rank])
-        if has == wants:
+        to_send = [_overlap(source, source_ranges[rank], other) for other in target_ranges]
+        to_fill = [_overlap(target, target_ranges[rank], other) for other in source_ranges]
+        to_fill[rank].copy_(to_send[rank])
+        if same_layout:
             return
-        sent[rank], views[rank] = source[:0], target[:0]
-        sizes, out = list(map(len, views)), torch.cat(sent).to(self._device)
-        received = out.new_empty(sum(sizes))
-        dist.all_to_all_single(received, out, sizes, list(map(len, sent)), self._mesh.get_group())
-        for view, values in zip(views, received.split_with_sizes(sizes), strict=True):
+        # What stays on this rank has been copied, so it is left out of the collective.
+        to_send[rank] = source[:0]
+        to_fill[rank] = target[:0]
+        send_sizes = list(map(len, to_send))
+        receive_sizes = list(map(len, to_fill))
+        sent = torch.cat(to_send).to(self._device)
+        received = sent.new_empty(sum(receive_sizes))
+        dist.all_to_all_single(received, sent, receive_sizes, send_sizes, self._mesh.get_group())
+        for view, values in zip(to_fill, received.split_with_sizes(receive_sizes), strict=True):
             view.copy_(values)
 
 
-class Partitions:
-    """The model of an engine with ZeRO-3. All ranks must make each call together.
+class Zero3ModelView:
+    """A ZeRO-3 engine's model, sharded by rows. All ranks must make each call together.
 
     Args:
-        engine: the engine.
+        engine: the DeepSpeed engine.
 
     Attributes:
-        model: has the names of the engine's model, and `Rows` in place of its parameters.
+        model: has the parameter names of the engine's model, and a `RowShard`'s tensor for each.
     """
 
     def __init__(self, engine: Any) -> None:
-        self._engine, self._params = engine, list(engine.module.parameters())
-        # A DTensor moves to its mesh's device, and with `offload_param` partitions are on the host.
+        self._engine = engine
+        self._params = list(engine.module.parameters())
+        # There is a mesh for each device type, since a DTensor moves to its mesh's device, and with
+        # `offload_param` partitions are on the CPU.
         group = deepspeed.layout_of(self._params[0])[1]
-        kinds = {id(p): deepspeed.partition_of(p).device.type for p in self._params}
-        meshes = {kind: DeviceMesh.from_group(group, kind) for kind in set(kinds.values())}
-        self._all = {id(p): Rows(p, meshes[kinds[id(p)]], engine.device) for p in self._params}
-        self._trained = [rows for rows in self._all.values() if rows.shown.requires_grad]
-        self.model = Mirror(engine.module, self.shown)
+        device_types = {id(p): deepspeed.partition_of(p).device.type for p in self._params}
+        meshes = {each: DeviceMesh.from_group(group, each) for each in set(device_types.values())}
+        self._shards = {
+            id(p): RowShard(p, meshes[device_types[id(p)]], engine.device) for p in self._params
+        }
+        self._trained = [s for s in self._shards.values() if s.sharded_param.requires_grad]
+        self.model = Mirror(engine.module, self.counterpart)
 
-    def shown(self, tensor: Tensor) -> Tensor:
-        """Returns what `model` holds in place of a tensor."""
-        return self._all[id(tensor)].shown if id(tensor) in self._all else tensor
+    def counterpart(self, tensor: Tensor) -> Tensor:
+        """Returns what `model` holds in place of a tensor of the engine's model."""
+        shard = self._shards.get(id(tensor))
+        return tensor if shard is None else shard.sharded_param
 
     def read(self) -> None:
-        """Gives `model` the engine's weights."""
-        for rows in self._trained:
-            rows.read()
+        """Copies the engine's weights into `model`."""
+        for shard in self._trained:
+            shard.read()
 
     def write(self, changed: bool) -> bool:
-        """Gives the engine the weights of `model` if any rank has changed them; returns if so."""
-        ranks = torch.tensor([int(changed)], device=self._engine.device)
-        dist.all_reduce(ranks)
-        if changed := bool(ranks):
-            with torch.inference_mode(False), torch.no_grad():
-                for rows in self._trained:
-                    rows.write()
-                deepspeed.gather_anew(self._engine.optimizer, self._params)
-        return changed
+        """Copies the weights of `model` into the engine, if any rank has changed them.
+
+        Args:
+            changed: whether this rank has changed them.
+
+        Returns:
+            Whether any rank has.
+        """
+        changed_ranks = torch.tensor([int(changed)], device=self._engine.device)
+        dist.all_reduce(changed_ranks)
+        if not changed_ranks:
+            return False
+        with torch.inference_mode(False), torch.no_grad():
+            for shard in self._trained:
+                shard.write()
+            deepspeed.gather_anew(self._engine.optimizer, self._params)
+        return True
 
 
-def _cut(entries: int, each: int, ranks: int) -> list[range]:
-    return [range(entries)[rank * each : (rank + 1) * each] for rank in range(ranks)]
+def _split_range(numel: int, per_rank: int, ranks: int) -> list[range]:
+    """Splits `range(numel)` into one chunk for each rank; the last ones may be short or empty."""
+    return [range(numel)[rank * per_rank : (rank + 1) * per_rank] for rank in range(ranks)]
 
 
-def _overlap(held: Tensor, own: range, other: range) -> Tensor:
-    """Returns a view of those of a rank's own entries that are also in another range.
+def _overlap(shard: Tensor, own: range, other: range) -> Tensor:
+    """Returns a view of the elements in range `other`, of a shard that holds range `own`.
 
     Example:
         >>> _overlap(torch.arange(4, 8), range(4, 8), range(6, 12)).tolist()
         [6, 7]
     """
-    return held[: len(own)][max(0, other.start - own.start) : max(0, other.stop - own.start)]
+    start = max(0, other.start - own.start)
+    stop = max(0, other.stop - own.start)
+    return shard[: len(own)][start:stop]  # A partition may end with padding.

@@ -1,6 +1,7 @@
-"""An optimizer over a model's own tensors, which stands for that of a DeepSpeed engine.
+"""Provides a proxy for a DeepSpeed engine's optimizer, over the model's own tensors.
 
-The real one holds flat partitions, steps once for each group, and not at all after an overflow.
+Rounds cannot attach to the real optimizer: it holds flat partitions, steps once for each parameter
+group, and does not step at all after an overflow.
 """
 
 from __future__ import annotations
@@ -17,66 +18,72 @@ from thinwire.errors import ConfigError
 from thinwire.replica.probe import Behaviour, kinds_of, probe
 from thinwire.trainers.patch import replaced
 
-RATES = ("lr", "weight_decay")
+HYPERPARAMETERS = ("lr", "weight_decay")
+"""The entries of a parameter group that the proxy copies from the real optimizer."""
 
 
-class StandIn(torch.optim.Optimizer):
-    """Has the real optimizer's rates and behaviour, and takes one step for each of the engine's.
+class ProxyOptimizer(torch.optim.Optimizer):
+    """Mirrors the real optimizer's hyperparameters and behaviour, and steps once per engine step.
 
     Args:
-        real: the optimizer inside DeepSpeed's.
-        groups: for each of its groups, the model's tensors.
-        device: where the real optimizer computes.
+        real: the optimizer that DeepSpeed's optimizer wraps.
+        groups: for each of its parameter groups, the model's tensors.
+        device: the device on which the real optimizer computes.
 
     Attributes:
-        stands_for: what the real optimizer does.
+        stands_for: the measured behaviour of the real optimizer.
 
     Raises:
-        ConfigError: it keeps weights of its own.
+        ConfigError: the real optimizer keeps its own copy of the weights in its state.
     """
 
     def __init__(
         self, real: torch.optim.Optimizer, groups: Sequence[Sequence[Tensor]], device: torch.device
     ) -> None:
         super().__init__([{"params": list(params)} for params in groups], {})
-        # In a function, since rounds search an optimizer's attributes for weights.
+        # A closure hides them, since rounds search the attributes of an optimizer for weights.
         self._real_groups: Callable[[], list[dict[str, Any]]] = lambda: real.param_groups
-        self.take_rates()
-        seen = _measured(real, device)
-        if any(seen.moves.values()):
+        self.copy_hyperparameters()
+        behaviour = _measured(real, device)
+        if any(behaviour.moves.values()):
             raise ConfigError(
                 f"{type(real).__name__} keeps weights of its own, which rounds cannot move inside "
                 "DeepSpeed. Use another optimizer, such as AdamW, or DDP in place of DeepSpeed"
             )
-        decayed = {group for group, _ in seen.decays}
-        decays = frozenset(kind for kind in kinds_of(self) if kind[0] in decayed)
-        self.stands_for = replace(seen, decays=decays)
+        decayed_groups = {group for group, _ in behaviour.decays}
+        decays = frozenset(kind for kind in kinds_of(self) if kind[0] in decayed_groups)
+        self.stands_for = replace(behaviour, decays=decays)
 
-    def take_rates(self) -> None:
-        """Copies the rates that the script or its scheduler has set."""
+    def copy_hyperparameters(self) -> None:
+        """Copies the learning rates and weight decays that the script or its scheduler has set."""
         for own, real in zip(self.param_groups, self._real_groups(), strict=True):
-            own.update({name: real[name] for name in RATES if name in real})
+            own.update({name: real[name] for name in HYPERPARAMETERS if name in real})
 
     def step(self, *, real_step: Callable[[], None]) -> None:  # type: ignore[override]
         """Takes the engine's step at this optimizer's learning rates, which rounds may have set."""
         pairs = zip(self.param_groups, self._real_groups(), strict=True)
-        rates = [(real, own["lr"], real["lr"]) for own, real in pairs if "lr" in real]
-        for group, rate, _ in rates:
-            group["lr"] = rate
+        overrides = [(real, own["lr"], real["lr"]) for own, real in pairs if "lr" in real]
+        for group, proxy_lr, _ in overrides:
+            group["lr"] = proxy_lr
         try:
             real_step()
         finally:
-            for group, _, rate in rates:
-                group["lr"] = rate
+            for group, _, original_lr in overrides:
+                group["lr"] = original_lr
 
 
 def _measured(real: Any, device: torch.device) -> Behaviour:
-    # Between its steps, ZeRO-3 leaves the groups empty.
-    small = [{**g, "params": [nn.Parameter(host.zeros(8).to(device))]} for g in real.param_groups]
+    """Probes how the real optimizer behaves."""
+    # ZeRO-3 leaves the parameter groups empty between its steps, so they need dummy parameters.
+    dummies = [{**g, "params": [nn.Parameter(host.zeros(8).to(device))]} for g in real.param_groups]
     if type(real).__name__ in ("FusedAdam", "DeepSpeedCPUAdam"):
-        # A miniature would share the state that their kernels keep. torch's have the same rule.
-        kind = torch.optim.AdamW if real.adam_w_mode else torch.optim.Adam
-        return probe(kind([{n: g[n] for n in ("params", "betas", "eps")} for g in small]))
-    groups = [g if g["params"] else s for g, s in zip(real.param_groups, small, strict=True)]
+        # The probe's small copy of these would share the state that their kernels keep. torch's
+        # optimizers have the same update rule, so one of those is probed instead.
+        cls = torch.optim.AdamW if real.adam_w_mode else torch.optim.Adam
+        return probe(cls([{key: g[key] for key in ("params", "betas", "eps")} for g in dummies]))
+    groups = [
+        group if group["params"] else dummy
+        for group, dummy in zip(real.param_groups, dummies, strict=True)
+    ]
     with replaced(real, "param_groups", groups):
         return probe(real)
