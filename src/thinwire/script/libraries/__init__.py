@@ -1,5 +1,5 @@
-"""The patches by which an unchanged script reaches thinwire, a file for each library.
+"""Patches the libraries that an unchanged script uses, with one module for each library.
 
-`internals/patches.py` lists them. Launchers import these files, too, so each imports the rest of
-thinwire only inside its functions.
+`internals/patches.py` lists all patches. Launcher processes import these modules, too, so each of
+them imports the rest of thinwire lazily, inside its functions.
 """

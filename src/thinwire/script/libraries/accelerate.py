@@ -1,4 +1,4 @@
-"""The patch of Accelerate, under `--join`."""
+"""Patches Accelerate, in join mode."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from thinwire.script.libraries.torch import Call, machine_data, patch
 
 
 def install(module: Any) -> None:
-    """Notes how the loaders that an `Accelerator` prepares bring their batches to the ranks."""
+    """Records how each loader that an `Accelerator` prepares distributes batches to the ranks."""
 
-    # A machine whose first rank reads for all takes several batches in a step.
+    # Sharding depends on this: if the first rank reads for all, it takes several batches in a step.
     @patch(module.Accelerator, "prepare_data_loader")
-    def prepared(prepare: Call, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+    def prepare_data_loader(prepare: Call, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
         loader = prepare(accelerator, *args, **kwargs)
         if isinstance(loader, DataLoader):
             role = machine_data().roles.of(getattr(loader, "base_dataloader", loader))

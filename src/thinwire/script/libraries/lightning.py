@@ -1,4 +1,4 @@
-"""The patches of Lightning's `Trainer`."""
+"""Patches Lightning's `Trainer`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from thinwire.script.libraries.torch import (
     after_init,
     follower,
     machine_data,
+    newest_rounds,
     pace_of,
     patch,
 )
@@ -25,10 +26,10 @@ if TYPE_CHECKING:
 
 
 def install(module: Any) -> None:
-    """Gives each `Trainer` a `ThinwireStrategy` in place of DDP's, or under `--join` a callback."""
+    """Gives each `Trainer` a `ThinwireStrategy` in DDP mode, or a callback in join mode."""
     after_init(module.Trainer, _plug_into)
     if command_options().get("join"):
-        # Now, since the processes that "ddp_spawn" starts make no trainer of their own.
+        # This cannot wait for a `Trainer`: the processes that "ddp_spawn" starts construct none.
         _patch_loops(*loops_of(import_module(module.Trainer.__module__)))
 
 
@@ -43,77 +44,90 @@ def _plug_into(trainer: Any) -> None:
 
 
 @cache
-def _patch_loops(fit: Any, evaluation: Any) -> None:
-    # Lightning reads no more batches of an evaluation than it has counted here.
-    evaluation.setup_data = torch.no_grad()(evaluation.setup_data)
+def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
+    # Lightning evaluates on no more batches than it counts here. Under `no_grad`, a loader reports
+    # its unsharded length.
+    evaluation_loop.setup_data = torch.no_grad()(evaluation_loop.setup_data)
 
-    # The loaders that it counts or starts here are the ones that train.
-    @patch(fit, "setup_data")
-    def setup_data(set_up: Call, loop: Any) -> None:
+    # The loaders whose length or iterator Lightning takes here are the training loaders.
+    @patch(fit_loop, "setup_data")
+    def setup_data(original: Call, loop: Any) -> None:
         roles = machine_data().roles
         roles.declaring = loop.trainer.accumulate_grad_batches
         try:
-            set_up(loop)
+            original(loop)
         finally:
             roles.declaring = 0
 
 
 class JoinedCallback:
-    """Skips the steps that a machine has missed, and ends with a round."""
+    """Skips the steps that a machine has missed, and ends training with a final round."""
 
     _pace: Pace | None = None
 
     def on_train_start(self, trainer: Any, *_: Any) -> None:
-        """Notes what the fit counts."""
+        """Records whether the fit is limited by epochs or by steps."""
         machine_data().counts_epochs = trainer.max_steps == -1
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Begins to compare the trainer's step with the run's, once there are rounds."""
+        """Starts to compare the trainer's step with the run's, once the optimizer has rounds."""
         from thinwire.trainers.follow import StepSkipper
         from thinwire.trainers.lightning.pace import Pace
 
-        # Lightning counts the steps of several optimizers together, and the run those of each.
-        for rounds in follower().rounds[-1:] if len(trainer.optimizers) == 1 else ():
-            if self._pace is None:
-                self._pace = Pace(trainer, StepSkipper(rounds, 0, False, False))
-            elif self._pace.skipper.rounds is not rounds:
-                self._pace.skipper = StepSkipper(rounds, 0, False, False)
+        # Lightning adds up the steps of several optimizers, while the run counts them separately.
+        if len(trainer.optimizers) != 1:
+            return
+        rounds = newest_rounds()
+        if rounds is None:
+            return
+        if self._pace is None:
+            self._pace = Pace(trainer, StepSkipper(rounds, 0, resumed=False, anew=False))
+        elif self._pace.skipper.rounds is not rounds:
+            self._pace.skipper = StepSkipper(rounds, 0, resumed=False, anew=False)
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-        """Moves to the run's step, and runs the last round before the last validation."""
-        for rounds in follower().rounds[-1:]:
-            if self._pace is not None and self._pace.skipper.rounds is rounds:
-                pace = pace_of(rounds)
-                pace.lead(self._pace.skipper, self._pace.total)
-                before = trainer.global_step
-                self._pace.skip()
-                rounds.taken += trainer.global_step - before
-                if (pace.scale or 1) != 1:
-                    rounds.taken = ceil(trainer.global_step * (pace.scale or 1))
-        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        """Skips ahead to the run's step, and runs the final round before the last validation."""
+        self._skip_to_run_step(trainer)
+        is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         # A fit that has skipped steps ends in an earlier epoch.
-        is_last = self._pace is not None and self._pace.has_reached_end
+        has_skipped_to_end = self._pace is not None and self._pace.has_reached_end
         if (
-            is_last
+            has_skipped_to_end
             or trainer.global_step == trainer.max_steps
-            or (last_epoch and trainer.is_last_batch)
+            or (is_last_epoch and trainer.is_last_batch)
         ):
             follower().sync()
+        # The fit stops if the run has already ended, at or after the fit's own last step.
         keepers: list[Any] = [rounds.state_keeper for rounds in follower().rounds]
-        ends = [each.front.step for each in keepers if each.run_has_ended and each.front]
-        trainer.should_stop |= bool(ends) and trainer.estimated_stepping_batches <= min(ends)
+        final_steps = [each.front.step for each in keepers if each.run_has_ended and each.front]
+        if final_steps and trainer.estimated_stepping_batches <= min(final_steps):
+            trainer.should_stop = True
+
+    def _skip_to_run_step(self, trainer: Any) -> None:
+        rounds = newest_rounds()
+        if rounds is None or self._pace is None or self._pace.skipper.rounds is not rounds:
+            return
+        pace = pace_of(rounds)
+        pace.lead(self._pace.skipper, self._pace.total)
+        step_before = trainer.global_step
+        self._pace.skip()
+        rounds.taken += trainer.global_step - step_before
+        scale = pace.scale or 1
+        if scale != 1:
+            rounds.taken = ceil(trainer.global_step * scale)
 
     def on_train_end(self, *_: Any) -> None:
-        """Ends training with one model on all machines."""
+        """Ends training with the same model on all machines."""
         follower().finish()
         if self._pace is not None:
             self._pace.end()
         self._pace = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Its class is made for one of Lightning's two packages, and "ddp_spawn" pickles it.
+        # "ddp_spawn" pickles the callback, whose class is created at run time by `_callback`.
         return _callback, (type(self).__bases__[-1],)
 
 
 def _callback(base: type) -> Any:
+    """Returns a `JoinedCallback` that derives from the `Callback` of either Lightning package."""
     return type("ThinwireCallback", (JoinedCallback, base), {})()

@@ -1,4 +1,4 @@
-"""The patches of torch."""
+"""Patches torch."""
 
 from __future__ import annotations
 
@@ -35,47 +35,56 @@ if TYPE_CHECKING:
     from thinwire.script.joined.speeds.pace import Pace
     from thinwire.script.joined.state import StateInStore
     from thinwire.script.joined.world import JoinedWorld
+    from thinwire.script.rounds import ScriptRounds
 
 Call = Callable[..., Any]
 
 
-def patch(holder: Any, name: str) -> Callable[[Call], None]:
-    """Returns a decorator that replaces a function by one that gets the old as first argument."""
+def patch(owner: Any, name: str) -> Callable[[Call], None]:
+    """Returns a decorator that replaces the function `name` of a class or a module.
+
+    The decorated function receives the original one as its first argument.
+    """
 
     def replace(new: Call) -> None:
-        old = getattr(holder, name)
-        setattr(holder, name, functools.wraps(old)(lambda *a, **named: new(old, *a, **named)))
+        old = getattr(owner, name)
+        setattr(owner, name, functools.wraps(old)(lambda *a, **named: new(old, *a, **named)))
 
     return replace
 
 
-def after_init(kind: type, call: Callable[[Any], None]) -> None:
-    """Shows each new object of a class to a function."""
+def after_init(cls: type, callback: Callable[[Any], None]) -> None:
+    """Calls `callback` with each new instance of a class, after its `__init__`."""
 
-    @patch(kind, "__init__")
-    def made(init: Call, self: Any, /, *args: Any, **kwargs: Any) -> None:
+    @patch(cls, "__init__")
+    def patched_init(init: Call, self: Any, /, *args: Any, **kwargs: Any) -> None:
         init(self, *args, **kwargs)
-        call(self)
+        callback(self)
 
 
 @functools.cache
 def follower() -> ScriptFollower:
-    """Returns this process's follower; the first call installs the hooks that both worlds need."""
+    """Returns this process's follower.
+
+    The first call creates it, and installs the hooks that both DDP mode and join mode need. So
+    `follower.cache_info().currsize` tells whether it exists, without creating it.
+    """
     from thinwire.script.ending import AT_DESTROY, AT_EXIT
     from thinwire.script.lost import shorten_losses
 
     if command_options().get("join"):
         from thinwire.script.joined.world import JoinedWorld
 
-        made = JoinedWorld(machine_data()).follower
+        instance = JoinedWorld(machine_data()).follower
     else:
         from thinwire.script.shared.world import SharedWorld
 
-        made = SharedWorld().follower
-    step_begins, scaler_steps = map(never_compiled, (made.step_begins, made.world.scaler_steps))
+        instance = SharedWorld().follower
+    step_begins = never_compiled(instance.step_begins)
+    scaler_steps = never_compiled(instance.world.scaler_steps)
     register_optimizer_step_pre_hook(lambda optimizer, *_: step_begins(optimizer))
 
-    # A scaler leaves out a first step that overflows, on one rank alone.
+    # A scaler skips a first step that overflows, perhaps on one rank only. The hook misses that.
     @patch(torch.amp.GradScaler, "step")  # type: ignore[attr-defined, unused-ignore]
     def scaler_step(step: Call, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         step_begins(optimizer)
@@ -84,16 +93,22 @@ def follower() -> ScriptFollower:
 
     keep_loaded_states()
     _watch_backward()
-    before_destroy(functools.partial(made.end, AT_DESTROY))
-    atexit.register(made.end, AT_EXIT)
-    watch_exit()  # Functions of `atexit` cannot see an exit code.
+    before_destroy(functools.partial(instance.end, AT_DESTROY))
+    atexit.register(instance.end, AT_EXIT)
+    watch_exit()  # `atexit` handlers cannot see the exit code.
     shorten_losses()
-    return made
+    return instance
+
+
+def newest_rounds() -> ScriptRounds | None:
+    """Returns the rounds that were started last among those that run; None if there are none."""
+    running = follower().rounds
+    return running[-1] if running else None
 
 
 @functools.cache
 def _uncompiled() -> Call:
-    """Returns a function that makes a call which `torch.compile` leaves alone.
+    """Returns a function `(f, *args)` that calls `f(*args)` with `torch.compile` disabled.
 
     After a graph break the compiler traces what a patch calls, although `is_compiling` is false.
     """
@@ -102,31 +117,38 @@ def _uncompiled() -> Call:
 
 @functools.cache
 def keep_loaded_states() -> None:
-    """Makes all optimizers keep the rounds' state that they load, and save it again meanwhile."""
+    """Makes all optimizers keep thinwire's part of a state dict that they load.
+
+    Until an optimizer's rounds take that state over, its `state_dict` returns it unchanged.
+    """
 
     @patch(Optimizer, "load_state_dict")
     def load_state_dict(load: Call, self: Any, state_dict: Any) -> Any:
-        loaded = load(self, state_dict)
-        if isinstance(rounds := state_dict.get(KEY), dict):
-            LOADED[self] = rounds
-        return loaded
+        result = load(self, state_dict)
+        rounds_state = state_dict.get(KEY)
+        if isinstance(rounds_state, dict):
+            LOADED[self] = rounds_state
+        return result
 
     @patch(Optimizer, "state_dict")
     def state_dict(save: Call, self: Any) -> Any:
-        return {**save(self), KEY: LOADED[self]} if self in LOADED else save(self)
+        if self in LOADED:
+            return {**save(self), KEY: LOADED[self]}
+        return save(self)
 
 
 @functools.cache
 def _watch_backward() -> None:
-    joins = bool(command_options().get("join"))
+    is_join_mode = bool(command_options().get("join"))
 
-    # torch has no hook for all backward passes, and a script without an optimizer has no other.
+    # torch has no global hook for backward passes, and in a script without an optimizer they are
+    # the only sign of training.
     @patch(torch.autograd, "backward")
     def backward(run: Call, tensors: Any, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling() or in_backward():
             return run(tensors, *args, **kwargs)
         takeover.backward_begins(torch.distributed)
-        if not (joins or follower.cache_info().currsize):
+        if not (is_join_mode or follower.cache_info().currsize):
             return run(tensors, *args, **kwargs)
         _uncompiled()(follower().backward_begins, tensors)
         result = run(tensors, *args, **kwargs)
@@ -135,41 +157,45 @@ def _watch_backward() -> None:
 
 
 def take_over_ddp(init: Call) -> None:
-    """Makes torch's own class call `init`, under whatever name a library has imported it."""
+    """Replaces the constructor of torch's DDP class by `init`.
+
+    The class is patched in place, so it does not matter under which name a library has imported it.
+    """
     from thinwire.transport.lines import LINES
 
-    LINES.start()  # From now on: a script may prepare its data for long before the DDP line.
+    LINES.start()  # Already now, since a script may prepare its data for long before it calls DDP.
     patch(nn.parallel.DistributedDataParallel, "__init__")(lambda _, *a, **named: init(*a, **named))
     takeover.watch()
     _watch_backward()
 
 
-# Under `--join`, where DDP and sharding stay as they are.
+# The rest is for join mode, where DDP and model sharding inside a machine stay as they are.
 
 
 @functools.cache
 def machine_data() -> MachineData:
-    """Returns what divides this process's data."""
+    """Returns the object that shards this process's data between the machines."""
     from thinwire.script.joined.data.loaders import MachineData
 
-    def plans(*given: Any) -> Any:
+    def plans(*args: Any) -> Any:
         from thinwire.script.joined.machine import plans_of_run
 
-        return plans_of_run(*given)
+        return plans_of_run(*args)
 
     def shapes(batch: int, accumulates: int) -> Any:
         from thinwire.script.joined.machine import shapes_of_machines
         from thinwire.script.lost import shorten_losses
 
-        shorten_losses()  # A script may ask for a length before it has an optimizer.
+        shorten_losses()  # A script may call `len(loader)` before it has an optimizer.
         return shapes_of_machines(batch, accumulates)
 
-    given = command_options()["join"]
-    return MachineData(given["machine"], given["machines"], not given["own_data"], shapes, plans)
+    options = command_options()["join"]
+    shards_data = not options["own_data"]
+    return MachineData(options["machine"], options["machines"], shards_data, shapes, plans)
 
 
 def join_machines() -> None:
-    """Makes this process a part of its machine."""
+    """Sets up join mode in this process: the log, the seed and the patches."""
     from thinwire.script.joined.data.generators import seed_unseeded
 
     show_log()
@@ -178,47 +204,51 @@ def join_machines() -> None:
         _divide_loaders(machine_data())
     _watch_backward()
     after_init(Optimizer, lambda optimizer: _world().optimizer_made(optimizer))
-    after_init(nn.parallel.DistributedDataParallel, _wrapper_made)
+    after_init(nn.parallel.DistributedDataParallel, _on_new_ddp)
 
-    # Without a wrapper of ours, this is the first sign of an evaluation.
+    # In join mode thinwire does not wrap the model, so `eval()` is the first sign of an evaluation.
     @patch(nn.Module, "eval")
-    def evaluates(to_eval: Call, module: nn.Module) -> Any:
-        result = to_eval(module)
+    def patched_eval(original: Call, module: nn.Module) -> Any:
+        result = original(module)
         if not torch.compiler.is_compiling() and follower.cache_info().currsize:
+            # Frame 1 is the lambda in `patch`, and frame 2 is the caller of `eval()`.
             _uncompiled()(_world().mode_is_eval, module, sys._getframe(2))
         return result
 
-    # And this is the first sign of its end, in a script that draws its batches itself.
+    # In a script that samples its batches without a loader, `train()` is the first sign of its end.
     @patch(nn.Module, "train")
-    def trains(to_mode: Call, module: nn.Module, mode: bool = True) -> Any:
+    def patched_train(original: Call, module: nn.Module, mode: bool = True) -> Any:
         if not torch.compiler.is_compiling() and mode and follower.cache_info().currsize:
             _uncompiled()(_world().mode_is_train, module)
-        return to_mode(module, mode)
+        return original(module, mode)
 
 
 def _divide_loaders(data: MachineData) -> None:
+    """Patches `DataLoader`, so that training loaders are sharded between the machines."""
     from thinwire.script.joined.data.passes import begin_pass
 
     watch_loaders(data.length, functools.partial(begin_pass, data))
-    patched: set[type] = {DataLoader}
+    seen_classes: set[type] = {DataLoader}
 
-    # The length of other loaders is their sampler's.
+    # Only an `IterableDataset` needs this. Any other loader takes its length from its sampler.
     @patch(DataLoader, "__len__")
-    def of_stream(length: Call, loader: Any) -> Any:
-        is_stream = isinstance(loader.dataset, IterableDataset)
-        return data.length(loader, lambda: length(loader)) if is_stream else length(loader)
+    def patched_len(length: Call, loader: Any) -> Any:
+        if isinstance(loader.dataset, IterableDataset):
+            return data.length(loader, lambda: length(loader))
+        return length(loader)
 
-    def loader_made(loader: Any) -> None:
+    def on_new_loader(loader: Any) -> None:
         data.loader_made(loader)
-        kind = next(each for each in type(loader).__mro__ if "__len__" in vars(each))
-        if kind not in patched:
-            patched.add(kind)
-            # It repeats its sampler for ever, and ends each epoch by a length of its own.
-            if counts_own_batches(kind):
-                patch(kind, "__len__")(lambda old, own: data.length(own, lambda: old(own)))
+        cls = next(each for each in type(loader).__mro__ if "__len__" in vars(each))
+        if cls not in seen_classes:
+            seen_classes.add(cls)
+            # Such a loader repeats its sampler forever, and ends each epoch by its own `__len__`.
+            if counts_own_batches(cls):
+                patch(cls, "__len__")(lambda old, own: data.length(own, lambda: old(own)))
 
-    after_init(DataLoader, loader_made)
-    # A new model's first weights must be equal on all machines, also after another has trained.
+    after_init(DataLoader, on_new_loader)
+    # A new model's initial weights must be equal on all machines, even if another model has trained
+    # before. So a new parameter switches back to the RNG state that the machines share.
     register_module_parameter_registration_hook(
         lambda module, name, _: (
             data.activity.pauses() if name not in own_parameters(module) else None
@@ -226,12 +256,20 @@ def _divide_loaders(data: MachineData) -> None:
     )
 
 
-def counts_own_batches(kind: Any) -> bool:
-    """Returns whether a subclass of `DataLoader` yields as many batches as its own length says."""
-    names = [
-        getattr(getattr(f, "__code__", None), "co_names", ()) for f in (kind.__len__, kind.__iter__)
-    ]
-    return "super" not in names[0] and "len" in names[1]
+def counts_own_batches(cls: Any) -> bool:
+    """Returns whether a subclass of `DataLoader` yields as many batches as its own `__len__` says.
+
+    This is assumed if its `__len__` does not use `super`, and its `__iter__` uses `len`.
+    """
+    names_in_len = _names_used_by(cls.__len__)
+    names_in_iter = _names_used_by(cls.__iter__)
+    return "super" not in names_in_len and "len" in names_in_iter
+
+
+def _names_used_by(function: Any) -> tuple[str, ...]:
+    code = getattr(function, "__code__", None)
+    names: tuple[str, ...] = getattr(code, "co_names", ())
+    return names
 
 
 def _world() -> JoinedWorld:
@@ -239,23 +277,23 @@ def _world() -> JoinedWorld:
 
 
 def pace_of(rounds: Any) -> Pace:
-    """Returns what counts the steps of an optimizer's rounds."""
+    """Returns the object that converts an optimizer's steps into those of the fastest machine."""
     return cast("StateInStore", rounds.state_keeper).pace
 
 
-def _wrapper_made(wrapper: Any) -> None:
+def _on_new_ddp(wrapper: Any) -> None:
     _world().wrappers.add(wrapper)
-    if not is_compiled_whole(wrapper):  # There a patch would break the graph.
+    if not is_compiled_whole(wrapper):  # Inside a compiled DDP, a patch would break the graph.
         _patch_ddp()
 
 
 @functools.cache
 def _patch_ddp() -> None:
-    from thinwire.script.joined.ddp import MachineHook
+    from thinwire.script.joined.ddp import MachineJoinHook
 
-    # A rank without inputs must follow the rounds, too, and not only DDP's collectives.
+    # A rank without inputs must take part in the rounds, and not only shadow DDP's collectives.
     @patch(nn.parallel.DistributedDataParallel, "join_hook")
-    def join_hook(torchs: Call, wrapper: Any, **options: Any) -> Any:
-        return MachineHook(_world().wrappers, wrapper, torchs(wrapper, **options), options)
+    def join_hook(original: Call, wrapper: Any, **options: Any) -> Any:
+        return MachineJoinHook(_world().wrappers, wrapper, original(wrapper, **options), options)
 
     around_ddp_forward(_world().wrappers.in_forward)
