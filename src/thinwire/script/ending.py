@@ -1,9 +1,9 @@
-"""Decides whether the ranks of a script that has ended run a last round.
+"""Decides whether the ranks run a final round when the script ends.
 
-Under DDP a rank ends without the others: it may have failed, or rank 0 may evaluate for an hour. A
-rank that began a round would then wait for ever. So the ranks first meet in the store, for a
-limited time. The first verdict that is written there holds for all. Meanwhile a rank takes part
-in the rounds of those that still train; see in_step.py.
+Under DDP a rank exits without waiting for the others: it may have failed, or rank 0 may evaluate
+for an hour. A rank that began a round would then hang. So the ranks first rendezvous in the store,
+with a timeout. The first decision that is written there binds all ranks. While it waits, a rank
+takes part in the rounds of the ranks that are still training; see in_step.py.
 """
 
 from __future__ import annotations
@@ -14,64 +14,84 @@ from typing import Any
 
 from thinwire.base.ending import has_failed
 from thinwire.internals.torch import is_known, store_of
-from thinwire.script.in_step import GLANCE, InStep
+from thinwire.script.in_step import POLL_INTERVAL, DeadlockGuard
 from thinwire.script.rounds import ScriptRounds
 
-AT_DESTROY, AT_EXIT = 30.0, 5.0
-"""Seconds that a rank which has ended waits for the others to run a last round. DDP would not wait
-at all, and a rank that exits may have failed."""
+AT_DESTROY = 30.0
+"""Seconds that a rank waits in `destroy_process_group()` for the others, to run a final round."""
+AT_EXIT = 5.0
+"""The same timeout at exit. It is short because DDP would not wait at all, and a rank that exits
+may have failed."""
 
 
-def all_can_finish(running: Sequence[ScriptRounds], patience: float) -> bool:
-    """Returns whether to call `finish()`; the same on all ranks that come in time.
+def can_run_final_round(running: Sequence[ScriptRounds], timeout: float) -> bool:
+    """Returns whether to call `finish()`. All ranks that arrive in time get the same answer.
 
     Args:
         running: rounds that have the same `peers`.
-        patience: seconds to wait for the other ranks.
+        timeout: seconds to wait for the other ranks.
     """
-    failed, (group, name, in_step) = has_failed(), running[0].peers
-    # The script may yet save what it has scored or put into the model, so that must stay.
-    settled = not failed and any(rounds.state_keeper.keeps_model() for rounds in running)
-    if not (running[0].worker.members.fixed or running[0].worker.site.size > 1):
-        return not (failed or settled)
+    failed = has_failed()
+    group, name, guard = running[0].peers
+    # The script may still save weights that it has evaluated or loaded, so those must not change.
+    keeps_model = not failed and any(rounds.state_keeper.keeps_model() for rounds in running)
+    needs_other_ranks = running[0].worker.members.fixed or running[0].worker.site.size > 1
+    if not needs_other_ranks:
+        return not (failed or keeps_model)
     if not is_known(group):
         return False
-    store, key, N = store_of(group), f"thinwire/end/{name}", group.size()
+    store = store_of(group)
+    key = f"thinwire/end/{name}"
+    N = group.size()
     try:
-        # A rank that exits amid its steps has probably failed, and must not keep the job alive.
-        stays = settled or patience == AT_DESTROY
-        came = not failed and _all_come(store, key, N, patience, in_step, stays)
-        able = came and not settled and all(rounds.worker.ahead for rounds in running)
-        return all_agree(store, key, N, able, patience)
+        # A rank that exits in mid-training has probably failed, and must not keep the job alive.
+        keeps_serving = keeps_model or timeout == AT_DESTROY
+        all_arrived = not failed and _wait_for_all(store, key, N, timeout, guard, keeps_serving)
+        ready = all_arrived and not keeps_model and all(rounds.worker.ahead for rounds in running)
+        return all_agree(store, key, N, ready, timeout)
     except RuntimeError:
-        return False  # The rank that ran the store has ended.
+        return False  # The rank that hosted the store has exited.
 
 
-def _all_come(
-    store: Any, key: str, N: int, patience: float, in_step: InStep | None, stays: bool
+def _wait_for_all(
+    store: Any, key: str, N: int, timeout: float, guard: DeadlockGuard | None, keeps_serving: bool
 ) -> bool:
-    """Returns whether all ranks end in time; takes part in one round, or in all if it `stays`."""
-    if in_step is None:
+    """Returns whether all N ranks reach the script's end before the timeout.
+
+    Meanwhile this rank takes part in one round of the others, or in all if `keeps_serving`. Each
+    such round restarts the timeout.
+    """
+    if guard is None:
         return True
-    in_step.collective_begins()
-    patience = max(patience, 3 * in_step.period * stays)
-    came, began, takes_part = store.add(f"{key}/came", 1), time.monotonic(), True
-    while came < N:
-        if takes_part and in_step.take_part_if_awaited():
-            began, takes_part = time.monotonic(), stays
-        if (waited := time.monotonic() - began) > patience or store.check([key]):
+    guard.collective_begins()
+    if keeps_serving:
+        # The ranks that still train need time to reach their next round.
+        timeout = max(timeout, 3 * guard.max_round_interval)
+    arrived = store.add(f"{key}/came", 1)
+    start = time.monotonic()
+    takes_part = True
+    while arrived < N:
+        if takes_part and guard.take_part_if_awaited():
+            start = time.monotonic()
+            takes_part = keeps_serving
+        waited = time.monotonic() - start
+        if waited > timeout or store.check([key]):
             return False
-        time.sleep(min(1.0, GLANCE + waited / 8))
-        came = store.add(f"{key}/came", 0)
+        time.sleep(min(1.0, POLL_INTERVAL + waited / 8))
+        arrived = store.add(f"{key}/came", 0)
     return True
 
 
-def all_agree(store: Any, key: str, N: int, able: bool, patience: float) -> bool:
-    """Returns whether all N ranks come within so many seconds, and are `able`; the same on all."""
-    until = time.monotonic() + patience
-    verdict = "no"
-    if able and store.add(f"{key}/able", 1) == N:
-        verdict = "yes"
-    while able and verdict == "no" and time.monotonic() < until and not store.check([key]):
-        time.sleep(GLANCE)
-    return bool(store.compare_set(key, "", verdict) == b"yes")
+def all_agree(store: Any, key: str, N: int, ready: bool, timeout: float) -> bool:
+    """Returns whether all N ranks arrive within `timeout` seconds and are `ready`.
+
+    All ranks get the same answer, because only the first decision is stored.
+    """
+    deadline = time.monotonic() + timeout
+    decision = "no"
+    if ready and store.add(f"{key}/able", 1) == N:
+        decision = "yes"
+    elif ready:
+        while time.monotonic() < deadline and not store.check([key]):
+            time.sleep(POLL_INTERVAL)
+    return bool(store.compare_set(key, "", decision) == b"yes")

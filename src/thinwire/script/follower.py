@@ -1,7 +1,7 @@
-"""Finds a script's optimizers and their models, gives each its rounds, and ends them.
+"""Finds a script's optimizers and their models, attaches rounds to each, and ends those rounds.
 
-A script never shows its optimizer to anybody. So a hook on all optimizers waits for the first step
-of each; before that step the model may still be on the meta device.
+A script never passes its optimizer to thinwire. So a global optimizer hook waits for the first step
+of each one. Attaching earlier would not work, since the model may still be on the meta device.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ from thinwire.internals.torch import (
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Part
-from thinwire.script.ending import AT_EXIT, all_can_finish
-from thinwire.script.in_step import FIRST_STEP, FirstCollectives, InStep, Peers, wait_for
+from thinwire.script.ending import AT_EXIT, can_run_final_round
+from thinwire.script.in_step import FIRST_STEP, DeadlockGuard, FirstCollectives, Peers, wait_for
 from thinwire.script.loads import LOADED
-from thinwire.script.manual_steps import COPIES, ManualStepFinder, ManualSteps
+from thinwire.script.manual_steps import STEPS_COPIES_ERROR, ManualStepFinder, ManualSteps
 from thinwire.script.models import is_container
 from thinwire.script.rounds import ScriptRounds, StateKeeper
 from thinwire.script.wrapped import WrappedModel
@@ -47,12 +47,12 @@ from thinwire.trainers.site_join import OPEN_BLOCKS
 
 
 class World(ABC):
-    """What differs between the prefix and `--join`.
+    """The behaviour that differs between DDP mode and join mode.
 
     Attributes:
-        follower: that of this process.
-        has_run_for_each_optimizer: whether each optimizer has its own run, which must be left when
-            another optimizer replaces it.
+        follower: the `ScriptFollower` of this process.
+        has_run_for_each_optimizer: whether each optimizer has its own run, which the worker must
+            leave when another optimizer replaces it.
     """
 
     has_run_for_each_optimizer = False
@@ -62,93 +62,104 @@ class World(ABC):
 
     @abstractmethod
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
-        """Returns the modules with an optimizer's parameters that all workers are to share."""
+        """Returns the modules that an optimizer trains and that the workers must synchronize."""
 
     @abstractmethod
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
-        """Gives an optimizer its rounds, by `follower.start_rounds`."""
+        """Attaches rounds to an optimizer, by calling `follower.start_rounds`."""
 
     def backward_begins(self, losses: Any) -> None:  # noqa: B027
-        """Is called before each backward pass of the script, with its first argument."""
+        """Runs before each backward pass of the script; `losses` is that pass's first argument."""
 
     def scaler_steps(self, scaler: Any) -> None:  # noqa: B027
-        """Is called before a `GradScaler` steps an optimizer, or leaves that step out."""
+        """Runs before a `GradScaler` steps an optimizer or skips that step."""
 
     @abstractmethod
     def before_step(self, rounds: ScriptRounds) -> bool:
-        """Applies a loaded checkpoint or a changed model; returns whether it has new rounds."""
+        """Applies a loaded checkpoint or a changed model; returns whether it replaced `rounds`."""
 
 
 class ScriptFollower:
-    """The wrappers and rounds of this process.
+    """Tracks the DDP wrappers and the rounds of this process.
 
     Attributes:
-        rounds: those that run now.
+        rounds: the rounds that are running, one entry for each optimizer.
         wrapped: the modules that the script has wrapped in DDP.
-        evaluation: shows the agreed model while the script evaluates.
-        passes: the backward passes so far.
-        has_trained: whether some optimizer has had rounds.
-        ignores_steps: whether a library now steps optimizers only to make their state.
+        evaluation: swaps in the global model while the script evaluates.
+        passes: the number of backward passes so far.
+        has_trained: whether any optimizer has had rounds.
+        ignores_steps: whether a library is stepping optimizers only to initialize their state.
         is_ending: whether the script has reached its end, perhaps on this rank alone.
     """
 
     def __init__(self, world: World) -> None:
-        self.world, self.evaluation, self.passes = world, Evaluation(), 0
+        self.world = world
+        self.evaluation = Evaluation()
+        self.passes = 0
         self.rounds: list[ScriptRounds] = []
         self.wrapped: list[WrappedModel] = []
-        self.has_trained = self.ignores_steps = self.is_ending = self._ends_early = False
-        self._process = os.getpid()
-        # Optimizers that get no rounds, with the number of their parameter groups.
-        self._unrelated: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        self.has_trained = False
+        self.ignores_steps = False
+        self.is_ending = False
+        self._has_thread_exit_hook = False
+        self._pid = os.getpid()
+        # Optimizers that get no rounds, each with its number of parameter groups at that decision.
+        self._without_rounds: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._replaced: WeakSet[Optimizer] = WeakSet()
         self._finder = ManualStepFinder()
         self._manual: list[ManualSteps] = []
-        # These outlive their wrappers, which ranks may drop at different times.
+        # These outlive their wrappers, because ranks may drop a wrapper at different times.
         self._first_collectives: WeakKeyDictionary[Any, FirstCollectives] = WeakKeyDictionary()
-        self._watch_collectives = functools.cache(lambda: watch_collectives(self._collective))
+        self._watch_collectives = functools.cache(lambda: watch_collectives(self._on_collective))
 
     # Optimizers.
 
     def step_begins(self, optimizer: Optimizer) -> None:
-        """Is called before each step of any optimizer."""
+        """Runs before each step of any optimizer."""
         forget_exit()
-        self.meet(optimizer)
-        if optimizer in self._unrelated:
-            self._finder.others_step = True
+        self.ensure_rounds(optimizer)
+        if optimizer in self._without_rounds:
+            self._finder.other_optimizer_stepped = True
             LOADED.pop(optimizer, None)  # It trains without rounds, and must not save their state.
 
-    def meet(self, optimizer: Optimizer) -> None:
-        """Gives rounds to an optimizer that needs them, and lets running ones resume."""
-        optimizer, is_fork = innermost(optimizer), os.getpid() != self._process
+    def ensure_rounds(self, optimizer: Optimizer) -> None:
+        """Attaches rounds to an optimizer that needs them, and lets running rounds resume."""
+        optimizer = innermost(optimizer)
+        is_forked_child = os.getpid() != self._pid
         if self.ignores_steps or isinstance(optimizer, LocalSGD):
             return
-        if is_fork and (self.rounds or self.wrapped):
-            return  # They belong to the parent.
-        known = self._unrelated.get(optimizer) == len(optimizer.param_groups)
-        is_new = rounds_of(optimizer) is None and not known
+        if is_forked_child and (self.rounds or self.wrapped):
+            return  # The rounds and wrappers belong to the parent process.
+        is_excluded = self._without_rounds.get(optimizer) == len(optimizer.param_groups)
+        is_new = rounds_of(optimizer) is None and not is_excluded
         if is_new and (optimizer in LOADED or not only_makes_state(optimizer)):
             self._first_step(optimizer)
         while isinstance(rounds := rounds_of(optimizer), ScriptRounds):
             if not self.world.before_step(rounds):
                 break
             del rounds
-            gc.collect()  # The old rounds hold copies of the model, and refer to themselves.
+            gc.collect()  # The old rounds hold copies of the model, and are in a reference cycle.
 
     def _first_step(self, optimizer: Optimizer) -> None:
+        """Decides whether a new optimizer gets rounds, and ends those of any that it replaces."""
         params = params_of(optimizer)
         if optimizer not in LOADED and not any(
             p.requires_grad or p.grad is not None for p in params
         ):
             return  # Its layers are frozen, and may train later.
-        held = set(map(id, params))
-        older = [r for r in self.rounds if any(id(p) in held for _, p in r.worker.named)]
+        param_ids = set(map(id, params))
+        older = [r for r in self.rounds if any(id(p) in param_ids for _, p in r.worker.named)]
         # One optimizer may step another, as ZeroRedundancyOptimizer does. And the optimizers inside
-        # a container get the rounds, when it steps them.
-        is_part = any(old.is_stepping for old in older) or is_container(optimizer)
-        if is_part or not (models := self.world.models_of(optimizer)):
+        # a container get their own rounds when the container steps them.
+        is_nested = any(old.is_stepping for old in older) or is_container(optimizer)
+        if is_nested:
+            self._without_rounds[optimizer] = len(optimizer.param_groups)
+            return
+        models = self.world.models_of(optimizer)
+        if not models:
             # Wrapped parameters that are frozen now may train later.
-            if is_part or not any(each.params() & held for each in self.wrapped):
-                self._unrelated[optimizer] = len(optimizer.param_groups)
+            if not any(each.params() & param_ids for each in self.wrapped):
+                self._without_rounds[optimizer] = len(optimizer.param_groups)
             return
         self.evaluation.put_back()
         for block in OPEN_BLOCKS:
@@ -164,7 +175,7 @@ class ScriptFollower:
             self.release(old, finish=True, leaves=self.world.has_run_for_each_optimizer)
         for wrapped in self.wrapped_of(optimizer)[:1]:
             if wrapped.peers.in_step is not None:
-                wrapped.peers.in_step.post(len(wrapped.numbered), FIRST_STEP)
+                wrapped.peers.in_step.post(len(wrapped.rounds_history), FIRST_STEP)
         self.world.attach(optimizer, models)
 
     def start_rounds(
@@ -174,152 +185,167 @@ class ScriptFollower:
         make_keeper: Callable[[ScriptRounds], StateKeeper],
         **settings: Any,
     ) -> ScriptRounds:
-        """Makes the rounds of an optimizer, from the arguments of `ScriptRounds`."""
+        """Creates and registers an optimizer's rounds. The arguments are as for `ScriptRounds`."""
         self.evaluation.put_back()
-        # The start rewrites the weights, and a second-order optimizer still needs their graph.
+        # Starting overwrites the weights, and a second-order optimizer still needs their graph.
         tensors = [t for t in (*part.parameters(), *part.buffers()) if not t.is_inference()]
         with unseen_by_autograd(tensors):
             rounds = ScriptRounds(part, self.evaluation, peers, make_keeper, **settings)
         self.rounds.append(rounds)
-        self._process, self.has_trained, self._finder = os.getpid(), True, ManualStepFinder()
-        for wrapped in (own := self.wrapped_of(part.inner)):
+        self._pid = os.getpid()
+        self.has_trained = True
+        self._finder = ManualStepFinder()
+        trained = self.wrapped_of(part.inner)
+        for wrapped in trained:
             wrapped.rounds = [*(old for old in wrapped.rounds if old in self.rounds), rounds]
-        for wrapped in own[:1]:
-            wrapped.numbered.append(ref(rounds))
+        if trained:
+            trained[0].rounds_history.append(ref(rounds))
         uses_store = not rounds.worker.members.fixed
-        if uses_store and not self._ends_early and current_thread() is main_thread():
-            self._ends_early = True  # At exit, the thread pools of a store's client have stopped.
+        if uses_store and not self._has_thread_exit_hook and current_thread() is main_thread():
+            # `atexit` would be too late: by then the thread pools of a store's client have stopped.
+            self._has_thread_exit_hook = True
             when_main_thread_ends(functools.partial(self.end, AT_EXIT))
         return rounds
 
-    # Scripts that update their weights themselves.
+    # Scripts that update their weights without an optimizer.
 
     def backward_begins(self, losses: Any) -> None:
-        """Counts a backward pass, and looks for a script without an optimizer.
+        """Counts a backward pass, and detects a script that trains without an optimizer.
 
         Raises:
-            ConfigError: its optimizer steps copies of the weights.
+            ConfigError: the script's optimizer steps copies of the weights.
         """
         self.passes += 1
         self.world.backward_begins(losses)
-        # Beside rounds it looks only if a pass has had no step, as when another model trains.
+        # Once rounds are running, search only if no step has followed the previous backward pass,
+        # as happens when another model trains.
         if not all(rounds.is_stepping and rounds.inner in self._manual for rounds in self.rounds):
             return
-        params = self._finder.changing(losses, list(self._unrelated))
-        if params and (models := self.world.models_of(ManualSteps(params))):
-            if self._finder.others_step:
-                raise ConfigError(f"{next(models[0].named_parameters())[0]!r} and {COPIES}")
-            # In the model's order, and with those that this pass has not used.
-            own, known = (
-                dict.fromkeys(p for m in models for p in m.parameters()),
-                trained_with_rounds(),
-            )
-            self._manual.append(
-                ManualSteps([p for p in own if p.requires_grad and id(p) not in known])
-            )
+        params = self._finder.changing_params(losses, list(self._without_rounds))
+        if not params:
+            return
+        models = self.world.models_of(ManualSteps(params))
+        if not models:
+            return
+        if self._finder.other_optimizer_stepped:
+            raise ConfigError(f"{next(models[0].named_parameters())[0]!r} and {STEPS_COPIES_ERROR}")
+        # Take the parameters in the model's order, including those that this pass has not used.
+        all_params = dict.fromkeys(p for m in models for p in m.parameters())
+        with_rounds = trained_with_rounds()
+        self._manual.append(
+            ManualSteps([p for p in all_params if p.requires_grad and id(p) not in with_rounds])
+        )
 
     def backward_ended(self) -> None:
-        """Begins a local step, if the script has no optimizer that would."""
+        """Begins a local step for a script that has no optimizer to begin it."""
         self.end_manual_steps()
         for manual in list(self._manual):
             if manual.rounds is None or manual.rounds in self.rounds:
-                self.meet(manual)
+                self.ensure_rounds(manual)
             if isinstance(rounds := rounds_of(manual), ScriptRounds):
                 manual.backward_ended(rounds)
             else:
                 self._manual.remove(manual)
 
     def end_manual_steps(self) -> None:
-        """Counts the updates that the script has made by hand since its last backward pass."""
+        """Counts the manual weight updates that the script has made since its last backward."""
         for manual in self._manual:
-            manual.look()
+            manual.end_step_if_changed()
 
     # DDP wrappers.
 
     def add_wrapped(self, wrapped: WrappedModel, name: str = "", group: Any = None) -> None:
-        """Follows a new wrapper.
+        """Starts to track a new DDP wrapper.
 
         Args:
-            wrapped: its module.
-            name: tells it from all others in the store.
-            group: the ranks that may wait for each other's rounds in a collective, if any.
+            wrapped: the wrapper's module.
+            name: identifies the wrapper in the store's keys.
+            group: the process group in which a collective could deadlock with a round, if any.
         """
-        in_step = None
+        guard = None
         if group is not None:
-            in_step = InStep(group, name, functools.partial(self._take_part, ref(wrapped)))
+            guard = DeadlockGuard(group, name, functools.partial(self._take_part, ref(wrapped)))
             self._watch_collectives()
-            if group.name() != "gloo":  # Gloo has connected when its group was made.
+            if group.name() != "gloo":  # Gloo connects when its group is created.
                 self._first_collectives.setdefault(group, FirstCollectives(name))
-        wrapped.peers = wrapped.peers._replace(name=name, in_step=in_step)
+        wrapped.peers = wrapped.peers._replace(name=name, in_step=guard)
         self.wrapped.append(wrapped)
-        self._unrelated.clear()
+        self._without_rounds.clear()
         self._finder = ManualStepFinder()
 
     def wrapped_of(self, optimizer: Optimizer) -> list[WrappedModel]:
         """Returns the wrapped modules with parameters that an optimizer trains."""
-        every = optimizer in LOADED  # A checkpoint may be loaded while layers are frozen.
-        held = (p for p in params_of(optimizer) if every or p.requires_grad or p.grad is not None)
-        trained = set(map(id, held))
+        with_frozen = optimizer in LOADED  # A checkpoint may be loaded while layers are frozen.
+        trained = {
+            id(p)
+            for p in params_of(optimizer)
+            if with_frozen or p.requires_grad or p.grad is not None
+        }
         return [w for w in self.wrapped if w.wrapper() is not None and w.params() & trained]
 
     def optimizers_of(self, wrapped: WrappedModel) -> list[Optimizer]:
-        """Returns all optimizers that hold parameters of a wrapped module, by a search."""
+        """Searches the heap for all optimizers that hold parameters of a wrapped module."""
         found = dict.fromkeys(map(innermost, objects_of(Optimizer, wrapped.module)))
         return [each for each in found if wrapped.params() & set(map(id, params_of(each)))]
 
     def forward_begins(self, wrapped: WrappedModel) -> None:
-        """Checks at a forward pass of a wrapper that some rounds share what changes in it."""
-        # Until it has rounds, nobody knows whether this module trains in eval mode.
-        trains = torch.is_grad_enabled()
-        trains = self.evaluation.trains(wrapped.module) if wrapped.rounds else trains
-        if trains or (self.rounds and not wrapped.rounds):
-            # `backward_begins` needs a few passes to find a script without an optimizer.
-            wrapped.check_unshared(trains and (bool(self.rounds) or not self._finder.is_looking))
+        """Checks, at a wrapper's forward pass, that rounds synchronize the weights that change."""
+        if wrapped.rounds:
+            is_training = self.evaluation.trains(wrapped.module)
+        else:
+            # Until it has rounds, it is unknown whether this module trains in eval mode.
+            is_training = torch.is_grad_enabled()
+        only_others_have_rounds = bool(self.rounds) and not wrapped.rounds
+        if is_training or only_others_have_rounds:
+            # `backward_begins` needs a few passes to detect a script without an optimizer.
+            is_undecided = not self.rounds and self._finder.is_searching
+            wrapped.check_unsynchronized(may_raise=is_training and not is_undecided)
 
-    def _collective(self, group: Any, method: str, arguments: Any) -> Waiter | None:
-        """Counts a collective of all ranks of a wrapper, and returns what waits for it."""
-        # Inside a `join()` block, ranks without inputs make other calls than those with.
+    def _on_collective(self, group: Any, method: str, arguments: Any) -> Waiter | None:
+        """Counts a collective in a wrapper's group, and returns the function that waits for it."""
+        # Inside a `join()` block, ranks without inputs make different calls from those with inputs.
         if method.startswith(("send", "recv")) or any(b.group is group for b in OPEN_BLOCKS):
             return None
         first = self._first_collectives.get(group)
-        arrival = None if first is None else first.arrive(group, method, arguments)
-        own = [s for w in self.wrapped if (s := w.peers.in_step) and s.group is group]
-        if not own or current_thread() is not main_thread():
+        barrier = None if first is None else first.arrive(group, method, arguments)
+        all_guards = [wrapped.peers.in_step for wrapped in self.wrapped]
+        guards = [guard for guard in all_guards if guard is not None and guard.group is group]
+        if not guards or current_thread() is not main_thread():
             return None
         if not in_backward():
             self.end_manual_steps()  # Another rank may be waiting in the round of such a step.
-        for each in own:
-            each.collective_begins()
+        for guard in guards:
+            guard.collective_begins()
         if in_backward():
             return None
-        if arrival is not None and not is_capturing():
-            wait_for(arrival, method, own)
-        return functools.partial(wait_for, wrappers=own)
+        if barrier is not None and not is_capturing():
+            wait_for(barrier, method, guards)
+        return functools.partial(wait_for, guards=guards)
 
-    def _take_part(self, weak: ref[WrappedModel], number: int, round: int) -> bool:
+    def _take_part(self, weak: ref[WrappedModel], optimizer_index: int, round: int) -> bool:
         """Takes part in a round of a wrapper's optimizer, if this rank has not begun it."""
         wrapped = weak()
         assert wrapped is not None
-        if number < len(wrapped.numbered):
-            rounds = wrapped.numbered[number]()
+        if optimizer_index < len(wrapped.rounds_history):
+            rounds = wrapped.rounds_history[optimizer_index]()
             return rounds is not None and rounds in self.rounds and rounds.take_part_in(round)
-        # This rank has skipped the optimizer's very first step, at which the rounds are made.
+        # This rank has skipped the optimizer's very first step, which creates the rounds.
         new = [each for each in self.optimizers_of(wrapped) if rounds_of(each) is None]
         if len(new) != 1 or round != FIRST_STEP:
             return False
-        self.meet(new[0])
+        self.ensure_rounds(new[0])
         return rounds_of(new[0]) is not None
 
-    # The end.
+    # The end of training.
 
     def sync(self) -> None:
-        """Runs a round for each optimizer with steps since its last; all ranks must call this."""
+        """Runs a round for each optimizer that has unsent steps. All ranks must call this."""
         for rounds in self.rounds:
             if rounds.worker.ahead:
                 rounds.sync()
 
     def finish(self) -> None:
-        """Ends all rounds with a last one; all ranks must call this."""
+        """Runs each optimizer's final round and detaches from it. All ranks must call this."""
         for rounds in list(self.rounds):
             self.release(rounds, finish=True)
 
@@ -329,17 +355,20 @@ class ScriptFollower:
         """Ends an optimizer's rounds.
 
         Args:
-            rounds: they must be running.
-            finish: True runs a last round, and False keeps the model of the one before.
-            written: as `LocalSGD.finish` takes it.
+            rounds: the rounds to end, which must be running.
+            finish: True runs a final round, and False keeps the model of the previous round.
+            written: passed to `LocalSGD.finish`.
             leaves: whether to tell a store or a hub that this worker has finished.
         """
         self.rounds.remove(rounds)
         leaves = leaves and not rounds.worker.members.fixed
         try:
-            rounds.finish(written=written) if finish else rounds.keep_saved_model()
+            if finish:
+                rounds.finish(written=written)
+            else:
+                rounds.keep_saved_model()
         except (ThinwireError, RuntimeError):
-            if leaves and self.is_ending:  # The others would else wait for a script that has ended.
+            if leaves and self.is_ending:  # Otherwise the others wait for a script that has ended.
                 rounds.leave()
             raise
         else:
@@ -348,36 +377,40 @@ class ScriptFollower:
         finally:
             rounds.detach()
 
-    def end(self, patience: float) -> None:
-        """Ends all rounds, with a last one if all ranks come within so many seconds."""
-        if os.getpid() != self._process:
+    def end(self, timeout: float) -> None:
+        """Ends all rounds, with a final round if all ranks arrive within `timeout` seconds."""
+        if os.getpid() != self._pid:
             return
-        self.is_ending, left = True, list(self.rounds)
-        while left:
-            running = [rounds for rounds in left if rounds.peers == left[0].peers]
-            left = [rounds for rounds in left if rounds not in running]
+        self.is_ending = True
+        remaining = list(self.rounds)
+        while remaining:
+            running = [rounds for rounds in remaining if rounds.peers == remaining[0].peers]
+            remaining = [rounds for rounds in remaining if rounds not in running]
             try:
-                self._end_together(running, patience)
+                self._end_together(running, timeout)
             except (ThinwireError, RuntimeError) as error:
-                # The script has done its work, and without thinwire it would end well.
+                # The script has done its work, and without thinwire it would exit successfully.
                 log_warning("unsent-steps", "the last round did not run: %s", error)
                 self.rounds = [rounds for rounds in self.rounds if rounds not in running]
         self.wrapped.clear()
         self.is_ending = False
 
-    def _end_together(self, running: list[ScriptRounds], patience: float) -> None:
+    def _end_together(self, running: list[ScriptRounds], timeout: float) -> None:
+        """Ends rounds that have the same `peers`."""
         if has_failed():
-            # Only tell the other ranks not to wait: a late round might wait for one that is gone.
-            all_can_finish(running, patience)
-            # Do not leave, which other machines would take for a normal end. But the script may
-            # yet catch its error, and leave at its exit.
+            # Only tell the other ranks not to wait. Completing an overlapped round could block on
+            # a rank that is gone.
+            can_run_final_round(running, timeout)
+            # Do not leave the run, which other machines would take for a normal end. Keep such
+            # rounds, though: the script may still catch its error, and then leaves at its exit.
             self.rounds = [r for r in self.rounds if r not in running or not r.worker.members.fixed]
             return
         self.end_manual_steps()
         self.evaluation.put_back()
         for rounds in running:
-            # Only a wait tells a rank that has ended sooner to take part in a late round.
+            # A rank that has ended earlier takes part in an overlapped round only once another
+            # rank waits for that round.
             rounds.runner.finish_begun()
-        finish = all_can_finish(running, patience)
+        finish = can_run_final_round(running, timeout)
         for rounds in running:
             self.release(rounds, finish)

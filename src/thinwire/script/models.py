@@ -1,4 +1,4 @@
-"""Finds the model that an optimizer trains, in a script that has shown it to nobody."""
+"""Finds the model that an optimizer trains, when the script has not passed it to thinwire."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from thinwire.replica.parameters import Part, gathers_weights
 from thinwire.replica.site import is_sharded
 from thinwire.replica.whole import Mirror
 
-FSDP1 = (
+FSDP1_ERROR = (
     "FullyShardedDataParallel (FSDP1) flattens its weights, so machines cannot exchange them. Use "
     "FSDP2: `fully_shard`, or `fsdp_version: 2` in Accelerate and the Trainer"
 )
@@ -26,28 +26,34 @@ class LooseParameters(nn.ParameterList):
 
 
 def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
-    """Returns the outermost modules with an optimizer's parameters, in the order of these.
+    """Returns the outermost modules that hold an optimizer's parameters, in parameter order.
 
-    Where DDP wraps some of them, only those count, as for DDP itself.
+    If DDP wraps some of the parameters, only those count, as they do for DDP itself.
 
     Raises:
-        ConfigError: the model is sharded in a way that rounds cannot follow.
+        ConfigError: the model is sharded in a way that rounds do not support.
     """
     params = params_of(optimizer)
-    for module in gathers_weights(params) if any(map(is_sharded, params)) else ():
-        # After an evaluation it holds whole weights in place of the optimizer's shards, and a step
-        # with a closure, as Lightning's, begins before the next forward pass.
-        module.reshard()
-    # A forward pass would not do: compiled code hides its calls, and Lightning calls no root.
-    modules = [m for m in objects_of(nn.Module, params[0]) if _is_built(m)]
-    lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
+    if any(map(is_sharded, params)):
+        for module in gathers_weights(params):
+            # After an evaluation the module holds unsharded weights in place of the optimizer's
+            # shards. A step with a closure, as in Lightning, begins before the next forward pass.
+            module.reshard()
+    # Search the heap, since forward hooks would miss models: compiled code hides its calls, and
+    # Lightning never calls the root module.
+    modules = [m for m in objects_of(nn.Module, params[0]) if _is_initialized(m)]
+    # Leave out the containers that thinwire has created itself.
+    own_lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
     modules = [
-        m for m in modules if not (isinstance(m, Part | Mirror | LooseParameters) or id(m) in lists)
+        m
+        for m in modules
+        if not (isinstance(m, Part | Mirror | LooseParameters) or id(m) in own_lists)
     ]
-    inside = {id(child) for m in modules for child in own_modules(m).values()}
+    child_ids = {id(child) for m in modules for child in own_modules(m).values()}
     indices = {id(p): index for index, p in enumerate(params)}
 
-    def held(module: nn.Module) -> set[int]:
+    def trained_indices(module: nn.Module) -> set[int]:
+        """Returns the indices in `params` of the module's parameters that train."""
         own = (p for m in module.modules() for p in own_parameters(m).values() if p is not None)
         return {
             indices[id(p)]
@@ -56,22 +62,34 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
         }
 
     fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
-    if any(isinstance(m, fsdp1) and held(m) for m in modules):
-        raise ConfigError(FSDP1)
-    wrappers = [m for m in modules if isinstance(m, Wrapper) and held(m)]
-    found, covered = {}, set[int]()
-    roots = [(held(m), m) for m in wrappers or modules if wrappers or id(m) not in inside]
+    if any(isinstance(m, fsdp1) and trained_indices(m) for m in modules):
+        raise ConfigError(FSDP1_ERROR)
+    wrappers: list[nn.Module] = [
+        m for m in modules if isinstance(m, Wrapper) and trained_indices(m)
+    ]
+    candidates = wrappers if wrappers else [m for m in modules if id(m) not in child_ids]
+    roots = [(trained_indices(m), m) for m in candidates]
+    # Cover the parameters greedily, starting with the module that holds the most.
+    by_first_index: dict[int, nn.Module] = {}
+    covered: set[int] = set()
     for own, root in sorted(roots, key=lambda pair: (-len(pair[0]), type(pair[1]).__name__)):
-        if own - covered:
-            found[min(own - covered)], covered = root, covered | own
-    models: list[nn.Module] = [found[index] for index in sorted(found)]
-    loose = [p for n, p in enumerate(params) if n not in covered and isinstance(p, nn.Parameter)]
-    loose = [p for p in loose if p.requires_grad and models and not wrappers]
+        uncovered = own - covered
+        if uncovered:
+            by_first_index[min(uncovered)] = root
+            covered |= own
+    models = [by_first_index[index] for index in sorted(by_first_index)]
+    if wrappers or not models:
+        return models
+    loose = [
+        p
+        for index, p in enumerate(params)
+        if index not in covered and isinstance(p, nn.Parameter) and p.requires_grad
+    ]
     return [*models, LooseParameters(loose)] if loose else models
 
 
-def _is_built(module: nn.Module) -> bool:
-    """Returns False for a module whose constructor has failed before it called `nn.Module`'s."""
+def _is_initialized(module: nn.Module) -> bool:
+    """Returns False for a module whose constructor failed before it called `nn.Module`'s."""
     try:
         return own_modules(module) is not None
     except (ConfigError, RecursionError):
@@ -79,11 +97,11 @@ def _is_built(module: nn.Module) -> bool:
 
 
 def is_container(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether an optimizer leaves all its parameters to a list of others, as torchtitan's.
+    """Returns whether an optimizer delegates all parameters to a list of others, as in torchtitan.
 
-    Those have the learning rates and the state, which rounds need.
+    The inner optimizers have the learning rates and the optimizer state, which rounds need.
     """
     lists = (each for each in vars(optimizer).values() if isinstance(each, list | tuple))
-    inside = [each for held in lists for each in held if isinstance(each, torch.optim.Optimizer)]
-    theirs = {id(p) for each in inside if each is not optimizer for p in params_of(each)}
-    return bool(theirs) and theirs.issuperset(map(id, params_of(optimizer)))
+    inner = [each for items in lists for each in items if isinstance(each, torch.optim.Optimizer)]
+    inner_ids = {id(p) for each in inner if each is not optimizer for p in params_of(each)}
+    return bool(inner_ids) and inner_ids.issuperset(map(id, params_of(optimizer)))

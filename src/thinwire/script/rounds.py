@@ -1,4 +1,4 @@
-"""The rounds of one optimizer in a script that knows nothing of them."""
+"""Runs the rounds of one optimizer in a script that was written without thinwire."""
 
 from __future__ import annotations
 
@@ -23,63 +23,66 @@ from thinwire.trainers.site_join import block_of
 
 
 class StateKeeper(ABC):
-    """Keeps the state of one optimizer's rounds: in the script's checkpoint, or in a store.
+    """Saves and restores the state of one optimizer's rounds, in its checkpoint or in a store.
 
     Attributes:
-        earlier_steps: the run's steps before these rounds began.
-        counts_skips: whether steps that the script leaves out count as local steps.
+        earlier_steps: the number of steps that the run took before these rounds began.
+        counts_skips: whether steps that the script skips count as local steps.
         run_has_ended: whether the run's model is final, so that further steps must not change it.
     """
 
-    earlier_steps, counts_skips, run_has_ended = 0, True, False
+    earlier_steps = 0
+    counts_skips = True
+    run_has_ended = False
 
     @abstractmethod
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Returns the optimizer's `state_dict` with what a resume needs of the rounds."""
+        """Returns the optimizer's `state_dict`, extended by what the rounds need to resume."""
 
     @abstractmethod
     def trainable(self) -> AbstractContextManager[None]:
-        """Unfreezes, for a block, the frozen parameters that still belong to the rounds."""
+        """Temporarily unfreezes the frozen parameters that the rounds still synchronize."""
 
     @abstractmethod
     def step_begins(self) -> None:
-        """Is called before each local step."""
+        """Runs before each local step."""
 
     def count_step(self) -> tuple[int, int]:
-        """Returns what a step counts for the rounds, and what for the script's progress."""
+        """Returns a step's weight in the round, and how far it advances the script's progress."""
         return 1, 1
 
     @abstractmethod
     def step_ends(self) -> None:
-        """Is called after the optimizer's step, before any round."""
+        """Runs after the optimizer's step, before any round."""
 
     @abstractmethod
     def keeps_model(self) -> bool:
-        """Returns whether a last round would change a model that the script has chosen."""
+        """Returns whether a final round would overwrite weights that the script has chosen."""
 
 
 class ScriptRounds(HookedRounds):
-    """Rounds that follow an optimizer of the script.
+    """Rounds that are attached by hooks to an optimizer of the script.
 
     Args:
-        part: the tensors that it trains.
-        evaluation: shows the agreed model while the script evaluates.
+        part: the tensors that the optimizer trains.
+        evaluation: swaps in the global model while the script evaluates.
         peers: the other ranks that run this script.
         make_keeper: returns the `StateKeeper` of these rounds.
-        settings: as `LocalSGD` takes them.
+        settings: the keyword arguments of `LocalSGD`.
 
     Attributes:
         models: the modules that hold the tensors.
-        taken: the steps that the script has taken, and those that it has skipped.
-        agreed_state: tells which weights the model holds between two rounds.
-        around_write: returns a context for each call that writes the model outside of a step.
-        may_show: returns whether the agreed weights can be put into the model now.
+        taken: the script's step count, including the steps that it has skipped.
+        agreed_state: tracks which weights the model holds between two rounds.
+        around_write: returns a context manager for each call that writes the model outside a step.
+        may_show: returns whether the global weights can be swapped into the model now.
         has_finished: whether all ranks have called `finish`.
     """
 
     has_finished = False
     _way = "wrapper"
-    _warns_of_scores = _names_machines = False
+    _warns_of_scores = False
+    _names_machines = False
     _to_lose_less = "To keep it, load the optimizer's state after the model is wrapped"
 
     def __init__(
@@ -91,8 +94,12 @@ class ScriptRounds(HookedRounds):
         **settings: Any,
     ) -> None:
         super().__init__(part, part.inner, **settings)
-        self.models, self.evaluation, self.peers = part.wrapped, evaluation, peers
-        self.agreed_state, self.taken, self._idle_rounds = self._agreed, 0, 0
+        self.models = part.wrapped
+        self.evaluation = evaluation
+        self.peers = peers
+        self.agreed_state = self._agreed
+        self.taken = 0
+        self._idle_rounds = 0
         self.around_write: Callable[[], AbstractContextManager[None]] = nullcontext
         self.may_show: Callable[[], bool] = lambda: True
         self._site_steps: SiteSteps | None = None
@@ -106,12 +113,12 @@ class ScriptRounds(HookedRounds):
 
     @property
     def position(self) -> int:
-        """Local steps that the run has taken, also before these rounds began."""
+        """The run's number of local steps, including those before these rounds began."""
         return self.state_keeper.earlier_steps + super().position
 
     @property
     def model_is_chosen(self) -> bool:
-        """Whether the script has scored the model since the last step, or put other weights in."""
+        """Whether the script has evaluated the model or replaced its weights since it stepped."""
         return self.evaluation.has_scored(self) or self._agreed.model.holds_other_weights()
 
     def _with_state(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
@@ -130,77 +137,83 @@ class ScriptRounds(HookedRounds):
             super().follow_step(receive)
 
     def _step_done(self) -> None:
-        keeper, self._idle_rounds = self.state_keeper, 0
+        keeper = self.state_keeper
+        self._idle_rounds = 0
         self._count_step()
         keeper.step_ends()
         if not keeper.run_has_ended:
-            for _ in range(self.skips.stepped() * keeper.counts_skips):
-                self.runner.local_step_done(self.worth)
-                self._count_step()
+            skipped = self.skips.stepped()
+            if keeper.counts_skips:
+                for _ in range(skipped):
+                    self.runner.local_step_done(self.worth)
+                    self._count_step()
             super()._step_done()
+        # Not `else`: the round that has just run may have ended the run.
         if keeper.run_has_ended:
             self.skips.forget()
             self.return_to_agreed()
 
     def _count_step(self) -> int:
+        """Advances the script's step count, and returns the step's weight."""
         self.worth, progress = self.state_keeper.count_step()
         self.taken += progress
         return self.worth
 
     def return_to_agreed(self) -> None:
-        """Drops this rank's local steps, and puts the agreed model into the parameters."""
+        """Discards this rank's local steps, and writes the global model into the parameters."""
         self.runner.drop_local_steps()
         with self.worker.moving():
             self.worker.write_agreed()
         self._agreed.stepped()
 
-    # Ranks that skip a step, or stop, alone.
+    # Ranks that skip a step, or stop, while the others continue.
 
     def watch_wrapper(self, wrapper: Callable[[], Any], name: str, in_site: bool) -> None:
-        """Lets this rank catch up after a step that it has skipped alone.
+        """Lets this rank catch up after a step that only it has skipped.
 
         Args:
             wrapper: a weak reference to the DDP wrapper of the model.
-            name: tells this optimizer from all others in the store.
+            name: identifies this optimizer in the store's keys.
             in_site: whether that wrapper averages gradients among the ranks of this site.
         """
-        self._wrapper, in_step = wrapper, self.peers.in_step
-        if in_site and in_step is not None and self.worker.site.size > 1:
-            steps = SiteSteps(self.runner, self.skips, in_step, name, self._count_idle_steps)
+        self._wrapper = wrapper
+        guard = self.peers.in_step
+        if in_site and guard is not None and self.worker.site.size > 1:
+            steps = SiteSteps(self.runner, self.skips, guard, name, self._count_idle_steps)
             self._site_steps = steps
 
             def catch_up() -> bool:
                 return not self.is_stepping and steps.take_part_if_awaited()
 
-            in_step.in_site.append(catch_up)
-            self.on_detach.callback(in_step.in_site.remove, catch_up)
+            guard.site_catch_ups.append(catch_up)
+            self.on_detach.callback(guard.site_catch_ups.remove, catch_up)
 
     def look_for_skips(self) -> None:
-        """Notes a forward pass of training, which under DDP all ranks run."""
-        self._ask_site()
+        """Checks for skipped steps at a training forward pass, which under DDP all ranks run."""
+        self._catch_up_with_site()
         self.skips.forward_begins(getattr(self._wrapper(), "require_backward_grad_sync", True))
 
-    def _ask_site(self) -> None:
+    def _catch_up_with_site(self) -> None:
         if self._site_steps is None or self.is_stepping or self._in_outer or is_capturing():
             return
-        # Under `join()` the ranks tell each other of every step.
+        # Inside a `join()` block the ranks already notify each other of every step.
         if self._wrapper() is not None and block_of(self) is None:
-            self._site_steps.ask()
+            self._site_steps.catch_up_if_behind()
 
     def take_part_in(self, round: int) -> bool:
-        """Takes part in a round that others wait for; returns False if it has begun that one."""
+        """Takes part in a round that others wait for; returns False if this rank has begun it."""
         worker = self.worker
         if round == COMPARISON and self.resumer.must_compare:
             # This rank has skipped the first step after a start or a resume.
             self.evaluation.put_back()
-            with self._amid_the_script():
+            with self._outside_step():
                 self._begin_step("a collective")
                 self.runner.local_step_done()
             return True
         if round < self.runner.begun or self.is_stepping or not worker.settings.in_step:
             return False
         self._idle_rounds += 1
-        # The first such round may only make up for a step that was skipped.
+        # Warn only at the second idle round, since the first may just make up for a skipped step.
         if self._idle_rounds == 2 and worker.site.rank == 0:
             log_warning(
                 "uneven-end",
@@ -213,25 +226,28 @@ class ScriptRounds(HookedRounds):
         return True
 
     @contextmanager
-    def _amid_the_script(self) -> Iterator[None]:
-        moved = [*(p for _, p in self.worker.named), *self.worker.shared.whole]
-        with unseen_by_autograd(moved), self.worker.site.without_engine():
+    def _outside_step(self) -> Iterator[None]:
+        """Lets a round write the weights while the script may still need its autograd graph."""
+        written = [*(p for _, p in self.worker.named), *self.worker.shared.whole]
+        with unseen_by_autograd(written), self.worker.site.without_engine():
             yield
 
     def _count_idle_steps(self, steps: float) -> None:
-        """Like `idle_steps`, wherever the script is."""
+        """Counts steps without taking them, like `idle_steps`, at any point of the script."""
         self.skips.forget()
-        if self.runner.pacer.speed < 1:  # Whole steps, as the other ranks have counted.
-            self._idle(steps, self._count_step)
+        if self.runner.pacer.speed < 1:
+            # Count whole steps with their step weights, as the other ranks have done.
+            self._run_idle_steps(steps, self._count_step)
             return
-        self.taken += int(steps) if math.isfinite(steps) else 0
-        self._idle(steps, lambda: 1)
+        if math.isfinite(steps):
+            self.taken += int(steps)
+        self._run_idle_steps(steps, lambda: 1)
 
     def pass_over(self, steps: int) -> None:
-        """Counts so many steps of a faster machine, for which this script has none."""
-        self._idle(1, lambda: steps)
+        """Counts `steps` steps of a faster machine, for which this script takes no step."""
+        self._run_idle_steps(1, lambda: steps)
 
-    def _idle(self, steps: float, worth: Callable[[], int]) -> None:
+    def _run_idle_steps(self, steps: float, step_weight: Callable[[], int]) -> None:
         self.evaluation.put_back()
         # The script may be between its forward and its backward pass, or in an evaluation.
         with (
@@ -239,8 +255,8 @@ class ScriptRounds(HookedRounds):
             self._modes.training(),
             self._agreed.block.others_set_aside(),
         ):
-            with self._amid_the_script():
-                self.idle_steps(steps, worth)
+            with self._outside_step():
+                self.idle_steps(steps, step_weight)
             self._agreed.stepped()
         if self.state_keeper.run_has_ended:
             self.return_to_agreed()
@@ -249,20 +265,20 @@ class ScriptRounds(HookedRounds):
     # Calls that write the model.
 
     def sync(self) -> None:
-        """Like `LocalSGD.sync`, also during an evaluation."""
+        """Runs a round like `LocalSGD.sync`, and also works during an evaluation."""
         with self._writing():
-            self._ask_site()
+            self._catch_up_with_site()
             super().sync()
 
     def finish(self, *, written: bool = False) -> None:
-        """Like `LocalSGD.finish`, also during an evaluation."""
+        """Runs the final round like `LocalSGD.finish`, and also works during an evaluation."""
         with self._writing():
-            self._ask_site()
+            self._catch_up_with_site()
             super().finish(written=written)
         self.has_finished = True
 
     def keep_saved_model(self) -> None:
-        """Ends without a round: the model keeps what `state_dict()` returns now."""
+        """Ends without a round: the model keeps the weights that `state_dict()` returns now."""
         with self._writing():
             self._agreed.block.keep_saved()
 
@@ -274,18 +290,18 @@ class ScriptRounds(HookedRounds):
 
     @contextmanager
     def saved_model(self) -> Iterator[None]:
-        """Like `agreed_model`, but weights that the script has put into the model stay."""
+        """Swaps in the global model like `agreed_model`, but keeps weights that the script set."""
         if not self.may_show():
             yield
             return
-        shown = ExitStack()
+        swapped_in = ExitStack()
         with self.around_write():
-            shown.enter_context(super().saved_model())
+            swapped_in.enter_context(super().saved_model())
         try:
             yield
         finally:
             with self.around_write():
-                shown.close()
+                swapped_in.close()
 
     def detach(self) -> None:
         """Detaches from the optimizer, and from the script's evaluations."""
@@ -295,7 +311,7 @@ class ScriptRounds(HookedRounds):
 
 @contextmanager
 def switched(params: Sequence[Tensor]) -> Iterator[None]:
-    """Freezes those of these parameters that train, and unfreezes the others, during a block."""
+    """Temporarily inverts `requires_grad` of each of these parameters."""
     for p in params:
         p.requires_grad_(not p.requires_grad)
     try:

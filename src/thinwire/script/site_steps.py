@@ -1,11 +1,13 @@
-"""Keeps a machine from hanging if one of its ranks skips a step alone.
+"""Prevents a deadlock inside a machine when only one of its ranks skips a step.
 
-At some steps the ranks of a site wait for each other, to begin or to apply a round. A rank that
-has skipped a step would instead wait for them in DDP's next pass, where it can notice nothing.
+The ranks of a site (the ranks that form one worker) wait for each other at some steps, to begin or
+to apply a round. Such a step is a sync point, which `RoundRunner` calls a meeting. A rank that has
+skipped a step would instead block in DDP's next pass, where it cannot poll the store.
 
-So each rank posts these meetings in the store. A rank that has had enough backward passes for the
-next meeting, but not enough steps, asks before it continues. Either the others have stepped, and it
-counts its missing steps; or they ask, too, as when a script accumulates more gradients than before.
+So each rank posts its sync points to the store. A rank that has run enough backward passes for the
+next sync point, but not enough steps, queries the others before it continues. Either they have
+stepped, and it counts its missing steps; or they query at the same place, as happens when a script
+accumulates gradients over more passes than before.
 """
 
 from __future__ import annotations
@@ -19,81 +21,99 @@ from typing import NamedTuple
 from thinwire.base.warning import log_warning
 from thinwire.internals.torch import is_known, store_of
 from thinwire.runtime.runner import RoundRunner
-from thinwire.script.in_step import GLANCE, InStep
+from thinwire.script.in_step import POLL_INTERVAL, DeadlockGuard
 from thinwire.trainers.skips import SkippedSteps
 
-PATIENCE = 30.0
-"""Seconds that a rank waits for an answer; the others need only end their step."""
+QUERY_TIMEOUT = 30.0
+"""Seconds that a rank waits for an answer. The others only need to finish their step."""
 
 
-class Posted(NamedTuple):
-    """A rank's meetings, its backward passes since, its collectives, and where it last asked."""
+class RankProgress(NamedTuple):
+    """What a rank posts to the store, as a JSON list.
 
-    meetings: int
+    Args:
+        sync_points: the number of sync points that it has reached.
+        passes: its backward passes since the last sync point.
+        collectives: the number of collectives that it has begun.
+        last_query: its `sync_points` and `passes` when it last queried the others.
+    """
+
+    sync_points: int
     passes: int
     collectives: int
-    asked: list[int]
+    last_query: list[int]
 
 
 class SiteSteps:
-    """What the ranks of a site post and read for one optimizer; all of them make one.
+    """Posts and reads the progress of a site's ranks for one optimizer. Every rank creates one.
 
     Args:
-        runner: this rank's.
-        skips: counts its backward passes.
-        in_step: counts its collectives.
-        name: tells this optimizer from all others in the store.
-        take_steps: counts so many local steps without taking them.
+        runner: this rank's round runner.
+        skips: counts this rank's backward passes.
+        guard: counts this rank's collectives.
+        name: identifies this optimizer in the store's keys.
+        count_idle_steps: counts a number of local steps without taking them.
     """
 
     def __init__(
         self,
         runner: RoundRunner,
         skips: SkippedSteps,
-        in_step: InStep,
+        guard: DeadlockGuard,
         name: str,
-        take_steps: Callable[[int], None],
+        count_idle_steps: Callable[[int], None],
     ) -> None:
-        self._runner, self._skips, self._in_step = runner, skips, in_step
-        self._take_steps, site = take_steps, runner.worker.site
-        self._others = [f"thinwire/steps/{name}/{rank}" for rank in site.ranks]
-        self._own = self._others.pop(site.rank)
-        self._meetings, self._passes_a_step, self._asks = 0, 1, True
-        self._asked: list[int] = []
-        skips.passes = 1  # It is made in the first step, after that step's backward pass.
-        runner.on_meeting.append(self._meets)
+        self._runner = runner
+        self._skips = skips
+        self._guard = guard
+        self._count_idle_steps = count_idle_steps
+        site = runner.worker.site
+        self._peer_keys = [f"thinwire/steps/{name}/{rank}" for rank in site.ranks]
+        self._own_key = self._peer_keys.pop(site.rank)
+        self._sync_points = 0
+        self._passes_per_step = 1
+        self._queries_enabled = True
+        self._last_query: list[int] = []
+        skips.passes = 1  # This object is created in the first step, after its backward pass.
+        runner.on_meeting.append(self._on_sync_point)
         self._post()
 
-    def _meets(self) -> None:
+    def _on_sync_point(self) -> None:
         steps = self._own_steps(self._runner.since_meeting)
-        self._passes_a_step = max(1, self._skips.passes // max(1, steps))
-        self._meetings, self._skips.passes = self._meetings + 1, 0
+        self._passes_per_step = max(1, self._skips.passes // max(1, steps))
+        self._sync_points += 1
+        self._skips.passes = 0
         self._post()
 
-    def _own_steps(self, counted: int) -> int:
-        """Returns the steps that a machine takes for so many of the fastest."""
-        return round(counted * self._runner.pacer.speed) or min(1, counted)
+    def _own_steps(self, fastest_steps: int) -> int:
+        """Returns how many steps this machine takes while the fastest takes `fastest_steps`."""
+        steps = round(fastest_steps * self._runner.pacer.speed)
+        if steps == 0:
+            return min(1, fastest_steps)
+        return steps
 
-    def ask(self) -> None:
-        """Catches up if the site's other ranks have come to a meeting since the last pass."""
-        runner, passes = self._runner, self._skips.passes
+    def catch_up_if_behind(self) -> None:
+        """Catches up if the site's other ranks have reached a sync point since the last pass."""
+        runner = self._runner
+        passes = self._skips.passes
         steps = self._own_steps(runner.since_meeting + runner.until_meeting)
-        if not self._asks or passes < steps * self._passes_a_step:
+        if not self._queries_enabled or passes < steps * self._passes_per_step:
             return
-        self._asked = [self._meetings, passes]
+        self._last_query = [self._sync_points, passes]
         self._post()
-        began = time.monotonic()
-        while (waited := time.monotonic() - began) < PATIENCE:
+        start = time.monotonic()
+        while (waited := time.monotonic() - start) < QUERY_TIMEOUT:
             others = self._read()
-            if all(each.asked == self._asked for each in others):
-                return  # They have asked here, too, although they may have stepped since.
-            if any(each.meetings > self._meetings for each in others):
-                self._take_steps(runner.until_meeting)
+            if all(each.last_query == self._last_query for each in others):
+                return  # They have queried here, too, although they may have stepped since.
+            if any(each.sync_points > self._sync_points for each in others):
+                self._count_idle_steps(runner.until_meeting)
                 return
-            if all(each[:2] >= (self._meetings, passes) for each in others):
+            own = (self._sync_points, passes)
+            if all((each.sync_points, each.passes) >= own for each in others):
                 return
-            time.sleep(min(GLANCE, waited / 8))
-        self._asks = False
+            time.sleep(min(POLL_INTERVAL, waited / 8))
+        self._queries_enabled = False
         log_warning(
             "ranks-drift",
             "the ranks of this machine do not run the same backward passes, so a step that one of "
@@ -101,23 +121,30 @@ class SiteSteps:
         )
 
     def take_part_if_awaited(self) -> bool:
-        """Catches up if another rank must meet this one before it can come to this collective."""
-        own = self._in_step.collectives
-        if any(each.meetings > self._meetings and each.collectives < own for each in self._read()):
-            self._take_steps(self._runner.until_meeting)
-            return True
-        return False
+        """Catches up if another rank is blocked at a sync point before this rank's collective."""
+        collectives = self._guard.collectives
+        is_awaited = any(
+            each.sync_points > self._sync_points and each.collectives < collectives
+            for each in self._read()
+        )
+        if is_awaited:
+            self._count_idle_steps(self._runner.until_meeting)
+        return is_awaited
 
     def _post(self) -> None:
-        posted = Posted(self._meetings, self._skips.passes, self._in_step.collectives, self._asked)
-        # If the rank with the store has ended, the round itself fails and says so.
+        progress = RankProgress(
+            self._sync_points, self._skips.passes, self._guard.collectives, self._last_query
+        )
+        group = self._guard.group
+        # If the rank that hosts the store has exited, the round itself fails and reports it.
         with suppress(RuntimeError):
-            if is_known(group := self._in_step.group):
-                store_of(group).set(self._own, json.dumps(posted))
+            if is_known(group):
+                store_of(group).set(self._own_key, json.dumps(progress))
 
-    def _read(self) -> list[Posted]:
+    def _read(self) -> list[RankProgress]:
+        group = self._guard.group
         with suppress(RuntimeError):
-            if is_known(group := self._in_step.group):
-                each = store_of(group).multi_get(self._others)
-                return [Posted(*json.loads(posted)) for posted in each]
+            if is_known(group):
+                values = store_of(group).multi_get(self._peer_keys)
+                return [RankProgress(*json.loads(value)) for value in values]
         return []

@@ -1,4 +1,4 @@
-"""What the follower knows of a module that the script has wrapped in DDP."""
+"""Holds what the follower knows about a module that the script has wrapped in DDP."""
 
 from __future__ import annotations
 
@@ -10,66 +10,75 @@ from thinwire.errors import ConfigError
 from thinwire.optimizer import trained_with_rounds
 from thinwire.replica.writes import Writes
 from thinwire.script.in_step import Peers
-from thinwire.script.manual_steps import COPIES
+from thinwire.script.manual_steps import STEPS_COPIES_ERROR
 from thinwire.script.rounds import ScriptRounds
 
 
 class WrappedModel:
-    """A module that the script has wrapped.
+    """A module that the script has wrapped in DDP.
 
     Attributes:
-        wrapper: a weak reference, since the script may drop it to train on alone.
-        rounds: those of each optimizer that has stepped it.
-        numbered: all rounds that it has had, in the same order on all ranks.
-        ignored: identities of its tensors that belong to this rank alone.
+        wrapper: a weak reference to the wrapper, which the script may drop to train on its own.
+        rounds: the rounds of each optimizer that has stepped the module.
+        rounds_history: all rounds that it has had, in the same order on all ranks. So an index
+            into this list identifies an optimizer across ranks.
+        ignored: the ids of its tensors that stay local to this rank.
         peers: the ranks of the wrapper.
     """
 
     def __init__(self, wrapper: Any) -> None:
-        self.wrapper, self.module = ref(wrapper), wrapper.module
+        self.wrapper = ref(wrapper)
+        self.module = wrapper.module
         self.peers = Peers(wrapper.process_group, "")
         self.rounds: list[ScriptRounds] = []
-        self.numbered: list[ref[ScriptRounds]] = []
+        self.rounds_history: list[ref[ScriptRounds]] = []
         self.ignored = ignored_by(wrapper)
-        self._writes, self._written = Writes(), set[int]()
-        self._passes, self._named = 0, False
+        self._writes = Writes()
+        self._written: set[int] = set()
+        self._passes = 0
+        self._has_warned = False
 
     def params(self) -> set[int]:
-        """Returns the identities of the parameters that all ranks share."""
+        """Returns the ids of the parameters that are replicated on all ranks."""
         return {id(p) for p in self.module.parameters()} - self.ignored
 
-    def check_unshared(self, refuses: bool) -> None:
-        """Warns of weights that keep changing although no rounds share them.
+    def check_unsynchronized(self, may_raise: bool) -> None:
+        """Warns about weights that keep changing although no rounds synchronize them.
 
-        It looks only at every call whose number is a power of two.
+        To keep the cost low, only the calls whose number is a power of two do the check.
 
         Args:
-            refuses: whether to raise a ConfigError if most weights that train do so.
+            may_raise: whether to raise a ConfigError if this affects most trainable weights.
         """
         self._passes += 1
-        if self._named or self._passes & (self._passes - 1):
+        is_power_of_two = self._passes.bit_count() == 1
+        if self._has_warned or not is_power_of_two:
             return
-        unshared = self.params() - trained_with_rounds()
-        named = [(name, p) for name, p in self.module.named_parameters() if id(p) in unshared]
-        before, self._written = self._written, self._writes.found(named)
+        unsynced = self.params() - trained_with_rounds()
+        named = [(name, p) for name, p in self.module.named_parameters() if id(p) in unsynced]
+        written_before = self._written
+        self._written = self._writes.found(named)
         self._writes.note(named)
-        # Once may be weights that were loaded, or set from the first batch.
-        moving = [(name, p) for name, p in named if id(p) in before & self._written]
-        learning = [name for name, p in moving if p.requires_grad]
-        most = 2 * len(learning) > sum(p.requires_grad for _, p in named) and not self.rounds
-        if most and refuses:
-            raise ConfigError(f"{learning[0]!r} and {COPIES}")
-        self._named = bool(moving) and not most
-        if self._named and (self.peers.group is None or self.peers.group.rank() == 0):
+        # A single change may be weights that were loaded, or initialized from the first batch.
+        changing = [(name, p) for name, p in named if id(p) in written_before & self._written]
+        changing_trainable = [name for name, p in changing if p.requires_grad]
+        trainable = [name for name, p in named if p.requires_grad]
+        trains_without_rounds = 2 * len(changing_trainable) > len(trainable) and not self.rounds
+        if trains_without_rounds and may_raise:
+            raise ConfigError(f"{changing_trainable[0]!r} and {STEPS_COPIES_ERROR}")
+        if trains_without_rounds or not changing:
+            return
+        self._has_warned = True
+        if self.peers.group is None or self.peers.group.rank() == 0:
             warn(
                 "per-rank-tensors",
-                f"{moving[0][0]!r} of the wrapped {type(self.module).__name__} changes, but no "
+                f"{changing[0][0]!r} of the wrapped {type(self.module).__name__} changes, but no "
                 "optimizer steps it, as in a teacher that follows the student. So each rank has "
                 "its own, and a saved model has that of the rank that saves it",
             )
 
 
 def ignored_by(wrapper: Any) -> set[int]:
-    """Returns the identities of the tensors that DDP was told to leave to each rank."""
+    """Returns the ids of the tensors that DDP was told to ignore."""
     named = (*wrapper.module.named_parameters(), *wrapper.module.named_buffers())
     return {id(t) for name, t in named if name in wrapper.parameters_to_ignore}

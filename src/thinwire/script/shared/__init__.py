@@ -1,1 +1,1 @@
-"""The prefix, and the changed import: all ranks of all machines share one process group."""
+"""Implements DDP mode and the drop-in wrapper, where all ranks share one process group."""
