@@ -1,6 +1,6 @@
-"""Ends a script with one line, where a traceback would point at the wrong place.
+"""Prints a one-line error in place of a traceback that would point at the wrong code.
 
-That is so if it has lost a rank, and for any error of thinwire in a script that never named it.
+This applies when a rank is lost, and to any thinwire error in a script that does not import it.
 """
 
 from __future__ import annotations
@@ -19,24 +19,25 @@ from thinwire.base.ending import is_lost_rank
 from thinwire.errors import AFTER_LOSS, ThinwireError, TransportError
 from thinwire.transport.lanes import reason_of
 
-ONLY_PRINT = ("sys", "torch", "exceptiongroup", "typer", "apport_python_hook")
-"""Packages whose hook a script has without asking for it."""
+DEFAULT_HOOK_PACKAGES = ("sys", "torch", "exceptiongroup", "typer", "apport_python_hook")
+"""Packages that install a `sys.excepthook` without the script asking for one."""
 _IMPORT = re.compile(r"\s*(import|from)\b.*\bthinwire\b")
 
 
 @functools.cache
 def shorten_losses() -> None:
     """Replaces `sys.excepthook`, unless the script has its own, which may report crashes."""
-    usual = sys.excepthook
-    if _is_of_script(usual):
+    previous_hook = sys.excepthook
+    if _is_custom_hook(previous_hook):
         return
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if not is_lost_rank(error):
-            if isinstance(error, ThinwireError) and command_options() and not _names_us(trace):
+            is_ours = isinstance(error, ThinwireError)
+            if is_ours and command_options() and not _script_imports_thinwire(trace):
                 sys.stderr.write(f"thinwire: {error}\n")
             else:
-                usual(kind, error, trace)
+                previous_hook(kind, error, trace)
         elif isinstance(error, TransportError):
             sys.stderr.write(f"thinwire: {kind.__name__}: {error}\n")
         else:
@@ -48,10 +49,10 @@ def shorten_losses() -> None:
     sys.excepthook = hook
 
 
-def _names_us(trace: TracebackType | None) -> bool:
-    """Returns whether one of the script's files in a traceback has imported thinwire."""
+def _script_imports_thinwire(trace: TracebackType | None) -> bool:
+    """Returns whether one of the script's files in a traceback imports thinwire."""
     if command_options().get("join"):
-        return False  # A script that uses thinwire itself is refused there.
+        return False  # Join mode refuses a script that uses thinwire itself.
     return any(
         _IMPORT.match(line)
         for frame, _ in traceback.walk_tb(trace)
@@ -60,10 +61,11 @@ def _names_us(trace: TracebackType | None) -> bool:
     )
 
 
-def _is_of_script(hook: Any) -> bool:
+def _is_custom_hook(hook: Any) -> bool:
+    """Returns whether the script has chosen this exception hook itself."""
     package = str(getattr(hook, "__module__", "")).partition(".")[0]
     if package == "torch" and inspect.isfunction(hook):
         # `init_process_group` has wrapped the hook that it found.
-        inside = inspect.getclosurevars(hook).nonlocals.values()
-        return any(map(_is_of_script, filter(callable, inside)))
-    return package not in ONLY_PRINT
+        captured = inspect.getclosurevars(hook).nonlocals.values()
+        return any(_is_custom_hook(each) for each in captured if callable(each))
+    return package not in DEFAULT_HOOK_PACKAGES

@@ -1,7 +1,7 @@
-"""What `thinwire run` does inside each process of its command, once that has imported a library.
+"""Patches a library once a process under `thinwire run` has imported it.
 
 `startup/` calls the functions here. The rest of thinwire is imported only when a model is wrapped
-or begins to train. A launcher, or a worker that loads data, never does either.
+or begins to train, so a launcher or a data loader's worker process never pays for that import.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from thinwire.script.shared import takeover
 
 
 def in_torch(module: Any) -> None:
-    """Makes DDP run rounds; or under `--join`, makes this process a part of its machine."""
+    """Patches torch: DDP mode replaces DDP's all-reduce, and join mode joins the run."""
     from thinwire.script.libraries import torch
 
     ON_ROUNDS.append(_rounds_begin)
@@ -25,21 +25,21 @@ def in_torch(module: Any) -> None:
 
 
 def in_transformers(module: Any) -> None:
-    """Gives each `Trainer` of Hugging Face its callback."""
+    """Adds thinwire's callback to each Hugging Face `Trainer`."""
     from thinwire.script.libraries import transformers
 
     transformers.install(module)
 
 
 def in_lightning(module: Any) -> None:
-    """Gives each `Trainer` of Lightning its strategy or its callback."""
+    """Adds thinwire's strategy or callback to each Lightning `Trainer`."""
     from thinwire.script.libraries import lightning
 
     lightning.install(module)
 
 
 def in_deepspeed(module: Any) -> None:
-    """Gives each engine rounds with the other machines, if this one has joined a run."""
+    """In join mode, makes each DeepSpeed engine run rounds with the other machines."""
     if command_options().get("join"):
         from thinwire.script.libraries import deepspeed
 
@@ -47,7 +47,7 @@ def in_deepspeed(module: Any) -> None:
 
 
 def in_accelerate(module: Any) -> None:
-    """Lets a machine that has joined a run divide the loaders that Accelerate prepares."""
+    """In join mode, shards the data loaders that Accelerate prepares among the machines."""
     if command_options().get("join"):
         from thinwire.script.libraries import accelerate
 

@@ -1,4 +1,4 @@
-"""`tw.DistributedDataParallel`: torch's wrapper, with rounds in place of its all-reduce."""
+"""`tw.DistributedDataParallel` is torch's wrapper with rounds in place of its all-reduce."""
 
 from __future__ import annotations
 
@@ -13,36 +13,40 @@ from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.internals.torch import WithoutReducer, ignored_by_ddp
 from thinwire.script.libraries.torch import follower
 from thinwire.script.rounds import ScriptRounds
-from thinwire.script.shared.options import complete
+from thinwire.script.shared.options import complete_options
 from thinwire.script.shared.world import ReplacedModel, SharedWorld
 from thinwire.trainers import wrapper
 from thinwire.trainers.site_ddp import SIGNATURE, TORCHS, TUNING, put_inside
 
 
 class DistributedDataParallel(WithoutReducer, TORCHS):
-    """Takes the place of torch's `DistributedDataParallel`, and sends compressed rounds.
+    """A drop-in replacement for torch's `DistributedDataParallel` that communicates in rounds.
 
-    The rest of a script stays as it is. Each optimizer that steps the module's parameters takes
-    local steps, and runs a round after every H of them. An evaluation and `state_dict()` see the
-    model that all ranks agree on, also on one rank alone. One checkpoint resumes any number of
-    ranks. The last round runs by itself when the process group is destroyed, or the program ends.
+    The rest of the script stays unchanged. Each optimizer that steps the module's parameters takes
+    H local steps, and then runs a round, in which the workers exchange compressed updates.
+    Evaluation and `state_dict()` use the global model, which is the result of the last round and
+    is the same on all ranks. This also holds if only one rank evaluates or saves. One checkpoint
+    can resume any number of ranks. The final round runs automatically when the process group is
+    destroyed or the program exits.
 
-    With several machines, the ranks of each are one worker: torch's DDP averages their gradients at
-    every step, and rounds run between machines. On a single machine each rank is a worker.
+    With several machines, the ranks of each machine form one worker: torch's DDP averages their
+    gradients at every step, and rounds run between the machines. On a single machine, each rank is
+    a worker.
 
-    `thinwire run COMMAND` does the same to a script without this change.
+    `thinwire run COMMAND` has the same effect without any change to the script.
 
     Args:
         module: the model.
-        args: DDP's other arguments. Those that tune its all-reduce count inside a machine.
-        kwargs: DDP's arguments, and those of `LocalSGD` except `site`: a preset, `H`, `late`,
-            `group`, ... What is left out is as in `isoloco(H="auto")`. H is 8 with `late`,
-            `fragments`, a bucket or a quorum; with a hub, or a compressor, exchange or outer step
-            of your own, the rest is as in `qsparse_local_sgd()`. And `ranks_per_worker`, for
-            workers of so many ranks in place of machines; 1 makes each rank a worker.
+        args: DDP's other arguments. Those that tune its all-reduce apply inside a machine.
+        kwargs: DDP's arguments, and those of `LocalSGD` except `site`, such as a preset, `H`,
+            `late` (overlapped rounds) or `group`. The defaults are those of `isoloco(H="auto")`.
+            With `late`, `fragments`, a bucket or a quorum, H defaults to 8. With a hub, or with
+            your own compressor, exchange or outer step, the other defaults are those of
+            `qsparse_local_sgd()`. In addition, `ranks_per_worker` sets how many ranks form a
+            worker, in place of one worker for each machine; 1 makes each rank a worker.
 
     Raises:
-        ConfigError: a setting is wrong, or the ranks wrap different models.
+        ConfigError: a setting is invalid, or the ranks wrap different models.
 
     Example:
         >>> import thinwire as tw
@@ -57,25 +61,26 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         nn.Module.__init__(self)
         Joinable.__init__(self)
         options = {n: kwargs.pop(n) for n in list(kwargs) if n not in SIGNATURE.parameters}
-        given = SIGNATURE.bind(self, module, *args, **kwargs).arguments
-        _set_attributes(self, module, given)
-        options = complete(options, self.process_group)
-        sends_start = given.get("init_sync", True)
+        ddp_args = SIGNATURE.bind(self, module, *args, **kwargs).arguments
+        _set_attributes(self, module, ddp_args)
+        options = complete_options(options, self.process_group)
+        init_sync = ddp_args.get("init_sync", True)
         self._wrapped: ReplacedModel | None = None
-        if isinstance(world := follower().world, SharedWorld):
-            self._wrapped = world.add(self, options, sends_start)
+        world = follower().world
+        if isinstance(world, SharedWorld):
+            self._wrapped = world.add(self, options, init_sync)
             self._before_forward = world.before_forward
-            put_inside(self, self._wrapped.site, {n: given[n] for n in TUNING if n in given})
+            put_inside(self, self._wrapped.site, {n: ddp_args[n] for n in TUNING if n in ddp_args})
         elif ReplacedModel(self, options).has_others:
             raise ConfigError(OWN_ROUNDS)
 
     @property
     def rounds(self) -> list[ScriptRounds]:
-        """The rounds of each optimizer that has stepped, with their `round` and `stats`."""
+        """The rounds of each optimizer that has stepped. Each entry has `round` and `stats`."""
         return [] if self._wrapped is None else list(self._wrapped.rounds)
 
     def finish(self) -> None:
-        """Runs the last round now, so that a model saved afterwards has all steps.
+        """Runs the final round now, so that a model that is saved afterwards includes all steps.
 
         Every rank must call it. See `LocalSGD.finish`.
         """
@@ -83,13 +88,13 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
             rounds.finish()
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
-        """Calls the module; if this is an evaluation, with the weights that all ranks agree on."""
+        """Calls the module. An evaluation pass uses the weights of the global model."""
         if self._wrapped is not None:
             self._before_forward(self._wrapped, (inputs, kwargs))
         return wrapper.forward(self, *inputs, **kwargs)
 
     def train(self, mode: bool = True) -> Any:
-        """Sets the mode; after `eval()` the parameters are the ones that all ranks agree on."""
+        """Sets the training mode. After `eval()`, the parameters hold the global model."""
         nn.Module.train(self, mode)
         if not mode and self.rounds:
             follower().evaluation.mode_is_eval(self.module)
@@ -100,7 +105,7 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         return wrapper.join_hook(self, **kwargs)
 
     def register_comm_hook(self, state: object, hook: Any) -> None:
-        """Accepts a hook, which never runs: it would send gradients to all ranks."""
+        """Accepts a communication hook but never runs it, as it would send to all ranks."""
         if self._wrapped is not None:
             self._wrapped.hooks.append(hook)
 
@@ -117,40 +122,49 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         nn.Module.__setstate__(self, {**state, "process_group": dist.group.WORLD})  # type: ignore[no-untyped-call]
 
 
-def _set_attributes(self: Any, module: nn.Module, given: dict[str, Any]) -> None:
-    """Gives a wrapper the public attributes that DDP makes of these arguments."""
-    if given.get("mixed_precision") is not None:
+def _set_attributes(self: Any, module: nn.Module, ddp_args: dict[str, Any]) -> None:
+    """Sets the public attributes that torch's DDP derives from these arguments."""
+    if ddp_args.get("mixed_precision") is not None:
         raise ConfigError("DDP's mixed_precision= needs its all-reduce: use torch.autocast instead")
-    mesh = given.get("device_mesh")
-    self.process_group = (
-        mesh.get_group() if mesh else given.get("process_group") or dist.group.WORLD
-    )
-    self.module, self.parameters_to_ignore = module, set(ignored_by_ddp(module))
+    mesh = ddp_args.get("device_mesh")
+    if mesh:
+        self.process_group = mesh.get_group()
+    else:
+        self.process_group = ddp_args.get("process_group") or dist.group.WORLD
+    self.module = module
+    self.parameters_to_ignore = set(ignored_by_ddp(module))
     devices = {p.device for p in module.parameters()}
     self.device = next((p.device for p in module.parameters()), torch.device("cpu"))
-    self.device_type, self.is_multi_device_module = self.device.type, len(devices) > 1
-    ids = given.get("device_ids") if self.device_type != "cpu" and len(devices) == 1 else None
-    self.device_ids = [_index(each, self.device) for each in ids] if ids else None
-    output = given.get("output_device")
-    self.output_device = ids and _index(ids[0] if output is None else output, self.device)
-    self.dim = given.get("dim", 0)
+    self.device_type = self.device.type
+    self.is_multi_device_module = len(devices) > 1
+    is_on_one_gpu = self.device_type != "cpu" and len(devices) == 1
+    ids = ddp_args.get("device_ids") if is_on_one_gpu else None
+    if ids:
+        self.device_ids = [_device_index(each, self.device) for each in ids]
+        output = ddp_args.get("output_device")
+        self.output_device = _device_index(ids[0] if output is None else output, self.device)
+    else:
+        self.device_ids = None
+        self.output_device = ids
+    self.dim = ddp_args.get("dim", 0)
     for name in ("find_unused_parameters", "gradient_as_bucket_view", "static_graph"):
-        setattr(self, name, given.get(name, False))
-    asked = (given.get(name) for name in ("forward_sync_buffers", "broadcast_buffers"))
-    self.broadcast_buffers = bool(next((flag for flag in asked if flag is not None), True))
-    # Programs set and read these. Only the first counts, inside a machine.
-    self.require_backward_grad_sync = self.require_forward_param_sync = True
+        setattr(self, name, ddp_args.get(name, False))
+    flags = (ddp_args.get(name) for name in ("forward_sync_buffers", "broadcast_buffers"))
+    self.broadcast_buffers = bool(next((flag for flag in flags if flag is not None), True))
+    # Programs set and read both. Only the first has an effect, and only inside a machine.
+    self.require_backward_grad_sync = True
+    self.require_forward_param_sync = True
 
 
-def _index(device: int | str | torch.device, otherwise: torch.device) -> int | None:
+def _device_index(device: int | str | torch.device, default: torch.device) -> int | None:
     if isinstance(device, int):
         return device
     index: int | None = torch.device(device).index
-    return otherwise.index if index is None else index
+    return default.index if index is None else index
 
 
 def replace_torchs() -> None:
-    """Makes torch's own class behave as this one, under whatever name a program has imported it."""
+    """Patches torch's own class in place, since a script may have imported it under any name."""
     for kind in (WithoutReducer, DistributedDataParallel):
         for name, value in vars(kind).items():
             if not name.startswith("__") or name in ("__getstate__", "__setstate__"):

@@ -1,4 +1,4 @@
-"""The settings of a wrapper's rounds, checked at its own line and not at the first step."""
+"""Validates a wrapper's settings when it is constructed, rather than at the first step."""
 
 from __future__ import annotations
 
@@ -14,29 +14,33 @@ from thinwire.resolve import PLAIN, resolve, resolve_ranks
 from thinwire.runtime.group import Group
 from thinwire.trainers.sites import ARGUMENT, check_size
 
-KNOWN = (*PLAIN, "group", "site", "on_round", ARGUMENT)
+KNOWN_OPTIONS = (*PLAIN, "group", "site", "on_round", ARGUMENT)
 
 
-def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) -> dict[str, Any]:
-    """Returns the script's arguments with the group and `ranks_per_worker`, and checks them.
+def complete_options(
+    given: Mapping[str, Any], process_group: dist.ProcessGroup | None
+) -> dict[str, Any]:
+    """Validates the script's arguments, and returns them with `group` and `ranks_per_worker` set.
 
     Raises:
-        ConfigError: one is unknown or wrong, or there is no process group.
+        ConfigError: an argument is unknown or invalid, or there is no process group.
     """
-    for name in given.keys() - KNOWN:
-        guess = f"; did you mean {near}?" if (near := close_to(name, KNOWN)) else ""
+    for name in given.keys() - KNOWN_OPTIONS:
+        closest = close_to(name, KNOWN_OPTIONS)
+        guess = f"; did you mean {closest}?" if closest else ""
         raise ConfigError(f"DistributedDataParallel has no argument {name!r}{guess}")
     if given.get("site") is not None:
         raise ConfigError(
             "DistributedDataParallel takes no site=: the ranks of each machine are one by "
             f"themselves. For sites of another size give {ARGUMENT}="
         )
-    chosen = resolve(given, "wrapper")
+    settings = resolve(given, "wrapper")
     options = {**given, ARGUMENT: resolve_ranks(given.get(ARGUMENT))}
     if options.get("group") is None:
         options["group"] = process_group
     if isinstance(options["group"], Group):
-        if (size := options.get(ARGUMENT)) not in (None, 1):
+        size = options.get(ARGUMENT)
+        if size not in (None, 1):
             raise ConfigError(f"{ARGUMENT}={size} needs a process group, not {options['group']!r}")
     else:
         if process_group is None:
@@ -46,5 +50,5 @@ def complete(given: Mapping[str, Any], process_group: dist.ProcessGroup | None) 
                 "or a HubGroup"
             )
         check_size(options[ARGUMENT])
-        as_group(options["group"]).settings_for(chosen).check()
+        as_group(options["group"]).settings_for(settings).check()
     return options

@@ -1,4 +1,4 @@
-"""Says so if `thinwire run` finds nothing to take over: in a script, or in a whole command."""
+"""Warns if `thinwire run` finds no DDP wrapper to replace, in one script or a whole command."""
 
 from __future__ import annotations
 
@@ -16,60 +16,63 @@ from thinwire.base.ending import has_failed
 from thinwire.base.log import show_log
 from thinwire.base.warning import log_warning
 
-PATIENCE = 3
-"""Backward passes after which a process says that it has found nothing to take over."""
-ALONE = (
+PASSES_BEFORE_WARNING = 3
+"""The number of backward passes without a DDP wrapper after which a process warns."""
+NO_PROCESS_GROUP_WARNING = (
     "this process trains without a process group, so `thinwire run` changes nothing. Start the "
     "script as you would for DDP, such as `thinwire run torchrun --nproc-per-node 2 train.py`. "
     "Without GPUs, Hugging Face's trainers also need use_cpu=True, and Accelerate cpu=True"
 )
-NOTHING = (
+NO_DDP_WARNING = (
     "`thinwire run` has found nothing to take over: the script trains without "
     "DistributedDataParallel, and sends as much as ever. If it shards the model over all ranks "
     "(FSDP, DeepSpeed), give each machine the command that works on it alone, after `thinwire run "
     "--join FOLDER_OR_URL --machine I/N` or `--listen`. If it averages gradients itself, or its "
     "optimizer does, remove that and wrap the model in DistributedDataParallel"
 )
-NO_RANK = (
+NO_RANK_WARNING = (
     "%s has ended, and none of its processes on this machine has trained with thinwire. Ranks that "
     "were started elsewhere, as on a Ray cluster, have run plain DDP unless they got the variable "
     "THINWIRE_RUN. There, use `from thinwire import DistributedDataParallel`"
 )
-WAITING = "THINWIRE_WAITING"
+MARKER_FILE_VARIABLE = "THINWIRE_WAITING"
 """The environment variable that names an empty file, which the first rank that trains removes."""
 
 _WATCH = SimpleNamespace(passes=None)
-"""The backward passes so far; None while this process does not look."""
+"""Counts the backward passes so far. The count is None while this process is not watching."""
 
 
 def watch() -> None:
-    """Looks for a script that trains without DDP, and for a launcher whose ranks never train."""
+    """Starts to watch for training without DDP, and for a launcher whose ranks never train."""
     _WATCH.passes = 0
-    if WAITING not in os.environ:
-        # `thinwire run` has become its command, so the first process with torch looks back for it.
+    if MARKER_FILE_VARIABLE not in os.environ:
+        # `thinwire run` has replaced itself with the command, so the first process that imports
+        # torch checks at its exit whether any rank has trained.
         with suppress(OSError):  # A system without a temporary folder must still train.
-            file, os.environ[WAITING] = tempfile.mkstemp(prefix="thinwire-waiting-")
-            os.close(file)
-            atexit.register(_say_if_no_rank, os.environ[WAITING], os.getpid())
+            descriptor, marker = tempfile.mkstemp(prefix="thinwire-waiting-")
+            os.environ[MARKER_FILE_VARIABLE] = marker
+            os.close(descriptor)
+            atexit.register(_warn_if_no_rank_trained, marker, os.getpid())
 
 
 def backward_begins(dist: Any) -> None:
     """Warns after a few backward passes without a wrapper; `dist` is `torch.distributed`."""
     if _WATCH.passes is not None:
         _WATCH.passes += 1
-        if _WATCH.passes == PATIENCE:
+        if _WATCH.passes == PASSES_BEFORE_WARNING:
             found_something()
-            _say_nothing_found(dist)
+            _warn_no_ddp(dist)
 
 
 def found_something() -> None:
-    """Stops looking, here and in the launcher."""
+    """Cancels the warnings, in this process and in the launcher."""
     if _WATCH.passes is not None:
         _WATCH.passes = None
-        _remove(os.environ.get(WAITING, ""))
+        _remove(os.environ.get(MARKER_FILE_VARIABLE, ""))
 
 
 def _remove(file: str) -> bool:
+    """Removes a file, and returns whether that succeeded."""
     try:
         os.unlink(file)
     except OSError:
@@ -77,17 +80,19 @@ def _remove(file: str) -> bool:
     return True
 
 
-def _say_if_no_rank(file: str, process: int) -> None:
-    if process == os.getpid() and _remove(file) and not has_failed():
+def _warn_if_no_rank_trained(file: str, pid: int) -> None:
+    if pid == os.getpid() and _remove(file) and not has_failed():
         show_log()
-        log_warning(
-            "plain-ddp", NO_RANK, "python" if sys.argv[0] in ("", "-c") else Path(sys.argv[0]).name
-        )
+        program = "python" if sys.argv[0] in ("", "-c") else Path(sys.argv[0]).name
+        log_warning("plain-ddp", NO_RANK_WARNING, program)
 
 
-def _say_nothing_found(dist: Any) -> None:
+def _warn_no_ddp(dist: Any) -> None:
     show_log()
     if not dist.is_initialized() or dist.get_world_size() == 1:
-        log_warning("plain-ddp", ALONE)
+        log_warning("plain-ddp", NO_PROCESS_GROUP_WARNING)
     elif dist.get_rank() == 0:
-        log_warning("plain-ddp", NOTHING + ". --key encrypts none of this" * bool(key_of_run()))
+        text = NO_DDP_WARNING
+        if key_of_run():
+            text += ". --key encrypts none of this"
+        log_warning("plain-ddp", text)

@@ -1,4 +1,4 @@
-"""Python imports this at its start under `thinwire run`; it then runs the file that this hides."""
+"""Python imports this at startup under `thinwire run`; it then runs any module that it shadows."""
 
 import os
 import sys
@@ -11,11 +11,11 @@ if __name__ == "sitecustomize":
         os.environ["THINWIRE_RUN"] = bytes.fromhex(os.path.basename(_options[0])).decode()
     __import__("thinwire_startup").install()
     sys.path[:] = [f for f in sys.path if os.path.abspath(f) not in (_here, *_options)]
-    _own = sys.modules.pop(__name__)
+    _this_module = sys.modules.pop(__name__)
     try:
         __import__(__name__)
     except ModuleNotFoundError as error:
         if error.name != __name__:
             raise
     finally:
-        sys.modules.setdefault(__name__, _own)
+        sys.modules.setdefault(__name__, _this_module)

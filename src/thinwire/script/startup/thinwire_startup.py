@@ -1,8 +1,8 @@
-"""Waits in each Python process under `thinwire run` until it imports torch or a trainer.
+"""Installs an import hook that waits for torch or a trainer, in each process of `thinwire run`.
 
-Python runs this at its start: through `sitecustomize.py` in this folder, which the command puts
+Python runs this at startup: through `sitecustomize.py` in this folder, which the command puts
 into PYTHONPATH, or through `thinwire.pth` if a launch script has replaced PYTHONPATH. It imports
-nothing that Python has not loaded by then, but the built-in `atexit` under `--join`.
+only modules that Python has already loaded, except for the built-in `atexit` in join mode.
 """
 
 import os
@@ -16,7 +16,7 @@ AWAITED = {
     "deepspeed.runtime.engine": "in_deepspeed",
     "accelerate.accelerator": "in_accelerate",
 }
-"""Modules, and the function of `thinwire.script.prefix` that is called once each is imported."""
+"""Maps a module to the function of `thinwire.script.prefix` that runs after its import."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 
 
 class AfterImport:
-    """Finds the awaited modules as Python would, and acts when they have been imported."""
+    """A meta path finder that patches each module in `AWAITED` right after it is imported."""
 
     @classmethod
     def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
-        """Returns how to load an awaited module; None for any other."""
+        """Returns the usual spec of an awaited module with a wrapped loader, or else None."""
         if name not in AWAITED:
             return None
         others = (f for f in sys.meta_path if f is not cls and hasattr(f, "find_spec"))
         spec: Any = next(filter(None, (f.find_spec(name, path, target) for f in others)), None)
         if spec is not None and hasattr(spec.loader, "exec_module"):
-            run = spec.loader.exec_module
+            original_exec = spec.loader.exec_module
 
             def exec_module(module: "Any") -> None:
-                run(module)
+                original_exec(module)
                 if module.__name__ == name:  # A loader may serve several modules.
                     _act(name, module)
 
@@ -46,7 +46,9 @@ class AfterImport:
 
 
 def _act(name: str, module: "Any") -> None:
-    if not (options := os.environ.get("THINWIRE_RUN")):
+    """Patches a module that has just been imported."""
+    options = os.environ.get("THINWIRE_RUN")
+    if not options:
         sys.exit(
             "thinwire: the options of `thinwire run`, such as --key, have not reached this "
             "process. Have the launcher pass on THINWIRE_RUN, or all of PYTHONPATH"
@@ -65,9 +67,10 @@ def _act(name: str, module: "Any") -> None:
     getattr(prefix, AWAITED[name])(module)
 
 
-def _leave_error() -> None:
-    """Tells the launcher of `--join` the error that ends this process, such as a failed import."""
-    error, options = getattr(sys, "last_value", None), os.environ.get("THINWIRE_RUN")
+def _report_error() -> None:
+    """Tells join mode's launcher which error ended this process, such as a failed import."""
+    error = getattr(sys, "last_value", None)
+    options = os.environ.get("THINWIRE_RUN")
     if error is None or not options:
         return
     try:
@@ -79,8 +82,8 @@ def _leave_error() -> None:
 
 
 def install() -> None:
-    """Starts to wait; a second call does nothing."""
+    """Installs the import hook. A second call does nothing."""
     if AfterImport not in sys.meta_path:
         sys.meta_path.insert(0, AfterImport)
         if '"launcher"' in os.environ.get("THINWIRE_RUN", ""):
-            __import__("atexit").register(_leave_error)
+            __import__("atexit").register(_report_error)
