@@ -1,10 +1,13 @@
-"""How the first rank of a worker directs the others, since it alone talks to the store.
+"""Remote calls from a worker's first rank to its other ranks, since only the first uses the store.
 
-    first rank      store ... order --- work of all --- store ... order --- work of all ... end
-    other ranks     wait ------------^                   wait -----------^                wait -^
+    first rank      store ... call --- collective --- store ... call --- collective ... result
+    other ranks     wait -----------^                 wait ----------^                wait -^
 
-If the first rank fails between two orders, all ranks raise its error. An error amid the work of all
-is not passed on: either each rank has raised it, or the others are not listening.
+The first rank broadcasts a method's name and keyword arguments, and all ranks then run that method
+together. So these names are part of what the ranks send to each other.
+
+If the first rank fails between two calls, all ranks raise its error. An error inside a collective
+is not forwarded: either every rank has raised it already, or the other ranks are not listening.
 """
 
 from __future__ import annotations
@@ -22,18 +25,20 @@ from thinwire.transport import CommCoroutine
 R = TypeVar("R")
 
 
-class Orders:
+class RemoteCalls:
     """Makes a worker's other ranks call the methods that its first rank calls.
 
     Attributes:
-        stages: the schedule that the run has chosen for H="auto"; each order carries it. The
-            worker's settings get it only between rounds: during a late round, its ranks would get
-            it at different steps.
+        stages: the schedule that the run has chosen for H="auto", which is sent with every call.
+            The worker's settings receive it only between rounds, because during an overlapped
+            round its ranks would receive it at different steps.
     """
 
     def __init__(self, worker: Worker) -> None:
-        # A program may keep its group, which must not keep the worker's state.
-        self._worker, self._interrupted = ref(worker), False
+        # The reference is weak: a program may keep its group, and that must not keep the worker's
+        # tensors alive.
+        self._worker = ref(worker)
+        self._in_collective = False
         self.stages: list[list[int]] | None = None
 
     @property
@@ -47,37 +52,43 @@ class Orders:
         """Runs a coroutine of this rank's worker."""
         return self.worker.run_coroutine(coroutine)
 
-    def lead(self, act: Callable[[], Any], receivers: Sequence[object]) -> Any:
-        """Returns on all ranks what `act` returns on the first, as JSON.
+    def run_on_first_rank(self, function: Callable[[], Any], receivers: Sequence[object]) -> Any:
+        """Calls `function` on the first rank, and returns its result on all ranks, as JSON.
 
         Args:
-            act: runs on the first rank.
-            receivers: the objects whose methods `act` may call; no two have such a method's name.
+            function: runs on the first rank, while the other ranks serve its calls.
+            receivers: the objects whose methods `function` may call. A method is looked up by its
+                name, so no other receiver may have an attribute of that name.
         """
         worker = self.worker
-        if worker.site.rank:
-            return self._obey(receivers)
-        self._interrupted = False
+        if worker.site.rank != 0:
+            return self._serve_calls(receivers)
+        self._in_collective = False
         try:
-            result = act()
+            result = function()
         except Exception as error:
-            if not self._interrupted:
-                _from_first(worker, {})
+            if not self._in_collective:
+                # An empty message tells the other ranks that an error follows.
+                _broadcast(worker, {})
                 self.run(first_error(error, worker.site, worker.at_site))
             raise
-        _from_first(worker, {"result": [worker.present, result]})
+        _broadcast(worker, {"result": [worker.present, result]})
         return result
 
-    def _obey(self, receivers: Sequence[object]) -> Any:
-        """Carries out the first rank's orders until it sends its result or its error."""
+    def _serve_calls(self, receivers: Sequence[object]) -> Any:
+        """Executes the first rank's calls until it sends its result or its error."""
         worker = self.worker
-        # This waits for as long as the first rank waits for the store.
-        while "order" in (message := _from_first(worker, {})):
-            order = message["order"]
-            worker.count_workers(order["present"])
-            self.stages = order["stages"]
-            receiver = next(each for each in receivers if hasattr(each, order["call"]))
-            getattr(receiver, order["call"])(**order["given"])
+        while True:
+            # This blocks for as long as the first rank waits for the store.
+            message = _broadcast(worker, {})
+            if "order" not in message:
+                break
+            request = message["order"]
+            worker.count_workers(request["present"])
+            self.stages = request["stages"]
+            method_name = request["call"]
+            receiver = next(each for each in receivers if hasattr(each, method_name))
+            getattr(receiver, method_name)(**request["given"])
         if "result" in message:
             present, result = message["result"]
             worker.count_workers(present)
@@ -87,17 +98,25 @@ class Orders:
         raise error
 
     @contextmanager
-    def for_all(self, method: Callable[..., Any], **given: Any) -> Iterator[None]:
-        """Encloses the body of a method; on the first rank, it has the others call that method."""
-        worker, self._interrupted = self.worker, True
+    def on_all_ranks(self, method: Callable[..., Any], **kwargs: Any) -> Iterator[None]:
+        """Wraps the body of `method`; on the first rank, it makes the other ranks call it too."""
+        worker = self.worker
+        self._in_collective = True
         if worker.site.rank == 0:
-            known = {"present": worker.present, "stages": self.stages}
-            _from_first(worker, {"order": {"call": method.__name__, "given": given, **known}})
+            request = {
+                "call": method.__name__,
+                "given": kwargs,
+                "present": worker.present,
+                "stages": self.stages,
+            }
+            _broadcast(worker, {"order": request})
         yield
-        self._interrupted = False
+        # An error skips this line, which shows `run_on_first_rank` that it must not be forwarded.
+        self._in_collective = False
 
 
-def _from_first(worker: Worker, message: Info) -> Info:
+def _broadcast(worker: Worker, message: Info) -> Info:
+    """Returns the first rank's message on every rank of the worker."""
     if worker.site.size == 1:
         return message
     return worker.run_coroutine(all_in_site(message, worker.site, worker.at_site))[0]

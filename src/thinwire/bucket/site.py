@@ -1,14 +1,15 @@
-"""A worker of a bucket as a whole: its ranks hold one replica, and the first talks to the store.
+"""A bucket worker with all its ranks: they hold one replica, and only the first uses the store.
 
-    each rank compresses its part --> the first rank: one frame of all parts --> the store
-    each rank applies its part    <-- of each listed update, the parts that it needs <--'
+    each rank compresses its shard --> the first rank: one frame of all shards --> the store
+    each rank applies its shard    <-- of each accepted update, the parts that it needs <--'
 
-So anchor and residual stay on the ranks' cards, and only frames cross the host. Workers with any
-numbers of ranks train together: a frame says which entries its parts cover.
+The anchor and the residual thus stay on the ranks' GPUs, and only compressed frames pass through
+host memory. Workers with different numbers of ranks can train together, because a frame says which
+entries its parts cover.
 
-The first rank calls the methods of `WholeWorker` from inside `lead`. Each makes the other ranks
-call the same method, so the protocol need not know whether there are any. whole_model.py does the
-same for what needs the whole model, such as a stored state.
+The first rank calls the methods of `WholeWorker` from inside `lead`. Each method makes the other
+ranks call it too, so the protocol need not know whether there are other ranks. whole_model.py does
+the same for operations that need the full model, such as saving a model checkpoint.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any, TypeVar
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.host import Bytes
 from thinwire.base.schedules import HSchedule
-from thinwire.bucket.orders import Orders
+from thinwire.bucket.orders import RemoteCalls
 from thinwire.bucket.whole_model import WholeModel
 from thinwire.exchange import Gather, RoundContext
 from thinwire.exchange.partial_gather import GatherListed, over_a_bucket
@@ -35,13 +36,14 @@ from thinwire.wire.frame import HEADER, Address
 from thinwire.wire.parts import UpdateParts
 
 R = TypeVar("R")
-Confirm = Callable[[PendingRound], PendingRound]
+BeforeCommit = Callable[[PendingRound], PendingRound]
+"""A hook that amends a round's result before it is committed."""
 
 
 class WholeWorker:
-    """Runs a bucket's rounds on all ranks of one worker; they make this object together.
+    """Runs a bucket's rounds on all ranks of one worker. All ranks must construct it together.
 
-    If a method's argument has a default, only the first rank gives it.
+    If a method's argument has a default, only the first rank passes it.
 
     Args:
         worker: this rank's worker.
@@ -51,15 +53,16 @@ class WholeWorker:
         ConfigError: the ranks' settings or tensors differ.
 
     Attributes:
-        whole: puts the worker's model together from the ranks' parts.
-        sharding: how the ranks divide the model.
-        round: the worker's round that is running.
+        whole: gathers the worker's full model from the ranks' shards.
+        sharding: how the model is sharded across the ranks.
+        round: the worker's round that is in progress.
     """
 
     def __init__(self, worker: Worker, N: int) -> None:
-        self._N, self._orders = N, Orders(worker)
-        self._orders.run(join_site(worker))
-        self.whole = WholeModel(self._orders)
+        self._N = N
+        self._calls = RemoteCalls(worker)
+        self._calls.run(join_site(worker))
+        self.whole = WholeModel(self._calls)
         self.sharding = self.whole.sharding
         worker.stats.speaks = worker.site.size > 1 and worker.site.rank == 0
         self.round: Round | None = None
@@ -68,126 +71,153 @@ class WholeWorker:
     @property
     def worker(self) -> Worker:
         """This rank's worker."""
-        return self._orders.worker
+        return self._calls.worker
 
     @property
     def H(self) -> HSchedule:
         """The run's schedule of local steps."""
         settings = self.worker.settings
-        auto, stages = settings.auto_stages, self._orders.stages
-        return auto.then(stages) if auto and stages else settings.H
+        auto_stages = settings.auto_stages
+        if auto_stages and self._calls.stages:
+            return auto_stages.then(self._calls.stages)
+        return settings.H
 
     def follow(self, stages: list[list[int]] | None) -> None:
         """Uses the schedule that the run has chosen for H="auto", if it has chosen one."""
-        self._orders.stages = stages or self._orders.stages
+        if stages:
+            self._calls.stages = stages
 
-    def lead(self, act: Callable[[], Any], round: Round | None = None) -> Any:
-        """Calls `act` on the first rank, and returns its result, as JSON, on all.
+    def lead(self, function: Callable[[], Any], round: Round | None = None) -> Any:
+        """Calls `function` on the first rank, and returns its result on all ranks, as JSON.
 
         Args:
-            act: may call the other methods.
-            round: this rank's round, if `act` runs one.
+            function: may call the other methods.
+            round: this rank's round, if `function` runs one.
         """
         self.round = round
         try:
-            return self._orders.lead(act, (self, self.whole))
+            return self._calls.run_on_first_rank(function, (self, self.whole))
         finally:
             self._drop_attempt()
             self.round = None
 
-    # What `GatherListed` asks for.
+    # The interface that `GatherListed` uses.
 
     def context(self, ctx: RoundContext) -> RoundContext:
-        """Returns the context in which this rank compresses its part."""
+        """Returns the context in which this rank compresses its shard."""
         return replace(ctx, H=self.H, spans=self.sharding.spans(self.worker.site.rank))
 
     def together(self, act: Callable[[], R]) -> CommCoroutine[R]:
-        """Calls `act` on each rank; if it fails on one, all raise its error."""
+        """Calls `act` on each rank; if it fails on one rank, all ranks raise its error."""
         return self.worker.on_each(act)
 
     def collect(self, own: Any) -> CommCoroutine[list[Any]]:
-        """Returns what each rank has given, as JSON."""
+        """All-gathers one JSON value from each of the worker's ranks."""
         infos = yield from all_in_site({"own": own}, self.worker.site, self.worker.at_site)
         return [info["own"] for info in infos]
 
-    # The start.
+    # Joining a run.
 
     def begin_empty_round(self) -> Round:
         """Returns a round without local steps, in which a new worker replays the run's rounds."""
-        with self._orders.for_all(self.begin_empty_round):
+        with self._calls.on_all_ranks(self.begin_empty_round):
             self.round = Round.of(self.worker, self.worker.round, 0, 0, False)
             return self.round
 
     def end_empty_round(self) -> None:
-        """Gives each rank the others' entries, after that round has replayed some of the run's."""
+        """Sends each rank's entries to the other ranks, after some rounds have been replayed."""
         assert self.round is not None
-        with self._orders.for_all(self.end_empty_round):
-            self._orders.run(self.round.broadcast_in_site())
+        with self._calls.on_all_ranks(self.end_empty_round):
+            self._calls.run(self.round.broadcast_in_site())
 
-    # A round.
+    # Running a round.
 
     def encode(self, rank: int, run: int, posts: bool) -> bytes:
-        """Begins an attempt at the round; returns the worker's update, or b"" unless it `posts`.
+        """Begins an attempt at the round, and returns the worker's compressed update.
+
+        Args:
+            rank: the worker's rank in the run.
+            run: the run's fingerprint.
+            posts: whether the worker uploads an update. If it only replays the round, the result
+                is b"".
 
         Raises:
-            NonFiniteError: the update holds a NaN or an infinity.
+            NonFiniteError: the update contains a NaN or an infinity.
         """
-        worker, round = self.worker, self.round
+        worker = self.worker
+        round = self.round
         assert round is not None
-        with self._orders.for_all(self.encode, rank=rank, run=run, posts=posts):
+        with self._calls.on_all_ranks(self.encode, rank=rank, run=run, posts=posts):
             self._drop_attempt()
-            agreed = over_a_bucket(worker.settings.exchange)
-            assert isinstance(agreed, Gather)
-            self._attempt = attempt = _Attempt(Address(run, worker.round, rank))
+            gather = over_a_bucket(worker.settings.exchange)
+            assert isinstance(gather, Gather)
+            attempt = _Attempt(Address(run, worker.round, rank))
+            self._attempt = attempt
             exchange = GatherListed(
-                agreed.feedback, agreed.bound, self._N, posts, lambda: attempt.weights, self
+                gather.feedback, gather.bound, self._N, posts, lambda: attempt.weights, self
             )
-            place = RankInGroup(rank, 1, run)
-            attempt.coroutine = round.attempt(place, exchange, self._confirmed, replays=not posts)
-            self._orders.run(attempt.resume(None))
-            return self._orders.run(self._whole_frame(attempt)) if posts else b""
+            member = RankInGroup(rank, 1, run)
+            attempt.coroutine = round.attempt(
+                member, exchange, self._before_commit, replays=not posts
+            )
+            self._calls.run(attempt.resume(None))
+            if not posts:
+                return b""
+            return self._calls.run(self._gather_frame(attempt))
 
-    def _whole_frame(self, attempt: _Attempt) -> CommCoroutine[bytes]:
-        """Returns on the first rank the frame with the parts of all."""
-        site, own = self.worker.site, attempt.sent
+    def _gather_frame(self, attempt: _Attempt) -> CommCoroutine[bytes]:
+        """Returns one frame with the parts of all ranks on the first rank, and b"" elsewhere."""
+        site = self.worker.site
+        local_frame = attempt.local_frame
         if site.size == 1:
-            return bytes(own)
-        lengths = yield from self.collect(len(own))
-        if site.rank:
-            yield from at_site(sendrecv((Send(0, own, len(own)),)))
+            return bytes(local_frame)
+        lengths = yield from self.collect(len(local_frame))
+        if site.rank != 0:
+            yield from at_site(sendrecv((Send(0, local_frame, len(local_frame)),)))
             return b""
-        recvs = tuple(Recv(rank, n) for rank, n in enumerate(lengths) if rank)
-        frames = [own, *(yield from at_site(sendrecv(recvs=recvs)))]
+        recvs = tuple(Recv(rank, length) for rank, length in enumerate(lengths) if rank != 0)
+        received = yield from at_site(sendrecv(recvs=recvs))
+        frames = [local_frame, *received]
         bodies = {rank: memoryview(frame)[HEADER:] for rank, frame in enumerate(frames)}
         return UpdateParts(self.sharding, bodies).seal(attempt.address)
 
     def apply(
-        self, updates: Mapping[int, bytes], counts: bool, weights: Sequence[float], confirm: Confirm
+        self,
+        updates: Mapping[int, bytes],
+        counts: bool,
+        weights: Sequence[float],
+        before_commit: BeforeCommit,
     ) -> None:
-        """Ends the attempt with these updates, and applies them.
+        """Completes the attempt with the updates in the round manifest, and applies them.
 
         Args:
-            updates: the listed frames, by rank.
-            counts: whether this worker's is the one that `encode` has returned.
-            weights: a factor for each, or none.
-            confirm: adds what the first rank knows of the round, such as its statistics.
+            updates: the frames that the manifest names, by the rank of their worker.
+            counts: whether this worker's update among them is the one that `encode` returned.
+            weights: a factor for each update; empty if all have the same weight.
+            before_commit: adds what only the first rank knows of the round, such as the running
+                statistics.
 
         Raises:
-            FrameError: a frame is broken.
+            FrameError: a frame is corrupt.
         """
-        attempt, whole = self._attempt, self.sharding.whole
+        attempt = self._attempt
+        whole_spans = self.sharding.whole
         assert attempt is not None
-        attempt.confirm, at = confirm, attempt.address
-        frames = {n: frame for n, frame in updates.items() if not (counts and n == at.rank)}
-        handed = []
+        attempt.before_commit = before_commit
+        frames = dict(updates)
+        if counts:
+            # Each rank still has its own part of this worker's update.
+            frames.pop(attempt.address.rank, None)
+        outgoing = []
         for rank in range(1, self.worker.site.size):
-            for n, frame in frames.items():
-                parts = UpdateParts.read(frame, there := replace(at, rank=n), whole)
+            for sender, frame in frames.items():
+                address = replace(attempt.address, rank=sender)
+                parts = UpdateParts.read(frame, address, whole_spans)
                 needed = parts.needed_by(self.sharding, rank)
-                is_all = len(needed.bodies) == len(parts.bodies)
-                handed.append((rank, n, frame if is_all else needed.seal(there)))
-        lengths = [(rank, n, len(frame)) for rank, n, frame in handed]
-        sends = tuple(Send(rank, frame, len(frame)) for rank, _, frame in handed)
+                needs_all = len(needed.bodies) == len(parts.bodies)
+                outgoing.append((rank, sender, frame if needs_all else needed.seal(address)))
+        lengths = [(rank, sender, len(frame)) for rank, sender, frame in outgoing]
+        sends = tuple(Send(rank, frame, len(frame)) for rank, _, frame in outgoing)
         self._apply(lengths, counts, weights, frames, sends)
 
     def _apply(
@@ -198,30 +228,44 @@ class WholeWorker:
         frames: Mapping[int, Bytes] | None = None,
         sends: tuple[Send, ...] = (),
     ) -> None:
-        attempt, site = self._attempt, self.worker.site
+        """Scatters the frames from the first rank, and completes the attempt on every rank.
+
+        Each entry of `lengths` describes one frame: the rank that receives it, the worker whose
+        update it contains, and its length in bytes.
+        """
+        attempt = self._attempt
+        site = self.worker.site
         assert attempt is not None
-        with self._orders.for_all(self._apply, lengths=lengths, counts=counts, weights=weights):
-            coming = {n: Recv(0, length) for rank, n, length in lengths if rank == site.rank}
-            if sends or coming:
-                came = self._orders.run(at_site(sendrecv(sends, tuple(coming.values()))))
-                frames = frames or dict(zip(coming, came, strict=True))
-            answer = [(frames or {}).get(n, b"") for n in range(self._N)]
+        with self._calls.on_all_ranks(self._apply, lengths=lengths, counts=counts, weights=weights):
+            recvs = {
+                sender: Recv(0, length) for rank, sender, length in lengths if rank == site.rank
+            }
+            if sends or recvs:
+                received = self._calls.run(at_site(sendrecv(sends, tuple(recvs.values()))))
+                if not frames:
+                    frames = dict(zip(recvs, received, strict=True))
+            if frames is None:
+                frames = {}
+            # An empty frame stands for a worker that is not in the manifest.
+            reply = [frames.get(sender, b"") for sender in range(self._N)]
             if counts:
-                answer[attempt.address.rank] = attempt.sent
+                reply[attempt.address.rank] = attempt.local_frame
             attempt.weights = tuple(weights)
-            self.whole.forget_digest()
-            self._orders.run(attempt.resume(answer))
+            self.whole.invalidate_digest()
+            self._calls.run(attempt.resume(reply))
             self._drop_attempt()
 
-    def _confirmed(self, tried: PendingRound) -> CommCoroutine[PendingRound]:
+    def _before_commit(self, pending: PendingRound) -> CommCoroutine[PendingRound]:
+        """Runs the attempt's hook, and gives all ranks what it has added on the first rank."""
         attempt = self._attempt
         assert attempt is not None
-        tried = attempt.confirm(tried)
-        noted, *_ = yield from self.collect(tried.noted)
-        if (shared := tried.shared) is not None:
-            shared = yield from self.whole.as_on_first(shared)
-        tried = replace(tried, noted=noted, shared=shared)
-        return (yield from self.whole.with_outer_step(tried))
+        pending = attempt.before_commit(pending)
+        noted, *_ = yield from self.collect(pending.noted)
+        shared = pending.shared
+        if shared is not None:
+            shared = yield from self.whole.broadcast_statistics(shared)
+        pending = replace(pending, noted=noted, shared=shared)
+        return (yield from self.whole.with_outer_step(pending))
 
     def _drop_attempt(self) -> None:
         if self._attempt is not None:
@@ -229,59 +273,61 @@ class WholeWorker:
         self._attempt = None
 
     def give_up_round(self) -> None:
-        """Ends the round with the model as it was before its local steps."""
-        worker, round = self.worker, self.round
+        """Aborts the round, and restores the model to what it was before the local steps."""
+        worker = self.worker
+        round = self.round
         assert round is not None
-        with self._orders.for_all(self.give_up_round):
+        with self._calls.on_all_ranks(self.give_up_round):
             self._drop_attempt()
             round.restore(lambda: worker.state, worker.shared.common)
-            self._orders.run(round.broadcast_in_site())
+            self._calls.run(round.broadcast_in_site())
             round.set_report(RoundReport(round.number, 0, 0, 0, 0, False))
 
     def take(self, number: int, history: Any, state: ReceivedState | None = None) -> None:
-        """Continues from a stored state; the local steps of a round go into the residual."""
-        with self._orders.for_all(self.take, number=number, history=history):
+        """Loads a model checkpoint; the local steps of a round in progress go into the residual."""
+        with self._calls.on_all_ranks(self.take, number=number, history=history):
             self._drop_attempt()
-            self.whole.forget_digest()
+            self.whole.invalidate_digest()
             if self.worker.site.size > 1:
-                state = self._orders.run(
-                    self.whole.scatter_state(history, state, self.round is not None)
-                )
+                in_round = self.round is not None
+                state = self._calls.run(self.whole.scatter_state(history, state, in_round))
             assert state is not None
-            self._orders.run(catch_up(self.worker, self.round, state, number))
+            self._calls.run(catch_up(self.worker, self.round, state, number))
 
 
 class _Attempt:
-    """One rank's attempt at a round, which pauses while the first rank waits for the list.
+    """One rank's attempt at a round, which is suspended while the round manifest is awaited.
 
     Args:
-        address: of the worker's frame.
+        address: the address of the worker's frame.
 
     Attributes:
-        coroutine: the attempt.
-        sent: this rank's part of the update, as a frame.
-        weights: a factor for each listed update, or none.
-        confirm: adds what this rank knows of the round.
+        coroutine: runs the attempt.
+        local_frame: this rank's part of the update, as a frame.
+        weights: a factor for each update in the manifest; empty if all have the same weight.
+        before_commit: adds what this rank knows of the round.
     """
 
     coroutine: CommCoroutine[RoundReport]
 
     def __init__(self, address: Address) -> None:
         self.address = address
-        self.sent: Bytes = b""
+        self.local_frame: Bytes = b""
         self.weights: Sequence[float] = ()
-        self.confirm: Confirm = lambda tried: tried
+        self.before_commit: BeforeCommit = lambda pending: pending
 
-    def resume(self, answer: Any) -> CommCoroutine[None]:
-        """Runs it until it asks for the listed frames; with these as `answer`, to its end."""
+    def resume(self, reply: Any) -> CommCoroutine[None]:
+        """Runs the attempt until it requests the manifest's frames, or, given these, to its end."""
         while True:
             try:
-                ask = self.coroutine.send(answer)
+                request = self.coroutine.send(reply)
             except StopIteration:
                 return
-            if isinstance(ask, CommStep) and ask.recvs:
+            if isinstance(request, CommStep) and request.recvs:
                 return
-            if isinstance(ask, CommStep) and ask.sends:
-                self.sent, answer = ask.sends[0].frame, []
+            if isinstance(request, CommStep) and request.sends:
+                # The frame is only kept here: the first rank uploads it with those of the others.
+                self.local_frame = request.sends[0].frame
+                reply = []
             else:
-                answer = yield ask
+                reply = yield request

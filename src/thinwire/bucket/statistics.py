@@ -1,7 +1,8 @@
-"""Running statistics in a bucket, such as BatchNorm's: a second frame in an update's object.
+"""Running statistics, such as BatchNorm's, stored as a second frame in an update's object.
 
-So they cost no further call to the store, and a list's checksums cover them: all workers take the
-mean of the same ones. A worker whose statistics have not changed adds nothing to its object.
+This way they cost no additional request to the store. The checksums in the round manifest also
+cover them, so all workers average the same statistics. A worker whose statistics have not changed
+appends nothing to its object.
 """
 
 from __future__ import annotations
@@ -23,61 +24,76 @@ from thinwire.wire.statistics import Layers, seal_layers, unseal_layers
 
 
 class PostedStatistics:
-    """Writes one worker's statistics behind its updates and states, and reads those of others.
+    """Appends one worker's statistics to its updates and checkpoints, and reads those of others.
 
     Args:
-        worker: joins the run.
-        rank: the worker's.
+        worker: the worker that joins the run.
+        rank: its rank in the run.
         run: the run's fingerprint.
     """
 
     def __init__(self, worker: Worker, rank: int, run: int) -> None:
-        self._own, self._rank, self._run = statistics_in(worker.shared), rank, run
-        self._layers: Layers = {}
-        self._came: dict[int, bytes] = {}
+        self._statistics = statistics_in(worker.shared)
+        self._rank = rank
+        self._run = run
+        self._changed_layers: Layers = {}
+        self._received: dict[int, bytes] = {}
         self._warned = False
 
     def begin(self, round: Round) -> None:
-        """Chooses what to post for a round, before the rounds that it has missed are applied."""
-        self._layers = {} if self._own is None else self._own.changed(round.shared)
+        """Selects the layers to upload in a round, before any missed rounds are applied."""
+        if self._statistics is None:
+            self._changed_layers = {}
+        else:
+            self._changed_layers = self._statistics.changed(round.shared)
 
     def behind_update(self, worker: Worker) -> bytes:
-        """Counts and returns the frame behind this worker's update; no bytes if it has none."""
-        if self._own is None or not self._layers:
+        """Returns the frame to append to this worker's update, or b""; counts its bytes as sent."""
+        if self._statistics is None or not self._changed_layers:
             return b""
-        frame = seal_layers(self._layers, self._own.sizes, self._run, worker.round, self._rank)
+        sizes = self._statistics.sizes
+        frame = seal_layers(self._changed_layers, sizes, self._run, worker.round, self._rank)
         worker.stats.asked(CommStep((Send(ALL_OTHERS, frame, len(frame)),)), self._rank)
         return frame
 
     def updates_in(self, objects: Mapping[int, bytes], worker: Worker) -> dict[int, bytes]:
-        """Returns the updates in a round's objects; counts and keeps the statistics behind them."""
-        parts = {rank: frames_in(objects[rank])[:2] for rank in sorted(objects)}
-        self._came = {rank: behind for rank, (_, behind) in parts.items() if behind}
-        recvs = tuple(Recv(rank, len(frame)) for rank, frame in self._came.items())
-        worker.stats.answered(CommStep(recvs=recvs), [*self._came.values()], self._rank)
-        return {rank: update for rank, (update, _) in parts.items()}
+        """Returns the updates in a round's objects, by rank.
 
-    def with_mean(self, tried: PendingRound, round: int) -> PendingRound:
+        The statistics that follow the updates are counted as received, and kept for `with_mean`.
+        """
+        frames = {rank: frames_in(objects[rank])[:2] for rank in sorted(objects)}
+        self._received = {rank: appended for rank, (_, appended) in frames.items() if appended}
+        recvs = tuple(Recv(rank, len(frame)) for rank, frame in self._received.items())
+        worker.stats.answered(CommStep(recvs=recvs), [*self._received.values()], self._rank)
+        return {rank: update for rank, (update, _) in frames.items()}
+
+    def with_mean(self, pending: PendingRound, round: int) -> PendingRound:
         """Returns a round's result with the mean of the statistics that `updates_in` has kept."""
-        if self._own is None:
-            return tried
-        each = [self._read(frame, round, rank) for rank, frame in self._came.items()]
-        return replace(tried, shared=self._own.mean_of(each))
+        if self._statistics is None:
+            return pending
+        layers = [self._decode(frame, round, rank) for rank, frame in self._received.items()]
+        return replace(pending, shared=self._statistics.mean_of(layers))
 
     def behind_state(self, round: int) -> bytes:
-        """Returns the frame behind the state before that round; no bytes without statistics."""
-        own = self._own
-        return b"" if own is None else seal_layers(own.known, own.sizes, self._run, round, 0)
+        """Returns the frame to append to the checkpoint before `round`; b"" without statistics."""
+        if self._statistics is None:
+            return b""
+        return seal_layers(self._statistics.known, self._statistics.sizes, self._run, round, 0)
 
     def of_state(self, frame: bytes, round: int) -> Tensor | None:
-        """Returns the values in the frame behind a state; None if this model has no statistics."""
-        return None if self._own is None else self._own.with_layers(self._read(frame, round, 0))
+        """Returns the statistics in a checkpoint's appended frame; None if this model has none."""
+        if self._statistics is None:
+            return None
+        return self._statistics.with_layers(self._decode(frame, round, 0))
 
-    def _read(self, frame: bytes, round: int, rank: int) -> Layers:
-        """Returns the layers in a whole frame; none, with one warning, if this model has others."""
-        assert self._own is not None
+    def _decode(self, frame: bytes, round: int, rank: int) -> Layers:
+        """Returns the layers in an intact frame.
+
+        If they do not match this model's layers, it returns none, and warns the first time.
+        """
+        assert self._statistics is not None
         try:
-            return unseal_layers(frame, self._own.sizes, self._run, round, rank)
+            return unseal_layers(frame, self._statistics.sizes, self._run, round, rank)
         except FrameError as error:
             if not self._warned:
                 self._warned = True
