@@ -1,10 +1,13 @@
-"""How workers of a bucket end with one model, after their programs have loaded weights.
+"""How the workers of a bucket finish with one model, after their programs have loaded weights.
 
-    ends/130.0/2           a checksum of the weights of worker 2, which ends after 130 rounds
-    ends/130.0/list        who ends together, with these checksums; created once
-    ends/130.0/2.weights   its weights; written only if the checksums differ
+Workers that call `finish()` after the same round meet in a folder of the store. They compare
+checksums there, and average their weights only if these differ.
 
-If the same workers end again after the same round, they meet in `ends/130.1`.
+    ends/130.0/2           a checksum of the weights of worker 2, which finishes after 130 rounds
+    ends/130.0/list        the manifest: who finishes together, with their checksums; created once
+    ends/130.0/2.weights   the weights of worker 2; written only if the checksums differ
+
+If the same workers finish again after the same round, they meet in `ends/130.1`.
 """
 
 from __future__ import annotations
@@ -26,62 +29,74 @@ from thinwire.exchange.consensus import digest
 from thinwire.exchange.outcome import divisor
 from thinwire.runtime.catch_up import StateTransfer
 
-Sums = dict[int, str]
+Checksums = dict[int, str]
+"""The checksum of each worker's weights, by rank."""
 
 
 class Ending:
-    """One worker's part in such ends.
+    """One worker's side of the final averaging of loaded weights.
 
     Args:
-        rank: the worker's.
+        rank: the worker's rank.
         run: the fingerprint of its run.
-        wait: seconds for which it waits for the checksums of the others.
-        patience: seconds for which it waits for their weights.
-        closes: whether it may write lists.
+        wait: the timeout for the other workers' checksums, in seconds.
+        timeout: the timeout for their weights, in seconds. At most ten times `wait` is used.
+        writes_manifests: whether this worker may write manifests.
     """
 
-    def __init__(self, rank: int, run: int, wait: float, patience: float, closes: bool) -> None:
-        self._rank, self._run, self._closes = rank, run, closes
-        self._wait, self._patience = wait, patience
-        self._ended: tuple[int, str] | None = None
+    def __init__(
+        self, rank: int, run: int, wait: float, timeout: float, writes_manifests: bool
+    ) -> None:
+        self._rank = rank
+        self._run = run
+        self._wait = wait
+        self._timeout = timeout
+        self._writes_manifests = writes_manifests
+        # The round after which this worker last finished, and the checksum of its weights then.
+        self._last_finish: tuple[int, str] | None = None
 
     def with_loaded(
-        self, whole: WholeModel, last: RoundManifest | None, N: int, coming: Expected
+        self, whole: WholeModel, last: RoundManifest | None, N: int, select_awaited: Expected
     ) -> StoreCoroutine[None]:
-        """Puts the mean of the workers that end now into the model, or warns that it cannot."""
-        round, own = whole.worker.round, whole.model()
-        checksum = digest(own)
-        if self._ended == (round, checksum):
+        """Writes the mean of the workers that finish now into the model, or warns if it cannot."""
+        round = whole.worker.round
+        weights = whole.model()
+        checksum = digest(weights)
+        if self._last_finish == (round, checksum):
             return
         expected = set(last.ranks if last else range(N))
-        folder, sums = yield from self._meet(round, checksum, expected, last, coming)
-        apart = expected - sums.keys()
-        if sums.get(self._rank) != checksum:
-            # It came too late for the list.
-            apart |= {rank for rank, other in sums.items() if other != checksum}
-        elif len(set(sums.values())) > 1:
-            mean, missing = yield from self._mean(folder, sums, own)
-            apart |= missing
+        folder, checksums = yield from self._rendezvous(
+            round, checksum, expected, last, select_awaited
+        )
+        may_differ = expected - checksums.keys()
+        if checksums.get(self._rank) != checksum:
+            # This worker arrived after the manifest was written.
+            may_differ |= {rank for rank, other in checksums.items() if other != checksum}
+        elif len(set(checksums.values())) > 1:
+            mean, missing = yield from self._average(folder, checksums, weights)
+            may_differ |= missing
             if not missing:
                 whole.write_model(mean)
                 checksum = digest(whole.model())
-        self._ended = (round, checksum)
-        if apart := apart - {self._rank}:
+        self._last_finish = (round, checksum)
+        may_differ.discard(self._rank)
+        if may_differ:
             log_warning(
                 "different-weights",
                 "rank %d ends after round %d with the weights that its program has loaded, and "
                 "ranks %s may end with other weights: they loaded none, or did not call finish() "
                 "after that round within %g s. Load the same checkpoint on all workers",
-                self._rank, round, sorted(apart), self._wait,
+                self._rank, round, sorted(may_differ), self._wait,
             )  # fmt: skip
 
     def without_loaded(self, round: int) -> StoreCoroutine[None]:
-        """Warns if others have ended with loaded weights, after this round or the one before."""
-        if self._ended is not None:
+        """Warns if other workers finished with loaded weights, after this round or the previous."""
+        if self._last_finish is not None:
             return
-        ended = {name.partition(".")[0] for name in (yield Names("ends"))}
-        if ended & {str(round), str(round - 1)}:
-            self._ended = (round, "")
+        folders = yield Names("ends")
+        final_rounds = {name.partition(".")[0] for name in folders}
+        if final_rounds & {str(round), str(round - 1)}:
+            self._last_finish = (round, "")
             log_warning(
                 "different-weights",
                 "rank %d ends with the run's model, but other workers have ended with other "
@@ -89,61 +104,81 @@ class Ending:
                 self._rank,
             )
 
-    def _meet(
+    def _rendezvous(
         self,
         round: int,
         checksum: str,
         expected: set[int],
         last: RoundManifest | None,
-        coming: Expected,
-    ) -> StoreCoroutine[tuple[str, Sums]]:
-        """Returns the folder of this end, and the checksums of the workers on its list."""
-        turn = 0
-        while self._rank in (listed := (yield from _listed(folder := f"ends/{round}.{turn}"))):
-            turn += 1
-        if not listed:
+        select_awaited: Expected,
+    ) -> StoreCoroutine[tuple[str, Checksums]]:
+        """Returns the folder in which the workers meet, and the checksums in its manifest.
+
+        There are no checksums if no manifest has appeared after twice `wait` seconds.
+        """
+        # Skip the folders in which this worker has already finished after this round.
+        number = 0
+        while True:
+            folder = f"ends/{round}.{number}"
+            manifest = yield from _read_manifest(folder)
+            if self._rank not in manifest:
+                break
+            number += 1
+        if not manifest:
             yield Create(f"{folder}/{self._rank}", checksum.encode())
-        began, pauses = (yield Pause(0)), doubling(MIN_POLL, min(1.0, self._wait / 4))
-        sums = {self._rank: checksum}
-        while not listed:
-            roll = yield from read_membership(round, last)
-            # A worker that has posted an update trains on, or ends without loaded weights.
-            awaited = coming((expected | roll.here) - roll.left, roll, 0.0) - roll.posted
-            silent = sorted((expected | roll.here) - sums.keys())
-            got = yield Get(tuple(f"{folder}/{rank}" for rank in silent))
-            sums |= {
-                r: text.decode(errors="replace")
-                for r, text in zip(silent, got, strict=True)
-                if text
-            }
-            waited = (yield Pause(0)) - began
-            due = self._closes and (awaited <= sums.keys() or waited >= self._wait)
-            if due and (yield Create(f"{folder}/list", json.dumps(sums).encode())):
-                return folder, sums
-            if not (listed := (yield from _listed(folder))):
+        start = yield Pause(0)
+        backoff = doubling(MIN_POLL, min(1.0, self._wait / 4))
+        checksums = {self._rank: checksum}
+        while not manifest:
+            membership = yield from read_membership(round, last)
+            members = expected | membership.here
+            awaited = select_awaited(members - membership.left, membership, 0.0)
+            # A worker that has uploaded an update keeps training, or ends without loaded weights.
+            awaited = awaited - membership.posted
+            missing = sorted(members - checksums.keys())
+            contents = yield Get(tuple(f"{folder}/{rank}" for rank in missing))
+            for rank, content in zip(missing, contents, strict=True):
+                if content:
+                    checksums[rank] = content.decode(errors="replace")
+            waited = (yield Pause(0)) - start
+            all_arrived = awaited <= checksums.keys()
+            if self._writes_manifests and (all_arrived or waited >= self._wait):
+                created = yield Create(f"{folder}/list", json.dumps(checksums).encode())
+                if created:
+                    return folder, checksums
+            manifest = yield from _read_manifest(folder)
+            if not manifest:
                 if waited >= 2 * self._wait:
                     break
-                yield Pause(next(pauses))
-        return folder, listed
+                yield Pause(next(backoff))
+        return folder, manifest
 
-    def _mean(
-        self, folder: str, sums: Sums, own: Tensor
+    def _average(
+        self, folder: str, checksums: Checksums, local_weights: Tensor
     ) -> StoreCoroutine[tuple[Tensor, set[int]]]:
-        """Returns the mean of the listed weights, summed in rank order; and whose did not come."""
-        like = StateTransfer({}, own, {}, host.zeros(0))
-        yield Create(f"{folder}/{self._rank}.weights", like.seal(self._run, self._rank))
-        total, began, warned = host.zeros(len(own)), (yield Pause(0)), False
-        # The others take about as long to write theirs, but may have slower lines.
-        for rank in sorted(sums):
-            weights, pauses = (own if rank == self._rank else None), doubling(MIN_POLL, 1.0)
+        """Averages the weights of the workers in the manifest, summing in rank order.
+
+        Returns:
+            The mean and an empty set; after a timeout, `local_weights` and all other ranks.
+        """
+        transfer = StateTransfer({}, local_weights, {}, host.zeros(0))
+        yield Create(f"{folder}/{self._rank}.weights", transfer.seal(self._run, self._rank))
+        total = host.zeros(len(local_weights))
+        # The timeout starts only now, since the others need about as long for their uploads. It is
+        # generous, since their links may be slower.
+        start = yield Pause(0)
+        warned = False
+        for rank in sorted(checksums):
+            weights = local_weights if rank == self._rank else None
+            backoff = doubling(MIN_POLL, 1.0)
             while weights is None:
                 with suppress(FrameError):
                     frame = yield from get(f"{folder}/{rank}.weights")
-                    weights = like.unseal(frame or b"", self._run, rank).anchor[:]
+                    weights = transfer.unseal(frame or b"", self._run, rank).anchor[:]
                     break
-                waited = (yield Pause(next(pauses))) - began
-                if waited > min(self._patience, 10 * self._wait):
-                    return own, sums.keys() - {self._rank}
+                waited = (yield Pause(next(backoff))) - start
+                if waited > min(self._timeout, 10 * self._wait):
+                    return local_weights, checksums.keys() - {self._rank}
                 if waited > self._wait / 2 and not warned:
                     warned = True
                     log_warning(
@@ -153,13 +188,13 @@ class Ending:
                         rank,
                     )
             total += weights
-        return total.div_(divisor(len(sums), total)), set()
+        return total.div_(divisor(len(checksums), total)), set()
 
 
-def _listed(folder: str) -> StoreCoroutine[Sums]:
-    """Returns the checksums on an end's list, by rank; none while there is no whole list."""
-    text = yield from get(f"{folder}/list")
+def _read_manifest(folder: str) -> StoreCoroutine[Checksums]:
+    """Returns the checksums in a folder's manifest; empty while it is missing or incomplete."""
+    content = yield from get(f"{folder}/list")
     try:
-        return {int(rank): checksum for rank, checksum in json.loads(text or b"").items()}
+        return {int(rank): checksum for rank, checksum in json.loads(content or b"").items()}
     except ValueError:
         return {}

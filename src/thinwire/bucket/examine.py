@@ -1,4 +1,4 @@
-"""Tries what a run needs of a store: permissions, conditional writes and speed."""
+"""Tests what a run needs from a store: permissions, conditional writes and speed."""
 
 from __future__ import annotations
 
@@ -10,65 +10,87 @@ from typing import Any
 
 from thinwire.base.store import Store
 
-RACERS, READS = 8, 5
-SMALL, LARGE = 1 << 18, 1 << 24
-"""Bytes of the first and of the largest object by which the rate is measured."""
+CONCURRENT_WRITERS = 8
+"""The number of threads that race to create one object, to test conditional writes."""
+LATENCY_SAMPLES = 5
+MIN_OBJECT_BYTES = 1 << 18
+MAX_OBJECT_BYTES = 1 << 24
+"""Throughput is measured with objects that grow from the minimum size up to this one."""
 
 
 def examine(store: Store, now: Callable[[], float]) -> dict[str, Any]:
-    """Returns what a store allows and how fast it is; it removes what it has written.
+    """Returns what a store permits and how fast it is, and removes what it has written there.
 
     Args:
-        store: where a run is to be; one that is there notices nothing.
-        now: returns seconds.
+        store: where a run is to be kept. A run that is already there is not affected.
+        now: a clock that returns seconds.
 
     Returns:
-        "write", "read", "list" and "delete": "ok", the error, or None if it could not be tried;
-        "conditional"; "latency_ms"; "write_rate" and "read_rate" in bytes a second; "left", the
-        folder that could not be removed; and "ok", whether a run can train there.
+        A dict. "write", "read", "list" and "delete" are each "ok", the error, or None if the
+        operation could not be tried. "conditional" says whether conditional writes work.
+        "latency_ms" is the time of a small read, and "write_rate" and "read_rate" are in bytes per
+        second. "left" is the folder that could not be removed, if any. "ok" says whether a run can
+        train there.
     """
-    folder, written = f"doctor-{os.urandom(4).hex()}", ["probe"]
-    names = ("write", "read", "list", "delete", "conditional", "latency_ms")
-    found: dict[str, Any] = dict.fromkeys((*names, "write_rate", "read_rate", "left"))
+    folder = f"doctor-{os.urandom(4).hex()}"
+    written = ["probe"]
+    operations = ("write", "read", "list", "delete")
+    results: dict[str, Any] = dict.fromkeys(
+        (*operations, "conditional", "latency_ms", "write_rate", "read_rate", "left")
+    )
 
-    def tried(what: str, call: Callable[[], object], fault: str = "") -> bool:
+    def check(operation: str, call: Callable[[], object], error_if_false: str = "") -> bool:
+        """Records the outcome of `call` under `operation`, and returns whether it succeeded."""
         try:
-            found[what] = "ok" if call() or not fault else fault
+            if call() or not error_if_false:
+                results[operation] = "ok"
+            else:
+                results[operation] = error_if_false
         except Exception as error:
-            found[what] = store.explain(error)
-        return bool(found[what] == "ok")
+            results[operation] = store.explain(error)
+        return bool(results[operation] == "ok")
 
-    def seconds(call: Callable[..., object], *given: Any) -> float:
-        began = now()
-        call(*given)
-        return max(now() - began, 1e-9)
+    def time_call(call: Callable[..., object], *args: Any) -> float:
+        start = now()
+        call(*args)
+        return max(now() - start, 1e-9)
 
-    def race() -> None:
+    def race_writers() -> None:
         written.append("race")
-        with ThreadPoolExecutor(RACERS) as threads:
-            won = sum(threads.map(lambda _: store.create(f"{folder}/race", b"1"), range(RACERS)))
-        found["conditional"] = store.exclusive and won == 1
+        with ThreadPoolExecutor(CONCURRENT_WRITERS) as threads:
+            created = threads.map(
+                lambda _: store.create(f"{folder}/race", b"1"), range(CONCURRENT_WRITERS)
+            )
+            winners = sum(created)
+        results["conditional"] = store.exclusive and winners == 1
 
-    def measure() -> None:
-        reads = [seconds(store.get, f"{folder}/probe") for _ in range(READS)]
-        found["latency_ms"], size, up = 1000 * median(reads), SMALL, 0.0
-        while size <= LARGE and up < 1.0:
+    def measure_speed() -> None:
+        latencies = [time_call(store.get, f"{folder}/probe") for _ in range(LATENCY_SAMPLES)]
+        results["latency_ms"] = 1000 * median(latencies)
+        size = MIN_OBJECT_BYTES
+        write_seconds = 0.0
+        # The objects stop growing once a write takes a second, so a slow link is tested quickly.
+        while size <= MAX_OBJECT_BYTES and write_seconds < 1.0:
             written.append(str(size))
-            up = seconds(store.create, f"{folder}/{size}", os.urandom(size))
-            down = seconds(store.get, f"{folder}/{size}")
-            found["write_rate"], found["read_rate"], size = size / up, size / down, 4 * size
+            write_seconds = time_call(store.create, f"{folder}/{size}", os.urandom(size))
+            read_seconds = time_call(store.get, f"{folder}/{size}")
+            results["write_rate"] = size / write_seconds
+            results["read_rate"] = size / read_seconds
+            size *= 4
 
-    def remove() -> bool:
+    def remove_objects() -> bool:
         store.remove([*(f"{folder}/{name}" for name in written), f"{folder}/"])
-        return found["read"] != "ok" or store.get(f"{folder}/probe") is None
+        # If reading does not work, the removal cannot be verified.
+        return results["read"] != "ok" or store.get(f"{folder}/probe") is None
 
-    if tried("write", lambda: store.probe(f"{folder}/probe")):
-        tried("write", race)
-        if tried("read", lambda: store.get(f"{folder}/probe"), "a new object is not found"):
-            tried("write", measure)
-        tried("list", lambda: "probe" in store.names(folder), "a new object is not listed")
-        if not tried("delete", remove, "a removed object is still there"):
-            found["left"] = folder
+    if check("write", lambda: store.probe(f"{folder}/probe")):
+        check("write", race_writers)
+        if check("read", lambda: store.get(f"{folder}/probe"), "a new object is not found"):
+            check("write", measure_speed)
+        check("list", lambda: "probe" in store.names(folder), "a new object is not listed")
+        if not check("delete", remove_objects, "a removed object is still there"):
+            results["left"] = folder
     else:
-        tried("list", lambda: store.names(""))
-    return {**found, "ok": all(found[what] == "ok" for what in ("write", "read", "list"))}
+        check("list", lambda: store.names(""))
+    can_train = all(results[operation] == "ok" for operation in ("write", "read", "list"))
+    return {**results, "ok": can_train}

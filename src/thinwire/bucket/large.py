@@ -1,10 +1,10 @@
-"""Objects of a model's size, such as a state, stored as many small ones.
+"""Stores an object of a model's size, such as a model checkpoint, as many small pieces.
 
-A store's client copies an object several times, to encrypt and to send it. With small objects these
-copies take little memory, and a failed call repeats little.
+A store's client copies an object several times, to encrypt it and to send it. With small objects
+these copies take little memory, and a failed request has little to repeat.
 
-The pieces are written first. The object itself then says where they are, so it is whole or not
-there, and of several writers one wins.
+The pieces are written first. Then an index, which says where they are, is written under the
+object's own name. So the object appears atomically, and of several writers exactly one wins.
 """
 
 from __future__ import annotations
@@ -21,77 +21,89 @@ from thinwire.errors import FrameError
 from thinwire.wire.frame import length
 
 PIECE = 1 << 24
-"""Bytes of a piece, unless that would give more than `PIECES`."""
-PIECES = 64
-MARK = b'{"pieces"'
-"""The start of an object that is stored in pieces; no frame and no archive begins like this."""
+"""The size of a piece in bytes. Pieces are larger if there would be more than `MAX_PIECES`."""
+MAX_PIECES = 64
+INDEX_PREFIX = b'{"pieces"'
+"""The first bytes of an index. No frame and no archive begins with them."""
 
 
 def create_in_pieces(name: str, data: Sequence[Bytes], folder: str) -> StoreCoroutine[bool]:
-    """Creates an object; returns False if there is one of that name.
+    """Creates an object, and returns False if one of that name already exists.
 
     Args:
-        name: the object's.
-        data: its bytes, in order.
-        folder: how the name of its pieces' folder begins.
+        name: the object's name.
+        data: the buffers whose concatenation is its content.
+        folder: the prefix for the name of the folder that receives its pieces.
     """
     size = sum(map(len, data))
     if size <= PIECE:
         return bool((yield Create(name, tuple(data))))
-    # Two workers may write different objects under one name.
-    folder, each = f"{folder}.{os.urandom(4).hex()}", max(PIECE, -(-size // PIECES))
-    for number, piece in enumerate(_cut(data, each)):
+    # The suffix is random, because two workers may write different objects under one name.
+    folder = f"{folder}.{os.urandom(4).hex()}"
+    piece_size = max(PIECE, -(-size // MAX_PIECES))  # The division rounds up.
+    for number, piece in enumerate(_split(data, piece_size)):
         yield Create(f"{folder}/{number}", piece)
-    listed = {"pieces": folder, "size": size, "each": each}
-    return bool((yield Create(name, json.dumps(listed).encode())))
+    index = {"pieces": folder, "size": size, "each": piece_size}
+    return bool((yield Create(name, json.dumps(index).encode())))
 
 
-def _cut(data: Sequence[Bytes], each: int) -> Iterator[tuple[Bytes, ...]]:
-    """Yields views of so many bytes in all; the last ones may have fewer.
+def _split(data: Sequence[Bytes], piece_size: int) -> Iterator[tuple[Bytes, ...]]:
+    """Yields each piece as views of `piece_size` bytes in total; the last piece may be smaller.
 
     Example:
-        >>> [b"".join(piece) for piece in _cut([b"abc", b"", b"defg"], 2)]
+        >>> [b"".join(piece) for piece in _split([b"abc", b"", b"defg"], 2)]
         [b'ab', b'cd', b'ef', b'g']
     """
     views: list[Bytes] = []
-    room = each
-    for rest in (memoryview(given) for given in data):
-        at = 0
-        while at < len(rest):
-            views.append(rest[at : at + room])
-            at, room = at + len(views[-1]), room - len(views[-1])
-            if not room:
+    remaining = piece_size
+    for buffer in data:
+        source = memoryview(buffer)
+        offset = 0
+        while offset < len(source):
+            view = source[offset : offset + remaining]
+            views.append(view)
+            offset += len(view)
+            remaining -= len(view)
+            if remaining == 0:
                 yield tuple(views)
-                views, room = [], each
+                views = []
+                remaining = piece_size
     if views:
         yield tuple(views)
 
 
 def get_whole(name: str) -> StoreCoroutine[Bytes | None]:
-    """Returns an object, also one in pieces; None if it is not there, b"" if a piece is lost."""
-    if (text := (yield from get(name))) is None or not text.startswith(MARK):
-        return text
+    """Returns an object's content, whether or not it is stored in pieces.
+
+    The result is None if the object does not exist, and b"" if its index or a piece is unusable.
+    """
+    content = yield from get(name)
+    if content is None or not content.startswith(INDEX_PREFIX):
+        return content
     try:
-        listed = json.loads(text)
-        folder, size, each = listed["pieces"], int(listed["size"]), int(listed["each"])
+        index = json.loads(content)
+        folder = index["pieces"]
+        size = int(index["size"])
+        piece_size = int(index["each"])
     except (ValueError, TypeError, KeyError):
         return b""
-    if not 0 < each < size <= PIECES * each:
+    if not 0 < piece_size < size <= MAX_PIECES * piece_size:
         return b""
-    whole = memoryview(b"")
-    for number, low in enumerate(range(0, size, each)):
+    buffer = memoryview(b"")
+    for number, offset in enumerate(range(0, size, piece_size)):
         piece = yield from get(f"{folder}/{number}")
-        if piece is None or len(piece) != min(each, size - low):
+        if piece is None or len(piece) != min(piece_size, size - offset):
             return b""
-        whole = whole if number else _room(size, piece)
-        whole[low : low + len(piece)] = piece
-    return whole
+        if number == 0:
+            buffer = _allocate_aligned(size, piece)
+        buffer[offset : offset + len(piece)] = piece
+    return buffer
 
 
-def _room(size: int, start: bytes) -> memoryview:
-    """Returns memory in which the float32 values at the end of a frame need no aligned copy."""
+def _allocate_aligned(size: int, first_piece: bytes) -> memoryview:
+    """Returns a buffer in which the float32 values that end a frame are aligned without a copy."""
     try:
-        shift = -length(start) % 4
+        padding = -length(first_piece) % 4
     except FrameError:
-        shift = 0
-    return np.empty(size + shift, np.uint8)[shift:].data
+        padding = 0
+    return np.empty(size + padding, np.uint8)[padding:].data

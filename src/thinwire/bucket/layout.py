@@ -1,31 +1,37 @@
-"""The objects of a run in a store: their names, and what the small ones hold.
+"""The objects of a run in a store: their names, and the contents of the small ones.
 
     run.json              the run's settings, and a random name
-    tried/2               worker 2 has tried whether the store creates objects once only
-    lives/2/3.9f1c04aa    worker 2 was started for the third time, by the process of that name
-    rounds/123/2          the frame of worker 2 in round 123, then that of its statistics
-    rounds/123/2.first    a checksum of its update, if this is its first one
-    rounds/124/2.1.left   worker 2 has left; a later mark, 2.2.here, says that it is expected again
-    lists/123             which frames of that round count; created once, never changed or removed
-    state/120             the parameters before round 120, then the statistics
-    pieces/120.5e0c1d2f/  that state, if it is large; see large.py
+    tried/2               worker 2 has tested whether the store supports conditional writes
+    lives/2/3.9f1c04aa    the third incarnation of worker 2, and the name of its process
+    rounds/123/2          the update of worker 2 in round 123, followed by its running statistics
+    rounds/123/2.first    a checksum of that update, if it is the worker's first
+    rounds/124/2.1.left   worker 2 has left; a later marker, 2.2.here, says that it is back
+    lists/123             the manifest: which updates count; created once, never changed or removed
+    state/120             a model checkpoint: the parameters before round 120, then the statistics
+    pieces/120.5e0c1d2f/  the pieces of that checkpoint, if it is large; see large.py
     settings/120          a copy of run.json, for stores that let old objects expire
     rest/123              the buffers of one worker before round 123
     frozen/tensors        frozen parameters and large buffers, as they were at the start
     ends/130.0/           workers that have called finish() with loaded weights; see ending.py
 
-A run begins in format 7 under `thinwire run --join`. Its objects end with a note (notes.py), and
-`machines/` has each machine's record, its ranks and batches, and the plans of their steps. Format 6
-has heartbeats in place of records, and no plans. In format 5 notes say nothing of the data, and
-`machines/` nothing of batches; format 4 is that without pieces.
-A run whose first worker has several ranks begins in format 5. From that format on, updates may be
-in parts, one of each rank, and large objects in pieces.
-Any other run begins in format 3 if its model has running statistics, such as BatchNorm's, and else
-in format 2, whose objects hold one frame each. Workers also add statistics, and updates in parts,
-to a run of an earlier format.
+The format of a new run depends on the features that it needs:
 
-Runs of format 1 have no `settings`, `frozen` or `ends`, lives without a name, goodbyes without a
-number, and lists with `ranks`, `left` and `anchor` alone.
+- Format 7 is used under `thinwire run --join`. Each update's object ends with round metadata
+  (metadata.py). `machines/` holds each machine's heartbeat, its ranks and batches, and the plans
+  for the ratio of the machines' steps.
+- Format 5 is used if the run's first worker has several ranks. From this format on, an update may
+  consist of one part for each rank, and large objects may be stored in pieces.
+- Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and
+  otherwise format 2, in which each object holds one frame.
+
+Workers also add statistics, and updates in parts, to a run of an earlier format.
+
+Earlier releases wrote other formats in join mode. Format 6 has an older kind of heartbeat in place
+of `machines/records`, and no plans. In format 5 the round metadata does not describe the data, and
+`machines/` does not describe batches. Format 4 is format 5 without pieces.
+
+Runs of format 1 have no `settings`, `frozen` or `ends`. Their incarnations have no name, their
+`left` markers have no number, and their manifests have only `ranks`, `left` and `anchor`.
 """
 
 from __future__ import annotations
@@ -49,17 +55,17 @@ WITHOUT_STATISTICS = 2
 SETTINGS = "run.json"
 FROZEN = "frozen/tensors"
 FOLDERS = ("lives", "rounds", "lists", "state", "settings", "rest", "frozen", "ends", "pieces")
-"""The folders that show that a place is taken."""
+"""If any of these folders exists, the location is already in use."""
 UNBOUND = (SETTINGS, "settings/")
-"""The objects that are read before the run's name is known."""
+"""The objects that are read before the run's name is known, and so cannot be bound to it."""
 OF_A_ROUND = re.compile(r"\d+(\.first|\.weights|(\.\d+)?\.(left|here))?|list")
-"""The names that workers write in a folder of `rounds` or `ends`."""
-_MARK = re.compile(r"(\d+)(?:\.(\d+))?\.(left|here)")
-_LIFE = re.compile(r"(\d+)(?:\.([0-9a-f]+))?")
+"""Matches the names that workers write in a folder of `rounds` or `ends`."""
+_MARKER_NAME = re.compile(r"(\d+)(?:\.(\d+))?\.(left|here)")
+_INCARNATION_NAME = re.compile(r"(\d+)(?:\.([0-9a-f]+))?")
 
 
 def numbers(names: Iterable[str]) -> list[int]:
-    """Returns the names that are numbers, ascending.
+    """Returns the names that are numbers, in ascending order.
 
     Example:
         >>> numbers(["40", "run.json", "120", "9"])
@@ -69,54 +75,56 @@ def numbers(names: Iterable[str]) -> list[int]:
 
 
 def incarnations_in(names: Iterable[str]) -> list[tuple[int, str]]:
-    """Returns number and name of each life in a folder of `lives`, the newest last."""
-    return sorted((int(m[1]), m[2] or "") for name in names if (m := _LIFE.fullmatch(name)))
+    """Returns the number and name of each incarnation in a folder of `lives`, the newest last."""
+    matches = (found for name in names if (found := _INCARNATION_NAME.fullmatch(name)))
+    return sorted((int(match[1]), match[2] or "") for match in matches)
 
 
 def marks_in(names: Iterable[str]) -> dict[int, tuple[int, bool]]:
-    """Returns for each rank the number of its last mark in a round, and whether it has left.
+    """Returns for each rank the number of its last marker in a round, and whether it has left.
 
     Example:
         >>> marks_in(["0", "1.left", "2.2.here", "2.1.left"])
         {1: (0, True), 2: (2, False)}
     """
-    found = (m for name in names if (m := _MARK.fullmatch(name)))
-    ordered = sorted((int(m[1]), int(m[2] or 0), m[3] == "left") for m in found)
-    return {rank: (number, left) for rank, number, left in ordered}
+    matches = (found for name in names if (found := _MARKER_NAME.fullmatch(name)))
+    markers = sorted((int(match[1]), int(match[2] or 0), match[3] == "left") for match in matches)
+    # They are sorted, so a rank's later marker replaces its earlier ones.
+    return {rank: (number, has_left) for rank, number, has_left in markers}
 
 
 def frame_name(round: int, rank: int) -> str:
-    """Returns the name of a worker's frame in a round."""
+    """Returns the name of the object that holds a worker's frame in a round."""
     return f"rounds/{round}/{rank}"
 
 
 def frame_sum(frame: bytes) -> int:
-    """Returns the checksum by which a list names a frame."""
+    """Returns the checksum by which a round manifest identifies a frame."""
     return crc32(memoryview(frame)[HEADER:])
 
 
 def fingerprint(settings: Mapping[str, Any]) -> int:
-    """Returns the number that the frames of a run carry.
+    """Returns the number that identifies a run in each of its frames.
 
     Raises:
-        KeyError, TypeError, AttributeError: these are no settings of a run.
+        KeyError, TypeError, AttributeError: `settings` are not the settings of a run.
     """
     return crc32(settings["name"].encode()) & 0x7FFFFFFF
 
 
 @dataclass(frozen=True)
 class RoundManifest:
-    """Says which updates count in a round.
+    """Says which updates count in a round. The names of its fields are the stored JSON keys.
 
     Args:
-        ranks: whose frames count, ascending.
+        ranks: the workers whose frames count, in ascending order.
         left: the ranks that have left the run.
-        sums: the checksum of each frame, since some stores let a second frame replace it.
-        of: the run's fingerprint and the round.
-        after: the `digest` of the list before, if the writer knew it.
-        took: seconds that the writer's local steps take from one round to the next.
-        anchor: a digest of the model before the round, where `Watch` compares replicas.
-        front: the furthest script, if the run has notes; see `Front`.
+        sums: the checksum of each frame, since some stores let a second frame replace the first.
+        of: the run's fingerprint and the round's number.
+        after: the `digest` of the previous manifest, if the writer knew it.
+        took: the seconds that the writer's local steps take from one round to the next.
+        anchor: a digest of the global model before the round, if `Watch` compares replicas then.
+        front: the most advanced machine, if the run has round metadata; see `MostAdvanced`.
         stages: the schedule that H="auto" has chosen so far.
     """
 
@@ -132,25 +140,26 @@ class RoundManifest:
 
     @staticmethod
     def read(text: bytes | None, run: int, round: int, place: str) -> RoundManifest | None:
-        """Returns the list in an object; None if there is none, or it is damaged.
+        """Returns the manifest in an object; None if the object is missing or corrupt.
 
         Raises:
-            ConfigError: it belongs to another run or round.
+            ConfigError: the manifest belongs to another run or round.
         """
         try:
-            listed = RoundManifest(**json.loads(text or b""))
+            manifest = RoundManifest(**json.loads(text or b""))
         except (ValueError, TypeError):
             return None
-        if listed.of not in (None, [run, round]):
+        if manifest.of not in (None, [run, round]):
             raise ConfigError(
                 f"{place}: lists/{round} belongs to another run or round. Put back this run's own, "
                 "and give each run a folder of its own"
             )
-        return listed
+        return manifest
 
     def to_bytes(self) -> bytes:
-        """Returns the object that `read` takes."""
-        return json.dumps({k: v for k, v in asdict(self).items() if v is not None}).encode()
+        """Serializes the manifest for `read`."""
+        fields = {name: value for name, value in asdict(self).items() if value is not None}
+        return json.dumps(fields).encode()
 
     @property
     def digest(self) -> int:
@@ -158,22 +167,24 @@ class RoundManifest:
         return crc32(json.dumps([self.ranks, self.sums]).encode())
 
     def follows(self, last: RoundManifest | None) -> bool:
-        """Returns whether its writer had applied that list before, as far as is known."""
+        """Returns whether this manifest's writer had applied `last`; True if that is unknown."""
         return last is None or self.after in (None, last.digest)
 
     def holds(self, rank: int, frame: bytes | None) -> bool:
-        """Returns whether this very frame of that rank counts."""
+        """Returns whether exactly this frame of that rank counts in the round."""
         if not frame or rank not in self.ranks:
             return False
         return self.sums is None or self.sums[self.ranks.index(rank)] == frame_sum(frame)
 
 
 def inside_place(where: str, folder: str) -> str:
-    """Returns the name of a folder inside a run's folder or URL.
+    """Returns the path or URL of a subfolder of a run's folder or URL.
 
     Example:
         >>> inside_place("s3://team/run?region=eu", "/phase-1")
         's3://team/run/phase-1?region=eu'
     """
-    path, mark, query = where.partition("?") if "://" in where else (where, "", "")
-    return f"{path}{folder}{mark}{query}"
+    if "://" not in where:
+        return f"{where}{folder}"
+    path, separator, query = where.partition("?")
+    return f"{path}{folder}{separator}{query}"
