@@ -1,4 +1,7 @@
-"""Compares command lines, and hides them: they may hold tokens, so none is stored or shown."""
+"""Hashes and redacts command lines, and reads the errors that a command's processes have left.
+
+A command line may contain access tokens, so it is never stored or shown.
+"""
 
 from __future__ import annotations
 
@@ -12,62 +15,70 @@ from pathlib import Path
 
 from thinwire.base.location import HIDDEN
 
-SOURCES, LARGEST = (".py", ".sh", ".yaml", ".yml", ".toml", ".json"), 1 << 20
-"""Files of these kinds, up to so many bytes, count as a part of the command that names them."""
-SHORTEST = 6
-"""Characters of the shortest word that may be a secret."""
-_SECRET = re.compile("SECRET|PASS|TOKEN|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
-_IN_URL = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)\w+=\S+")
+SOURCE_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".toml", ".json")
+"""Files of these types are hashed together with the command that names them."""
+MAX_SOURCE_BYTES = 1 << 20
+"""Larger files are not hashed."""
+MIN_SECRET_LENGTH = 6
+"""A word with fewer characters is not treated as a secret."""
+_SECRET_VARIABLE = re.compile("SECRET|PASS|TOKEN|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
+_SECRET_IN_URL = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)\w+=\S+")
 
 
 def checksum(command: list[str], seed: int) -> int:
-    """Returns a number above 0 that changes with the command; too short to find a token by."""
+    """Returns a positive 16-bit hash of the command, which is too short to reveal a token."""
     return 1 + int.from_bytes(digest(command, seed)[:2], "little")
 
 
 def digest(command: list[str], seed: int) -> bytes:
-    """Returns bytes that change with the command, the files that it names, and a number."""
-    hashed = hashlib.sha256(repr((seed, command)).encode(errors="replace"))
-    for file in (Path(word) for word in command if word.endswith(SOURCES)):
+    """Returns a hash of the command, of the source files that it names, and of a seed."""
+    hasher = hashlib.sha256(repr((seed, command)).encode(errors="replace"))
+    for file in (Path(word) for word in command if word.endswith(SOURCE_SUFFIXES)):
         with suppress(OSError, ValueError):
-            if file.is_file() and file.stat().st_size <= LARGEST:
-                hashed.update(file.read_bytes())
-    return hashed.digest()
+            if file.is_file() and file.stat().st_size <= MAX_SOURCE_BYTES:
+                hasher.update(file.read_bytes())
+    return hasher.digest()
 
 
 def without_secrets(text: str, command: list[str], environment: Mapping[str, str]) -> str:
-    """Returns an error's text without the command's arguments, and without secret variables.
+    """Redacts the command's arguments and secret environment variables from an error's text.
 
     Example:
         >>> without_secrets("401 for hf_abcdef", ["sh", "-c", "train --token hf_abcdef"], {})
         '401 for ***'
     """
-    pieces = [piece.strip("'\";") for word in command for piece in word.split()]
-    # Inside a shell's line, only a value can be a token: it follows an option, or has a digit.
-    values = [b for a, b in pairwise(pieces) if a.startswith("-") and a != "-c"]
-    values += [piece.partition("=")[2].strip("'\"") for piece in pieces]
-    values += [piece for piece in pieces if re.search(r"\d", piece)]
-    secrets = [value for name, value in environment.items() if _SECRET.search(name)]
-    for word in sorted({*command, *values, *secrets}, key=len, reverse=True):
-        text = text.replace(word, HIDDEN) if len(word) >= SHORTEST else text
-    return _IN_URL.sub(HIDDEN, text)
+    words = [word.strip("'\";") for argument in command for word in argument.split()]
+    # Inside a shell's command string, only a value can be a token. A value follows an option or an
+    # equals sign, or contains a digit.
+    values = [word for option, word in pairwise(words) if option.startswith("-") and option != "-c"]
+    values += [word.partition("=")[2].strip("'\"") for word in words]
+    values += [word for word in words if re.search(r"\d", word)]
+    variables = [value for name, value in environment.items() if _SECRET_VARIABLE.search(name)]
+    # The longest come first, since a secret may contain a shorter one.
+    for secret in sorted({*command, *values, *variables}, key=len, reverse=True):
+        if len(secret) >= MIN_SECRET_LENGTH:
+            text = text.replace(secret, HIDDEN)
+    return _SECRET_IN_URL.sub(HIDDEN, text)
 
 
 def training_has_failed(folder: Path) -> bool:
-    """Returns whether a process that trained has ended with an error, and none has begun since."""
+    """Returns whether a training process has exited with an error, and none has started since."""
     with suppress(OSError):
-        trainers = list(folder.glob("trains.*"))
-        began = max((file.stat().st_mtime for file in trainers), default=0.0)
-        errors = (file.with_stem("error") for file in trainers)
-        return any(file.exists() and file.stat().st_mtime >= began for file in errors)
+        trainer_files = list(folder.glob("trains.*"))
+        last_start = max((file.stat().st_mtime for file in trainer_files), default=0.0)
+        error_files = (file.with_stem("error") for file in trainer_files)
+        return any(file.exists() and file.stat().st_mtime >= last_start for file in error_files)
     return False
 
 
 def error_in(folder: Path) -> str:
-    """Returns the error with which the command's processes have ended; "" if they left none."""
+    """Returns the error with which the command's processes have exited; "" if they left none."""
     with suppress(OSError):
         files = sorted((file.stat().st_mtime, file) for file in folder.glob("error.*"))
-        # A rank fails first, and then its launcher. A much earlier error has ended nothing.
-        for _, file in (each for each in files if each[0] > files[-1][0] - 60):
-            return " ".join(os.fsdecode(file.read_bytes()).split())
+        # A rank fails first and its launcher afterwards, so the earliest error is the cause. But an
+        # error more than a minute before the last one did not end the command.
+        for modified, file in files:
+            last_modified, _ = files[-1]
+            if modified > last_modified - 60:
+                return " ".join(os.fsdecode(file.read_bytes()).split())
     return ""

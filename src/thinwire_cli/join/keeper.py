@@ -1,18 +1,18 @@
-"""A program between `thinwire run` and its command, which signals and ends the command's tree.
+"""A subreaper between `thinwire run` and its command, which signals and kills the process tree.
 
-A signal at the parent's death would not do: torchrun's ranks have sessions of their own, and
-outlive it. This process adopts such orphans, on Linux. It imports only the standard library.
+A parent-death signal would not be enough: torchrun's ranks have their own sessions, and outlive it.
+On Linux this process, the keeper, adopts such orphans. It imports only the standard library.
 
-Its arguments are a socket to the parent, and the command. The parent sends a byte for each signal,
-and gets the exit code, or the reason why the command cannot start.
+Its arguments are a socket to the parent, and the command. The parent sends one byte for each
+signal. It receives the command's exit code, or the reason why the command cannot start.
 
-A signal to stop must reach each program once. For many scripts a second one means "do not save",
-and a DataLoader's worker that gets one makes its script fail. So it spreads in steps:
+A stop signal must reach each program exactly once. Many scripts take a second one to mean "do not
+save", and a DataLoader worker that receives one makes its script fail. So it is forwarded in steps:
 
-1. The command gets it, unless it came to the whole process group.
-2. Shells pass nothing on, so their children get it, and so do orphans. While a process trains,
-   those beside it, such as `tee`, are left alone.
-3. A process that trains gets it, if its handler has still not been called.
+1. The command receives it, unless it was sent to the whole process group.
+2. Shells forward nothing, so their children receive it, and so do orphans. If a process is
+   training, the processes beside it, such as `tee`, are left alone.
+3. A training process receives it if its handler has still not been called.
 """
 
 from __future__ import annotations
@@ -33,214 +33,289 @@ from typing import NamedTuple, NoReturn
 STOPS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 PASSED_ON = (*STOPS, "SIGUSR1", "SIGUSR2")
 SHELLS = ("sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "tcsh", "zsh")
-TO_SHELLS_CHILDREN, TO_TRAINERS = 0.4, 1.0
-"""Seconds after a signal to stop at which steps 2 and 3 begin."""
-TO_SAVE = 300.0
-"""Seconds for which orphans may save after the command itself has ended."""
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+SHELL_CHILDREN_DELAY = 0.4
+"""Seconds after a stop signal at which step 2 begins."""
+TRAINER_DELAY = 1.0
+"""Seconds after a stop signal at which step 3 begins."""
+ORPHAN_GRACE_PERIOD = 300.0
+"""Seconds that orphans have to save a checkpoint after the command itself has exited."""
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
 
 
 class Process(NamedTuple):
-    """A process below the keeper."""
+    """A descendant of the keeper."""
 
     parent: int
     group: int
     is_shell: bool
 
 
-class Stop:
-    """One signal to stop, on its way through the processes that there were when it came."""
+class StopSignal:
+    """Forwards one stop signal to the processes that existed when it arrived."""
 
-    def __init__(self, number: int, folder: Path, witness: int) -> None:
-        self._number, self._folder, self._witness = number, folder, witness
-        self._began, self._wall = time.monotonic(), time.time()
-        self._left = _tree(witness)
-        self._ended: set[int] = set()
+    def __init__(self, signum: int, folder: Path, monitor_pid: int) -> None:
+        self._signum = signum
+        self._folder = folder
+        self._monitor_pid = monitor_pid
+        self._start = time.monotonic()
+        # The modification times of files can only be compared with the wall clock.
+        self._start_wall_time = time.time()
+        self._pending = _descendants(exclude=monitor_pid)
+        self._terminated: set[int] = set()
 
-    def has_reached(self, process: int, group: int | None) -> None:
-        """Notes that a process has got it, and perhaps a whole process group."""
-        self._left = {n: p for n, p in self._left.items() if n != process and p.group != group}
+    def mark_delivered(self, pid: int, group: int | None) -> None:
+        """Records that a process has received the signal, and a process group if one is given."""
+        self._pending = {
+            other: process
+            for other, process in self._pending.items()
+            if other != pid and process.group != group
+        }
 
-    def spread(self) -> None:
-        """Signals the processes whose turn it is."""
-        waited, tree = time.monotonic() - self._began, _tree(self._witness)
-        trainers = {n for n in tree if (self._folder / f"trains.{n}").exists()}
-        wanted = {above for n in trainers for above in (n, *_above(n, tree))} or set(tree)
-        due = {n for n in wanted if all(tree[above].is_shell for above in _above(n, tree))}
-        due = due if waited > TO_SHELLS_CHILDREN else set()
-        for process in (due | trainers if waited > TO_TRAINERS else due) & self._left.keys():
-            del self._left[process]
+    def forward(self) -> None:
+        """Signals the processes that are due in steps 2 and 3."""
+        elapsed = time.monotonic() - self._start
+        tree = _descendants(exclude=self._monitor_pid)
+        trainers = {pid for pid in tree if (self._folder / f"trains.{pid}").exists()}
+        if trainers:
+            targets = {pid for each in trainers for pid in (each, *_ancestors(each, tree))}
+        else:
+            targets = set(tree)
+        due: set[int] = set()
+        if elapsed > SHELL_CHILDREN_DELAY:
+            due = {pid for pid in targets if _all_ancestors_are_shells(pid, tree)}
+        if elapsed > TRAINER_DELAY:
+            due = due | trainers
+        for pid in due & self._pending.keys():
+            del self._pending[pid]
             with suppress(OSError):
-                if not self._was_handled(process):
-                    os.kill(process, self._number)
+                if not self._was_handled(pid):
+                    os.kill(pid, self._signum)
 
-    def end_deaf(self) -> None:
+    def terminate_if_ignored(self) -> None:
         """Sends SIGTERM to processes that ignore the signal, as a shell's background jobs do."""
-        if self._number != signal.SIGTERM and time.monotonic() - self._began > TO_TRAINERS:
-            deaf = {n for n in _tree(self._witness) if _ignores(n, self._number)} - self._ended
-            self._ended |= deaf
-            _kill(deaf, signal.SIGTERM)
+        if self._signum != signal.SIGTERM and time.monotonic() - self._start > TRAINER_DELAY:
+            tree = _descendants(exclude=self._monitor_pid)
+            ignoring = {pid for pid in tree if _ignores(pid, self._signum)} - self._terminated
+            self._terminated |= ignoring
+            _kill(ignoring, signal.SIGTERM)
 
-    def _was_handled(self, process: int) -> bool:
-        file = self._folder / f"signalled.{process}"
-        return file.exists() and file.stat().st_mtime > self._wall - 1.0
+    def _was_handled(self, pid: int) -> bool:
+        """Returns whether a process's handler has run since a second before the signal arrived."""
+        file = self._folder / f"signalled.{pid}"
+        return file.exists() and file.stat().st_mtime > self._start_wall_time - 1.0
 
 
 class Keeper:
-    """Waits for the command, and after a signal to stop for all that it has started.
+    """Waits for the command and, after a stop signal, for all processes that it has started.
 
     Args:
-        command: its process.
-        witness: a process in its group, which reports each signal.
-        reports: the pipe on which it does.
-        folder: see `thinwire/script/joined/channel.py`.
+        command_pid: the command's process.
+        monitor_pid: the signal monitor, a process in the command's group that reports each signal.
+        report_fd: the pipe on which the monitor reports.
+        folder: the launcher's private folder; see `thinwire/script/joined/channel.py`.
     """
 
-    def __init__(self, command: int, witness: int, reports: int, folder: Path) -> None:
-        self._command, self._witness, self._reports = command, witness, reports
-        self._folder, self._group = folder, os.getpgrp()
-        self._code: int | None = None
-        self._stop: Stop | None = None
+    def __init__(self, command_pid: int, monitor_pid: int, report_fd: int, folder: Path) -> None:
+        self._command_pid = command_pid
+        self._monitor_pid = monitor_pid
+        self._report_fd = report_fd
+        self._folder = folder
+        self._command_group = os.getpgrp()
+        self._exit_code: int | None = None
+        self._stop: StopSignal | None = None
         self._must_kill = False
 
     def wait(self) -> int:
         """Returns the command's exit code."""
-        wake, woken = os.pipe()
-        os.set_blocking(woken, False)
-        signal.set_wakeup_fd(woken, warn_on_full_buffer=False)
+        wakeup_fd, wakeup_write_fd = os.pipe()
+        os.set_blocking(wakeup_write_fd, False)
+        signal.set_wakeup_fd(wakeup_write_fd, warn_on_full_buffer=False)
+        # Only a signal that has a handler is written to the wakeup pipe.
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        # The command stays in the terminal's group. This process must survive if that is killed.
+        # The command stays in the terminal's process group. This process leaves that group, since
+        # it must survive if the group is killed.
         os.setpgid(0, 0)
         while self._reap() is None and not self._must_kill:
-            self._listen(wake, None if self._stop is None else 0.1)
-        if self._code is not None and _tree(self._witness):
-            self._let_orphans_save(wake)
-        self._must_kill |= self._stop is not None or (self._code or 0) < 0
-        for process in (self._witness, *[self._command] * (self._code is None)):
+            self._poll(wakeup_fd, None if self._stop is None else 0.1)
+        if self._exit_code is not None and _descendants(exclude=self._monitor_pid):
+            self._wait_for_orphans(wakeup_fd)
+        died_of_signal = self._exit_code is not None and self._exit_code < 0
+        if self._stop is not None or died_of_signal:
+            self._must_kill = True
+        children = [self._monitor_pid]
+        if self._exit_code is None:
+            children.append(self._command_pid)
+        for pid in children:
             with suppress(ProcessLookupError):
-                os.kill(process, signal.SIGKILL)
-        if self._code is None:
-            self._code = os.waitstatus_to_exitcode(os.waitpid(self._command, 0)[1])
-        while self._must_kill and (tree := _tree(self._witness)) and _kill(tree, signal.SIGKILL):
-            time.sleep(0.01)
+                os.kill(pid, signal.SIGKILL)
+        if self._exit_code is None:
+            _, status = os.waitpid(self._command_pid, 0)
+            self._exit_code = os.waitstatus_to_exitcode(status)
+        if self._must_kill:
+            # Repeat until none is left, since a process may fork before it is killed.
+            while _kill(_descendants(exclude=self._monitor_pid), signal.SIGKILL):
+                time.sleep(0.01)
         self._reap()
-        return self._code
+        return self._exit_code
 
     def _reap(self) -> int | None:
+        """Reaps all children that have exited, and returns the command's exit code if it has."""
         with suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == self._command:
-                    self._code = os.waitstatus_to_exitcode(ended[1])
-        return self._code
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+                if pid == 0:
+                    break
+                if pid == self._command_pid:
+                    self._exit_code = os.waitstatus_to_exitcode(status)
+        return self._exit_code
 
-    def _listen(self, wake: int, seconds: float | None) -> None:
-        ready, _, _ = select.select([wake, self._reports], [], [], seconds)
-        if wake in ready:
-            os.read(wake, 1024)
-        if self._reports in ready:
-            self._take(*(os.read(self._reports, 2) or (signal.SIGKILL, False)))
+    def _poll(self, wakeup_fd: int, timeout: float | None) -> None:
+        """Waits for a child's exit or the monitor's report, and forwards a pending stop signal."""
+        ready, _, _ = select.select([wakeup_fd, self._report_fd], [], [], timeout)
+        if wakeup_fd in ready:
+            os.read(wakeup_fd, 1024)
+        if self._report_fd in ready:
+            report = os.read(self._report_fd, 2)
+            if report:
+                self._handle_signal(report[0], sent_to_group=bool(report[1]))
+            else:
+                # The monitor has exited, which it does when the parent dies.
+                self._handle_signal(signal.SIGKILL, sent_to_group=False)
         if self._stop is not None:
-            self._stop.spread()
+            self._stop.forward()
 
-    def _take(self, number: int, to_group: int) -> None:
-        if number == signal.SIGKILL:
+    def _handle_signal(self, signum: int, sent_to_group: bool) -> None:
+        if signum == signal.SIGKILL:
             self._must_kill = True
             return
-        if signal.Signals(number).name in STOPS:
-            self._stop = Stop(number, self._folder, self._witness)
-            self._stop.has_reached(self._command, self._group if to_group else None)
-        if not to_group and self._code is None:
-            os.kill(self._command, number)
+        if signal.Signals(signum).name in STOPS:
+            self._stop = StopSignal(signum, self._folder, self._monitor_pid)
+            group = self._command_group if sent_to_group else None
+            self._stop.mark_delivered(self._command_pid, group)
+        if not sent_to_group and self._exit_code is None:
+            os.kill(self._command_pid, signum)
 
-    def _let_orphans_save(self, wake: int) -> None:
-        """Waits for the processes that are left, if the command has ended for a signal to stop."""
-        stops = {-signal.Signals[name].value for name in STOPS}
-        if not (self._stop or self._code in stops or (self._folder / "stopping").exists()):
+    def _wait_for_orphans(self, wakeup_fd: int) -> None:
+        """Gives the remaining processes time to save, if a stop signal has ended the command."""
+        stop_exit_codes = {-signal.Signals[name].value for name in STOPS}
+        was_stopped = (
+            self._stop is not None
+            or self._exit_code in stop_exit_codes
+            or (self._folder / "stopping").exists()
+        )
+        if not was_stopped:
             return
-        # The witness may still be finding out who has got the signal.
-        self._stop = self._stop or Stop(signal.SIGTERM, self._folder, self._witness)
-        end = time.monotonic() + TO_SAVE
-        while _tree(self._witness) and not self._must_kill and time.monotonic() < end:
-            self._listen(wake, 0.1)
-            self._stop.end_deaf()
+        if self._stop is None:
+            # The monitor may still be finding out which processes have received the signal.
+            self._stop = StopSignal(signal.SIGTERM, self._folder, self._monitor_pid)
+        deadline = time.monotonic() + ORPHAN_GRACE_PERIOD
+        while (
+            _descendants(exclude=self._monitor_pid)
+            and not self._must_kill
+            and time.monotonic() < deadline
+        ):
+            self._poll(wakeup_fd, 0.1)
+            self._stop.terminate_if_ignored()
             self._reap()
 
 
-def keep(parent: int, command: list[str], folder: Path) -> str:
-    """Runs the command, and returns what the parent is told."""
-    passed_on = [signal.Signals[name] for name in PASSED_ON]
-    signal.pthread_sigmask(signal.SIG_BLOCK, passed_on)
-    os.set_inheritable(parent, False)
+def run_command(parent_fd: int, command: list[str], folder: Path) -> str:
+    """Runs the command, and returns its exit code as text, or the reason why it cannot start."""
+    forwarded = [signal.Signals[name] for name in PASSED_ON]
+    signal.pthread_sigmask(signal.SIG_BLOCK, forwarded)
+    os.set_inheritable(parent_fd, False)
     _prctl(PR_SET_CHILD_SUBREAPER, 1)
 
-    def prepare() -> None:
+    def prepare_child() -> None:
         _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, passed_on)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, forwarded)
 
     try:
-        child = subprocess.Popen(command, close_fds=False, preexec_fn=prepare)  # noqa: PLW1509
+        child = subprocess.Popen(command, close_fds=False, preexec_fn=prepare_child)  # noqa: PLW1509
     except OSError as error:
         return str(error.strerror)
-    reports, reporting = os.pipe()
-    if (witness := os.fork()) == 0:
-        _report_signals(parent, reporting)
-    os.close(reporting)
-    return str(Keeper(child.pid, witness, reports, folder).wait())
+    report_fd, report_write_fd = os.pipe()
+    monitor_pid = os.fork()
+    if monitor_pid == 0:
+        _monitor_signals(parent_fd, report_write_fd)
+    os.close(report_write_fd)
+    return str(Keeper(child.pid, monitor_pid, report_fd, folder).wait())
 
 
-def _report_signals(parent: int, keeper: int) -> NoReturn:
-    """Reports the parent's signals, and if each came to the group; exits when the parent dies."""
+def _monitor_signals(parent_fd: int, keeper_fd: int) -> NoReturn:
+    """Reports each of the parent's signals, and whether it was sent to the whole process group.
+
+    This runs in a process of its own, which exits when the parent dies.
+    """
     with suppress(OSError):
-        while told := os.read(parent, 1):
-            # Ctrl-C and schedulers signal the whole group, and so this process, too.
+        while message := os.read(parent_fd, 1):
+            signum = message[0]
+            # Ctrl-C and job schedulers signal the whole group, which includes this process. The
+            # signal is blocked here, so it then shows up as pending.
             time.sleep(0.1)
-            if to_group := told[0] in signal.sigpending():
-                signal.sigwait(told)
-            os.write(keeper, bytes([told[0], to_group]))
+            sent_to_group = signum in signal.sigpending()
+            if sent_to_group:
+                signal.sigwait([signum])
+            os.write(keeper_fd, bytes([signum, sent_to_group]))
     os._exit(0)
 
 
-def _tree(but: int) -> dict[int, Process]:
-    """Returns the living processes below this one; none outside of Linux."""
-    every = {}
-    for at in Path("/proc").glob("[0-9]*"):
+def _descendants(exclude: int) -> dict[int, Process]:
+    """Returns the living descendants of this process by pid; empty except on Linux."""
+    processes = {}
+    for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError, ValueError):
-            state, parent, group = (at / "stat").read_bytes().rpartition(b")")[2].split()[:3]
+            # The fields follow the program's name, which may itself contain a parenthesis.
+            _, _, fields = (entry / "stat").read_bytes().rpartition(b")")
+            state, parent, group = fields.split()[:3]
             if state != b"Z":
-                every[int(at.name)] = Process(int(parent), int(group), False)
-    own = os.getpid()
-    below = (n for n in every if n != but and own in _above(n, every))
-    return {n: every[n]._replace(is_shell=_is_shell(n)) for n in below}
+                processes[int(entry.name)] = Process(int(parent), int(group), False)
+    own_pid = os.getpid()
+    return {
+        pid: process._replace(is_shell=_is_shell(pid))
+        for pid, process in processes.items()
+        if pid != exclude and own_pid in _ancestors(pid, processes)
+    }
 
 
-def _above(process: int, tree: dict[int, Process]) -> Iterator[int]:
-    for _ in tree:  # Bounded, since a number may be given out again while the tree is read.
-        if (process := tree[process].parent) not in tree:
+def _ancestors(pid: int, tree: dict[int, Process]) -> Iterator[int]:
+    """Yields the ancestors of a process that are in `tree`, its parent first."""
+    # The loop is bounded: a pid may be reused while the tree is read, which can form a cycle.
+    for _ in tree:
+        pid = tree[pid].parent
+        if pid not in tree:
             return
-        yield process
+        yield pid
 
 
-def _is_shell(process: int) -> bool:
+def _all_ancestors_are_shells(pid: int, tree: dict[int, Process]) -> bool:
+    """Returns whether no ancestor would forward a signal, which is also true of an orphan."""
+    return all(tree[ancestor].is_shell for ancestor in _ancestors(pid, tree))
+
+
+def _is_shell(pid: int) -> bool:
     with suppress(OSError):
-        return Path(os.readlink(f"/proc/{process}/exe")).name in SHELLS
+        return Path(os.readlink(f"/proc/{pid}/exe")).name in SHELLS
     return False
 
 
-def _ignores(process: int, number: int) -> bool:
+def _ignores(pid: int, signum: int) -> bool:
     with suppress(OSError, ValueError, IndexError):
-        mask = Path(f"/proc/{process}/status").read_bytes().partition(b"SigIgn:")[2].split()[0]
-        return bool(int(mask, 16) >> (number - 1) & 1)
+        status = Path(f"/proc/{pid}/status").read_bytes()
+        ignored_mask = int(status.partition(b"SigIgn:")[2].split()[0], 16)
+        return bool(ignored_mask & (1 << (signum - 1)))
     return False
 
 
-def _kill(processes: Iterable[int], number: int) -> bool:
-    """Signals processes; returns whether any could be."""
-    could = False
-    for process in processes:
+def _kill(pids: Iterable[int], signum: int) -> bool:
+    """Sends a signal to processes, and returns whether that succeeded for at least one."""
+    any_signalled = False
+    for pid in pids:
         with suppress(OSError):
-            os.kill(process, number)
-            could = True
-    return could
+            os.kill(pid, signum)
+            any_signalled = True
+    return any_signalled
 
 
 def _prctl(option: int, value: int) -> None:
@@ -250,8 +325,10 @@ def _prctl(option: int, value: int) -> None:
 
 if __name__ == "__main__":
     _folder = Path(os.environ.pop("_KEEPER_FOLDER"))
-    _told = keep(int(sys.argv[1]), sys.argv[2:], _folder)
+    _parent_fd = int(sys.argv[1])
+    _result = run_command(_parent_fd, sys.argv[2:], _folder)
     try:
-        os.write(int(sys.argv[1]), _told.encode())
+        os.write(_parent_fd, _result.encode())
     except OSError:
-        shutil.rmtree(_folder, ignore_errors=True)  # The parent was killed, and cannot.
+        # The parent was killed, so it cannot remove its folder itself.
+        shutil.rmtree(_folder, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Turns a script's counts into speed, loss and waiting, and keeps a history of bounded size."""
+"""Derives speed, loss and waiting time from a script's counters, and keeps a bounded history."""
 
 from __future__ import annotations
 
@@ -11,126 +11,167 @@ from typing import NamedTuple
 from thinwire.script.joined.channel import Status
 from thinwire_cli.join.heartbeat import RECENT, Heartbeat, Point
 
-WINDOW = 60.0
-"""Speed and waiting are those of so many seconds, or of `ROUNDS` rounds if these take longer."""
-ROUNDS = 4
-IDLE, IDLE_STEPS = 5.0, 5
-"""A script has paused if it has taken no step for so many seconds, and for so many steps' time."""
-LOSS_SECONDS, LOSS_STEPS = 1.0, 5
-"""A recent loss is the mean of at least so many seconds, and at least so many steps."""
+WINDOW_SECONDS = 60.0
+"""Speed and waiting time are averaged over a sliding window of at least this many seconds."""
+WINDOW_ROUNDS = 4
+"""The window also covers at least this many rounds."""
+MIN_IDLE_SECONDS = 5.0
+MIN_IDLE_STEPS = 5
+"""A script is idle after a pause longer than both `MIN_IDLE_SECONDS` and this many of its steps."""
+MIN_LOSS_SECONDS = 1.0
+MIN_LOSS_STEPS = 5
+"""A reported loss is the mean over at least `MIN_LOSS_SECONDS`, and at least this many steps."""
 POINTS = 300
-"""The most points of a history; then every other one is dropped."""
+"""The maximum number of points in a history. Beyond it, every other point is dropped."""
 
 
-class _Counts(NamedTuple):
+class _Sample(NamedTuple):
+    """A script's cumulative counters at one time."""
+
     time: float
-    taken: int
+    steps_taken: int
     rounds: int
     waited: float
 
 
 class Meter:
-    """Follows the status of one start of a script. Times are those of `time.monotonic`."""
+    """Tracks the status of one incarnation of a script. Times come from `time.monotonic`."""
 
     def __init__(self) -> None:
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
-        self._counts: deque[_Counts] = deque(maxlen=4096)
-        self._taken, self._stepped, self._step_seconds = 0, math.inf, math.inf
-        self._loss_from = (-math.inf, 0.0, 0)
+    def _reset(self) -> None:
+        self._window: deque[_Sample] = deque(maxlen=4096)
+        self._steps_taken = 0
+        self._last_active = math.inf
+        self._step_seconds = math.inf
+        # When a loss was last reported, with the script's loss sum and loss count at that time.
+        self._last_loss_report = (-math.inf, 0.0, 0)
 
-    def measured(self, record: Heartbeat, status: Status, now: float) -> Heartbeat:
-        """Returns a record with what a status shows."""
-        if status.taken < self._taken:  # torchrun has started the script again.
-            self._begin()
-        waited = status.waited + (max(0.0, now - status.waits_since) if status.waits_since else 0)
-        if status.taken > self._taken:
-            seconds = (now - self._stepped) / (status.taken - self._taken)
+    def measured(self, heartbeat: Heartbeat, status: Status, now: float) -> Heartbeat:
+        """Returns the heartbeat, updated with what the script's status shows."""
+        if status.taken < self._steps_taken:  # torchrun has restarted the script.
+            self._reset()
+        waited = status.waited
+        if status.waits_since:
+            waited += max(0.0, now - status.waits_since)
+        has_stepped = status.taken > self._steps_taken
+        if has_stepped:
+            seconds = (now - self._last_active) / (status.taken - self._steps_taken)
             if seconds > 0:
+                # The estimate rises only slowly, so that a pause does not pass for a slow step.
                 self._step_seconds = min(seconds, 1.1 * self._step_seconds)
-        if status.taken > self._taken or status.waits_since:
-            self._taken, self._stepped = status.taken, now
-        # Its first steps may compile, and it has no measure yet.
-        is_idle = status.rounds > 1 and now - self._stepped > max(
-            IDLE, IDLE_STEPS * self._step_seconds
-        )
-        speed, waiting = self._rates(_Counts(now, status.taken, status.rounds, waited))
+        # A script that waits for a round is not idle.
+        if has_stepped or status.waits_since:
+            self._steps_taken = status.taken
+            self._last_active = now
+        idle_timeout = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * self._step_seconds)
+        # The first steps may compile the model, and there is no estimate of a step's time yet.
+        is_idle = status.rounds > 1 and now - self._last_active > idle_timeout
+        speed, waiting = self._update_window(_Sample(now, status.taken, status.rounds, waited))
+        reached = status.step if status.taken > 0 else 0
         return replace(
-            record,
+            heartbeat,
             step=status.step,
             steps=status.steps,
-            reached=max(record.reached, status.step * (status.taken > 0)),
+            reached=max(heartbeat.reached, reached),
             round=status.round,
-            losses=[*record.losses, *self._new_loss(status, now)][-RECENT:],
-            speed=_short(speed * status.worth),
+            losses=[*heartbeat.losses, *self._new_loss(status, now)][-RECENT:],
+            speed=_four_digits(speed * status.worth),
             waiting=round(waiting, 3),
             waited=round(waited, 1),
             first_step=status.first_step,
             holds=status.holds,
             has_rounds=status.rounds > 0,
-            idle_at=status.step * is_idle,
+            idle_at=status.step if is_idle else 0,
         )
 
-    def _rates(self, new: _Counts) -> tuple[float, float]:
-        counts = self._counts
-        if new.taken and not (counts and new.time - counts[-1].time < 1.0):
-            counts.append(new)
-        while len(counts) > 1:
-            if new.time - counts[1].time < WINDOW or new.rounds - counts[1].rounds < ROUNDS:
+    def _update_window(self, sample: _Sample) -> tuple[float, float]:
+        """Returns the steps per second over the window, and the fraction of time spent waiting."""
+        window = self._window
+        has_recent_sample = bool(window) and sample.time - window[-1].time < 1.0
+        if sample.steps_taken and not has_recent_sample:
+            window.append(sample)
+        # Drop the oldest sample for as long as the others still cover the window.
+        while len(window) > 1:
+            seconds_left = sample.time - window[1].time
+            rounds_left = sample.rounds - window[1].rounds
+            if seconds_left < WINDOW_SECONDS or rounds_left < WINDOW_ROUNDS:
                 break
-            counts.popleft()
-        if not counts or (seconds := new.time - counts[0].time) <= 0:
+            window.popleft()
+        if not window:
             return 0.0, 0.0
-        waiting = (new.waited - counts[0].waited) / seconds
-        return (new.taken - counts[0].taken) / seconds, min(1.0, max(0.0, waiting))
+        oldest = window[0]
+        seconds = sample.time - oldest.time
+        if seconds <= 0:
+            return 0.0, 0.0
+        speed = (sample.steps_taken - oldest.steps_taken) / seconds
+        waiting = (sample.waited - oldest.waited) / seconds
+        return speed, min(1.0, max(0.0, waiting))
 
     def _new_loss(self, status: Status, now: float) -> list[float]:
-        since, total, steps = self._loss_from
-        if now - since < LOSS_SECONDS or status.losses - steps < (LOSS_STEPS if steps else 1):
+        """Returns the mean loss since the last report; empty if it is not due, or not finite."""
+        last_time, last_sum, last_count = self._last_loss_report
+        count = status.losses - last_count
+        # The first loss is reported at once.
+        min_count = MIN_LOSS_STEPS if last_count else 1
+        if now - last_time < MIN_LOSS_SECONDS or count < min_count:
             return []
-        self._loss_from = now, status.loss_sum, status.losses
-        loss = (status.loss_sum - total) / (status.losses - steps)
-        return [_short(loss)] if math.isfinite(loss) else []
+        self._last_loss_report = (now, status.loss_sum, status.losses)
+        loss = (status.loss_sum - last_sum) / count
+        return [_four_digits(loss)] if math.isfinite(loss) else []
 
 
 class History:
-    """A machine's points over all its starts; the longer the run, the further apart.
+    """A machine's progress over all its incarnations, sampled less often as the run gets longer.
 
     Args:
-        points: those of its earlier starts.
-        gap: the least seconds between two.
+        points: the points of its earlier incarnations.
+        interval: the minimum number of seconds between two points.
     """
 
-    def __init__(self, points: list[Point], gap: float) -> None:
-        self.points, self.gap = points, gap
+    def __init__(self, points: list[Point], interval: float) -> None:
+        self.points = points
+        self.interval = interval
         if points:
-            self.gap = max(gap, (points[-1].time - points[0].time) / POINTS)
+            self.interval = max(interval, (points[-1].time - points[0].time) / POINTS)
         self._last: Heartbeat | None = None
         self._losses: list[float] = []
 
-    def add(self, record: Heartbeat, is_last: bool = False) -> bool:
-        """Takes each record that is written; returns whether that has added a point."""
-        last, self._losses = self._last, [*self._losses, *record.losses[-1:]]
-        if last is not None and record.time - last.time < (self.gap / 4 if is_last else self.gap):
+    def add(self, heartbeat: Heartbeat, is_last: bool = False) -> bool:
+        """Takes each heartbeat that is written, and returns whether it has added a point."""
+        last = self._last
+        self._losses.extend(heartbeat.losses[-1:])
+        min_interval = self.interval / 4 if is_last else self.interval
+        if last is not None and heartbeat.time - last.time < min_interval:
             return False
-        speed, waiting = record.speed, record.waiting
+        speed = heartbeat.speed
+        waiting = heartbeat.waiting
         if last is not None:
-            seconds = record.time - last.time
-            # A trainer that skips steps is not fast.
-            speed = min(max(0, record.step - last.step) / seconds, 4 * record.speed)
-            waiting = min(1.0, max(0.0, record.waited - last.waited) / seconds)
-        has_stepped = last is None or record.step != last.step
-        loss = _short(fmean(self._losses)) if self._losses and has_stepped else None
-        at = round(record.time, 1)
-        self.points.append(
-            Point(at, record.start, record.step, loss, _short(speed), round(waiting, 3))
+            seconds = heartbeat.time - last.time
+            # The speed is capped, since a trainer that skips steps would seem very fast.
+            speed = min(max(0, heartbeat.step - last.step) / seconds, 4 * heartbeat.speed)
+            waiting = min(1.0, max(0.0, heartbeat.waited - last.waited) / seconds)
+        has_stepped = last is None or heartbeat.step != last.step
+        loss = _four_digits(fmean(self._losses)) if self._losses and has_stepped else None
+        point = Point(
+            time=round(heartbeat.time, 1),
+            start=heartbeat.start,
+            step=heartbeat.step,
+            loss=loss,
+            speed=_four_digits(speed),
+            waiting=round(waiting, 3),
         )
-        self._last, self._losses = record, []
+        self.points.append(point)
+        self._last = heartbeat
+        self._losses = []
         if len(self.points) > POINTS:
-            self.points, self.gap = self.points[-1::-2][::-1], 2 * self.gap
+            # Keep every other point, counting back from the newest.
+            self.points = self.points[-1::-2][::-1]
+            self.interval *= 2
         return True
 
 
-def _short(value: float) -> float:
+def _four_digits(value: float) -> float:
+    """Rounds to four significant digits, which keeps the stored JSON short."""
     return float(f"{value:.4g}")

@@ -1,4 +1,4 @@
-"""Reads `--join`, `--listen` and `--machine`, and refuses what cannot work with them."""
+"""Parses `--join`, `--listen` and `--machine`, and rejects what cannot work with them."""
 
 from __future__ import annotations
 
@@ -18,26 +18,27 @@ from thinwire_cli.join import slurm
 from thinwire_cli.place import may_be_host, place_of
 
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
-"""The hosts that mean all addresses of this machine, each with one of those."""
-_MACHINES = re.compile(
+"""Maps each wildcard address to a loopback address at which this machine reaches itself."""
+_NUM_MACHINES_OPTION = re.compile(
     r"(?:\b(?:accelerate|trl)\b.* (?=--num.machines)|\b(?:deepspeed|fabric)\b.* (?=--num.nodes)"
     r"| (?=--nnodes))(\S+?[= ](?:\d+:)?(\d{1,9}))"
 )
-"""The options in which launchers take a number of machines."""
+"""Matches a launcher's option for the number of machines; captures the option and the number."""
 
 
 @dataclass(frozen=True)
 class Joining:
-    """How this machine takes part in a run.
+    """The options with which this machine takes part in a run.
 
     Args:
-        where: the run's absolute folder, or its URL.
-        listen: where this machine serves that folder, if it does.
-        machine: its number.
-        machines: how many the run has.
-        own_data: whether each machine has data of its own.
-        may_be_host: whether `where` was typed as a bare name, which may be a host's.
-        speed: its steps a second, in any unit that all machines share; None if it was not typed.
+        where: the absolute path of the run's folder, or its URL.
+        listen: the address at which this machine serves that folder, if it is the listener.
+        machine: this machine's number.
+        machines: the number of machines in the run.
+        own_data: whether each machine has its own data.
+        may_be_host: whether the user gave `where` as a bare name, which may be a host name.
+        speed: this machine's steps per second, in any unit that all machines share; None if the
+            user did not set it.
     """
 
     where: str
@@ -50,7 +51,7 @@ class Joining:
 
     @property
     def by_port(self) -> bool:
-        """Whether its command reaches the run through a listener."""
+        """Whether this machine's command reaches the run through a listener."""
         return self.listen is not None or self.where.startswith(SCHEME)
 
     @property
@@ -69,18 +70,19 @@ def joining_of(
     command: list[str],
     has_key: bool = False,
 ) -> Joining:
-    """Returns what the options of these names mean; raises a ConfigError if they are wrong."""
+    """Parses the command-line options of these names; raises a ConfigError if they are invalid."""
     if join == "" or (join is None and listen is None):
         raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen HOST:PORT")
-    if (join or "").startswith("memory://"):
+    if join is not None and join.startswith("memory://"):
         raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
     if machine is None and Path(command[0]).name == "srun":
-        raise ConfigError(f"each machine needs its own `thinwire run`: {slurm.WAY}")
-    number, N = _numbers(slurm.machine_of(os.environ) if machine is None else machine)
+        raise ConfigError(f"each machine needs its own `thinwire run`: {slurm.SRUN_HINT}")
+    number, N = _parse_machine(slurm.machine_of(os.environ) if machine is None else machine)
     if listen is None:
-        # With a key, this may be a listener's name without its port. Machine 0 would listen.
-        is_bare = has_key and number > 0 and may_be_host(str(join))
-        return Joining(place_of(str(join)), None, number, N, own_data, is_bare)
+        # With a key, this may be a listener's host name without its port. That does not apply to
+        # machine 0, which would be the listener itself.
+        is_bare_name = has_key and number > 0 and may_be_host(str(join))
+        return Joining(place_of(str(join)), None, number, N, own_data, is_bare_name)
     address = Address.of(listen)
     where = place_of(join or f"thinwire-run-{address.port}")
     if address.folder or "://" in where:
@@ -90,27 +92,28 @@ def joining_of(
         )
     if machine is not None or number == 0:
         return Joining(where, address, number, N, own_data)
-    # Slurm gives all machines one command, so the first one listens.
+    # Slurm gives all machines the same command, so the first one listens and the others join it.
     if address.host in ANY_HOST:
         raise ConfigError(f"--listen {listen}: under Slurm, give the name of the job's first node")
     return Joining(str(address), None, number, N, own_data)
 
 
-def _numbers(machine: str | None) -> tuple[int, int]:
-    found = re.fullmatch(r"(\d{1,5})/(\d{1,5})", machine or "")
-    if found is None or not int(found[1]) < int(found[2]) < 1 << 16:
+def _parse_machine(machine: str | None) -> tuple[int, int]:
+    """Returns this machine's number and the number of machines, from a value such as "0/2"."""
+    match = re.fullmatch(r"(\d{1,5})/(\d{1,5})", machine or "")
+    if match is None or not int(match[1]) < int(match[2]) < 1 << 16:
         raise ConfigError(
             f"--machine {'is missing' if machine is None else brief(machine)}: give this machine's "
             "number, counted from 0, and the number of machines, as in --machine 0/2"
         )
-    return int(found[1]), int(found[2])
+    return int(match[1]), int(match[2])
 
 
-def check(joining: Joining, command: list[str], chosen: Mapping[str, Any]) -> None:
-    """Raises a ConfigError if the command or another option does not go with joined machines."""
+def check(joining: Joining, command: list[str], options: Mapping[str, Any]) -> None:
+    """Raises a ConfigError if the command or another option is incompatible with join mode."""
     if not hasattr(os, "fork"):
         raise ConfigError("--join and --listen need Linux or macOS; on Windows, use WSL")
-    if joining.by_port and not chosen["key"]:
+    if joining.by_port and not options["key"]:
         raise ConfigError(
             "a port needs --key FILE. `thinwire key run.key` makes one; copy it to each machine"
         )
@@ -119,20 +122,21 @@ def check(joining: Joining, command: list[str], chosen: Mapping[str, Any]) -> No
             f"--speed {joining.speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
             "machine whose steps take four times as long"
         )
-    if joining.speed is not None and isinstance(chosen["arguments"].get("H"), tuple):
+    if joining.speed is not None and isinstance(options["arguments"].get("H"), tuple):
         raise ConfigError("--speed does not go with a schedule for --H; give a number, or auto")
-    settings = chosen["settings"]
-    for option, given in (
+    settings = options["settings"]
+    for option, is_set in (
         ("--ranks-per-worker", "ranks_per_worker" in settings),
         ("--set fragments", settings.get("fragments", 1) != 1),
         ("--set buffers", settings.get("buffers") in ("average", "broadcast")),
     ):
-        if given:
+        if is_set:
             raise ConfigError(f"{option} does not go with --join or --listen; leave it out")
-    # What follows the script's name is the script's own, and may mean anything.
+    # The arguments after the script's name belong to the script, and may mean anything.
     launcher = " ".join(takewhile(lambda word: not word.endswith(".py"), command))
-    if (found := _MACHINES.search(launcher)) and int(found[2]) > 1:
+    match = _NUM_MACHINES_OPTION.search(launcher)
+    if match is not None and int(match[2]) > 1:
         raise ConfigError(
-            f"{found[1]}: with --join or --listen each machine runs the command that works on it "
+            f"{match[1]}: with --join or --listen each machine runs the command that works on it "
             "alone, such as `torchrun --standalone --nproc-per-node 8 train.py`"
         )
