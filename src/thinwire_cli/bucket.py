@@ -50,7 +50,7 @@ def bucket_status(
         typer.echo(f"rank {rank}: {state}; in {took} of the last {len(run.listed)} rounds{again}")
     if run.settings.get("notes"):  # Only the records of joined machines show who is alive.
         with suppress(ConfigError):
-            if (now := overview(open_run(where, key))).records:
+            if (now := overview(open_run(where, key))).heartbeats:
                 for line in now.lines():
                     echo(line)
 

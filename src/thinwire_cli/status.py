@@ -61,9 +61,11 @@ def status(
             now = overview(registry, is_first=False)
         except ConfigError:
             # A listener exits with the last machine.
-            if any(record.state in ("finished", "stopping") for record in now.records.values()):
+            if any(
+                heartbeat.state in ("finished", "stopping") for heartbeat in now.heartbeats.values()
+            ):
                 return
-            registry.call(registry.look)
+            registry.call(registry.poll)
 
 
 def stop(place: Place, key: Key = None) -> None:
@@ -76,7 +78,7 @@ def stop(place: Place, key: Key = None) -> None:
     from thinwire_cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
 
     registry = open_run(place, key)
-    registry.call(registry.look, 0)
+    registry.call(registry.poll, 0)
     if registry.call(registry.finisher, 0) is not None and not registry.alive(
         registry.seen, TAKEOVER_TIMEOUT
     ):
@@ -86,24 +88,25 @@ def stop(place: Place, key: Key = None) -> None:
     echo(f"the machines of {registry.store} are told to stop after a last round")
     ended: set[int] = set()
     while True:
-        records = registry.records(2 * TAKEOVER_TIMEOUT)
-        for machine in (m for m, r in records.items() if r.state in ENDED and m not in ended):
+        heartbeats = registry.heartbeats(2 * TAKEOVER_TIMEOUT)
+        for machine in (m for m, r in heartbeats.items() if r.state in ENDED and m not in ended):
             ended.add(machine)
-            echo(
-                f"machine {machine} has {records[machine].state} at step {records[machine].step:,}"
-            )
-        if all(record.state in (*ENDED, "silent") for record in records.values()):
+            last = heartbeats[machine]
+            echo(f"machine {machine} has {last.state} at step {last.step:,}")
+        if all(heartbeat.state in (*ENDED, "silent") for heartbeat in heartbeats.values()):
             break
         time.sleep(HEARTBEAT_INTERVAL / 10)
         try:
-            registry.call(registry.look, 0)
+            registry.call(registry.poll, 0)
         except ConfigError:
-            if any(r.state in ("starting", "training") for r in records.values()):
-                registry.call(registry.look, 2 * TAKEOVER_TIMEOUT)
+            if any(r.state in ("starting", "training") for r in heartbeats.values()):
+                registry.call(registry.poll, 2 * TAKEOVER_TIMEOUT)
             else:
                 break  # The listener has exited with the last machine.
-    has_obeyed = {m for m, r in records.items() if r.reason == BY_REQUEST or r.state == "finished"}
-    if away := sorted(records.keys() - has_obeyed):
+    has_obeyed = {
+        m for m, r in heartbeats.items() if r.reason == BY_REQUEST or r.state == "finished"
+    }
+    if away := sorted(heartbeats.keys() - has_obeyed):
         echo(f"machines {away} are away; each will exit with 0 when it is started next")
     echo("the run is stopped, and the same commands continue it")
 
@@ -115,14 +118,14 @@ def open_run(place: str, key: Path | None) -> Registry:
         ConfigError: there is none, or it needs another key.
     """
     from thinwire.port import open_place
-    from thinwire_cli.join.registry import ASKS, Registry
+    from thinwire_cli.join.registry import RESTORE_TIMEOUT, Registry
 
     where = place_of(place)
     if "://" not in where and not os.path.isdir(where):
         raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
     registry = Registry(open_place(where, key=key))
     if registry.store.restarts and registry.find(0) is None:
-        time.sleep(ASKS)  # A new listener first asks its callers for a run.
+        time.sleep(RESTORE_TIMEOUT)  # A new listener first asks its callers for a run.
     if (seed := registry.find(0)) is None:
         raise ConfigError(
             f"{registry.store} holds no run of `thinwire run --join`. For workers with tw.Bucket "
@@ -146,14 +149,14 @@ class Overview:
 
     place: str
     machines: int
-    records: dict[int, Heartbeat]
+    heartbeats: dict[int, Heartbeat]
     ages: dict[int, float]
     is_done: bool
 
     @property
     def state(self) -> str:
         """What the run is doing: that of its most active machine."""
-        states = {record.state for record in self.records.values()}
+        states = {heartbeat.state for heartbeat in self.heartbeats.values()}
         active = next((s for s in ("training", "starting", "stopping") if s in states), None)
         if active or self.is_done:
             return active or "finished"
@@ -162,8 +165,8 @@ class Overview:
     @property
     def front(self) -> Heartbeat | None:
         """The record of the furthest machine, of those that train if any does."""
-        records = self.records.values()
-        return max(records, key=lambda r: (r.state == "training", r.step), default=None)
+        heartbeats = self.heartbeats.values()
+        return max(heartbeats, key=lambda r: (r.state == "training", r.step), default=None)
 
     @property
     def seconds_left(self) -> float | None:
@@ -183,7 +186,7 @@ class Overview:
         text += f", at step {front.step:,}"
         if front.steps and not self.is_done:
             text += f" of {front.steps:,} ({min(1.0, front.step / front.steps):.0%})"
-        text += f", round {max(record.round for record in self.records.values()):,}"
+        text += f", round {max(heartbeat.round for heartbeat in self.heartbeats.values()):,}"
         if (left := self.seconds_left) is not None and left < 1e9:
             end = time.strftime("%a %H:%M" if left > 43200 else "%H:%M", _local(left))
             text += f"; expected to end in {format_seconds(round(left))}, at {end}"
@@ -195,35 +198,37 @@ class Overview:
         """Returns the cells of `HEADS` for each machine."""
         rows = []
         for machine in range(self.machines):
-            if (record := self.records.get(machine)) is None:
+            if (heartbeat := self.heartbeats.get(machine)) is None:
                 rows.append((str(machine), "not started", *[NOTHING] * (len(HEADS) - 2)))
                 continue
-            trains = record.state == "training" and record.step > 0
+            trains = heartbeat.state == "training" and heartbeat.step > 0
             cells = (
-                f"{record.step:,}",
-                f"{record.losses[-1]:.4g}" if record.losses else NOTHING,
-                f"{record.speed:.3g}" if trains else NOTHING,
-                f"{record.waiting:.0%}" if trains else NOTHING,
+                f"{heartbeat.step:,}",
+                f"{heartbeat.losses[-1]:.4g}" if heartbeat.losses else NOTHING,
+                f"{heartbeat.speed:.3g}" if trains else NOTHING,
+                f"{heartbeat.waiting:.0%}" if trains else NOTHING,
                 f"{format_seconds(round(self.ages[machine]))} ago",
             )
-            rows.append((str(machine), record.state, *cells))
+            rows.append((str(machine), heartbeat.state, *cells))
         return rows
 
     def remarks(self) -> Iterator[str]:
         """Yields what the table does not show: reasons, errors, and losses that stand out."""
         from thinwire_cli.join.heartbeat import far_from_others, name_far
 
-        for machine, record in self.records.items():
-            said = [f"{record.state} {record.reason}"] * (record.state in ("stopping", "stopped"))
-            said += ["takes no steps now, as in an evaluation"] * (
-                record.state == "training" and record.idle_at > 0
+        for machine, heartbeat in self.heartbeats.items():
+            said = [f"{heartbeat.state} {heartbeat.reason}"] * (
+                heartbeat.state in ("stopping", "stopped")
             )
-            said += [f"started {record.start} times"] * (record.start > 1)
-            said += [f"last error: {record.error}"] * bool(record.error)
+            said += ["takes no steps now, as in an evaluation"] * (
+                heartbeat.state == "training" and heartbeat.idle_at > 0
+            )
+            said += [f"started {heartbeat.start} times"] * (heartbeat.start > 1)
+            said += [f"last error: {heartbeat.error}"] * bool(heartbeat.error)
             if said:
                 yield f"machine {machine}: {'; '.join(said)}"
-        for machine in far_from_others(self.records):
-            yield name_far(machine, self.records)
+        for machine in far_from_others(self.heartbeats):
+            yield name_far(machine, self.heartbeats)
 
     def lines(self) -> Iterator[str]:
         """Yields the status as text."""
@@ -239,23 +244,23 @@ class Overview:
         """Returns the status as plain data; null stands for what is not known."""
         from thinwire_cli.join.heartbeat import Heartbeat, far_from_others
 
-        front, far, machines = self.front or Heartbeat(), far_from_others(self.records), []
+        front, far, machines = self.front or Heartbeat(), far_from_others(self.heartbeats), []
         for machine in range(self.machines):
-            record = self.records.get(machine, Heartbeat())
-            trains = record.state == "training"
+            heartbeat = self.heartbeats.get(machine, Heartbeat())
+            trains = heartbeat.state == "training"
             machines.append({
                 "machine": machine,
-                "state": record.state if machine in self.records else "not started",
-                "reason": record.reason or None,
-                "step": record.step,
-                "loss": record.losses[-1] if record.losses else None,
+                "state": heartbeat.state if machine in self.heartbeats else "not started",
+                "reason": heartbeat.reason or None,
+                "step": heartbeat.step,
+                "loss": heartbeat.losses[-1] if heartbeat.losses else None,
                 "loss_is_far": machine in far,
-                "steps_per_second": record.speed if trains else None,
-                "waiting": record.waiting if trains else None,
-                "seconds_waited": record.waited,
+                "steps_per_second": heartbeat.speed if trains else None,
+                "waiting": heartbeat.waiting if trains else None,
+                "seconds_waited": heartbeat.waited,
                 "seconds_since_seen": self.ages.get(machine),
-                "starts": record.start,
-                "last_error": record.error or None,
+                "starts": heartbeat.start,
+                "last_error": heartbeat.error or None,
             })  # fmt: skip
         left = self.seconds_left
         return {
@@ -263,7 +268,7 @@ class Overview:
             "state": self.state,
             "step": front.step,
             "steps": front.steps or None,
-            "round": max((record.round for record in self.records.values()), default=0),
+            "round": max((heartbeat.round for heartbeat in self.heartbeats.values()), default=0),
             "seconds_left": None if left is None or left > 1e9 else round(left, 1),
             "machines": machines,
         }
@@ -280,25 +285,25 @@ def overview(registry: Registry, is_first: bool = True) -> Overview:
     from thinwire_cli.join.heartbeat import ENDED
     from thinwire_cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
 
-    registry.call(registry.look, 0)
+    registry.call(registry.poll, 0)
     if is_first:
         alive = registry.alive(registry.seen, 1.5 * HEARTBEAT_INTERVAL, every=True)
         # A slow store may hold back a record that is recent by the clock.
         recent = (
             m
             for m, seen in registry.seen.items()
-            if time.time() - seen.record.time < 2 * TAKEOVER_TIMEOUT
+            if time.time() - seen.heartbeat.time < 2 * TAKEOVER_TIMEOUT
         )
         registry.alive(
             {*recent} - {*alive}, TAKEOVER_TIMEOUT - 1.5 * HEARTBEAT_INTERVAL, every=True
         )
-    registry.call(lambda: registry.look(whole=True), 0)
-    records, ages = registry.records(TAKEOVER_TIMEOUT), {}
+    registry.call(lambda: registry.poll(reads_all=True), 0)
+    heartbeats, ages = registry.heartbeats(TAKEOVER_TIMEOUT), {}
     for machine, seen in registry.seen.items():
         ages[machine] = round(registry.silent_for(machine), 1)
         if seen.at is None:
-            ages[machine] = round(max(ages[machine], time.time() - seen.record.time), 1)
-            if seen.record.state not in ENDED:
-                records[machine] = replace(seen.record, state="silent")
+            ages[machine] = round(max(ages[machine], time.time() - seen.heartbeat.time), 1)
+            if seen.heartbeat.state not in ENDED:
+                heartbeats[machine] = replace(seen.heartbeat, state="silent")
     is_done = registry.call(registry.finisher, 0) is not None
-    return Overview(str(registry.store), registry.N, records, ages, is_done)
+    return Overview(str(registry.store), registry.N, heartbeats, ages, is_done)

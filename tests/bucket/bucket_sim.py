@@ -1,6 +1,6 @@
 """Workers of a bucket in one process, in virtual time, whose calls to the store a test can break.
 
-It answers the very coroutines that run over a real store: `ListedRounds.joining` and `rounds`.
+It answers the very coroutines that run over a real store: `BucketProtocol.joining` and `rounds`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import thinwire as tw
 from thinwire.base.rng import Key
 from thinwire.bucket.calls import Bind, Create, Get, Names, Pause, Probe, Remove
 from thinwire.bucket.layout import frame_sum
-from thinwire.bucket.protocol import ListedRounds
+from thinwire.bucket.protocol import BucketProtocol
 from thinwire.bucket.site import WholeWorker
 from thinwire.exchange import RoundContext
 from thinwire.exchange.base import add, unseal_update
@@ -53,7 +53,7 @@ class Fault:
     saved: bool = False
 
 
-class Simulated(ListedRounds):
+class Simulated(BucketProtocol):
     """Runs nothing by itself, but for what a snapshot asks; the simulation runs the rest."""
 
     world: World

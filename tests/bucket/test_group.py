@@ -30,7 +30,7 @@ def _like_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     fsspec.register_implementation("likes3", LikeS3, clobber=True)
     monkeypatch.setattr(stores, "EXCLUSIVE", (*stores.EXCLUSIVE, "likes3"))
     monkeypatch.setattr(stores, "RANGED", (*stores.RANGED, "likes3"))
-    monkeypatch.setattr(driver, "FIRST_PAUSE", 0.05)
+    monkeypatch.setattr(driver, "MIN_BACKOFF", 0.05)
     LikeS3.start()
     yield
     LikeS3.start()

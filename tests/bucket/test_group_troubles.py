@@ -24,11 +24,14 @@ from torch import nn
 import thinwire as tw
 from tests.bucket.like_s3 import LikeS3
 from thinwire.base import store as stores
+from thinwire.base import system
 from thinwire.base.encryption import make_key_file
 from thinwire.base.location import locate
 from thinwire.base.store import open_store
-from thinwire.bucket import driver
+from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import newest_model
+from thinwire.script.joined import protocol
+from thinwire.script.joined.phases import Phase
 from thinwire_cli import main
 
 URL = "likes3://b/run"
@@ -45,7 +48,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
         if seconds:
             clock.at_pause()
 
-    monkeypatch.setattr(driver, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock.now))
+    monkeypatch.setattr(system, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock.now))
     monkeypatch.setattr(stores, "EXCLUSIVE", (*stores.EXCLUSIVE, "likes3"))
     monkeypatch.setattr(os, "fsync", lambda file: None)
     fsspec.register_implementation("likes3", LikeS3, clobber=True)
@@ -61,7 +64,7 @@ class Worker:
         torch.manual_seed(seed)
         self.model = nn.Linear(4, 2) if model is None else model
         inner = torch.optim.SGD([p for p in self.model.parameters() if p.requires_grad], lr=0.1)
-        group = tw.Bucket(where, rank, N, **{"every": 2, **more})
+        group = more.pop("group", None) or tw.Bucket(where, rank, N, **{"every": 2, **more})
         exact = {"compressor": tw.Identity(), "exchange": tw.Gather()}
         self.optimizer = tw.LocalSGD(self.model, inner, group=group, H=1, **exact)
 
@@ -461,17 +464,26 @@ def test_the_doctor_reports_what_a_store_allows(tmp_path, capsys, refused, code,
 # A listener that has lost the run.
 
 
+def machine(folder: Path, number: int, seed: int = 0) -> Worker:
+    """Returns one of two joined machines, which takes the folder for a listener's."""
+    store = open_store(folder)
+    store.restarts = True
+    identity = protocol.MachineId(number, 2)
+    group = protocol.JoinProtocol(identity, Phase(), Driver(store, 3600.0), None, lambda: None)
+    return Worker(folder, seed=seed, group=group)
+
+
 @pytest.fixture
 def refilling(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
-    """Returns two workers after 5 rounds, and a function that empties their store."""
-    monkeypatch.setattr(tw.Bucket, "refills", staticmethod(lambda: True))
+    """Returns two machines after 5 rounds, and a function that empties their store."""
+    monkeypatch.setattr(protocol, "DEFAULT_WAIT", 1.0)
 
     def empty() -> None:
         for folder in tmp_path.iterdir():
             shutil.rmtree(folder) if folder.is_dir() else folder.unlink()
 
-    (first := Worker(tmp_path, 0, 2, wait=1, every=100)).train(5)
-    return first, Worker(tmp_path, 1, 2, wait=1, every=100), empty
+    (first := machine(tmp_path, 0)).train(5)
+    return first, machine(tmp_path, 1), empty
 
 
 def test_a_worker_stores_the_run_again_also_amid_its_wait(refilling, clock, tmp_path) -> None:
@@ -482,7 +494,7 @@ def test_a_worker_stores_the_run_again_also_amid_its_wait(refilling, clock, tmp_
         empty()
 
     clock.at_pause = once
-    assert first.train(7) == exported(tmp_path) == Worker(tmp_path, 1, 2, seed=1).train(7)
+    assert first.train(7) == exported(tmp_path) == machine(tmp_path, 1, seed=1).train(7)
 
 
 @pytest.mark.parametrize("rounds_of_second", [0, 6, 8, 9, 12])

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at proces
 QUICK = (
     "import sys; sys.modules['torch'] = None; from thinwire_cli import main; "
     "from thinwire_cli.join import registry; registry.HEARTBEAT_INTERVAL = 0.1; "
-    "registry.TAKEOVER_TIMEOUT, registry.ASKS = 20, 0.2; main()"
+    "registry.TAKEOVER_TIMEOUT, registry.RESTORE_TIMEOUT = 20, 0.2; main()"
 )
 """The command with quick records, where an import of torch fails."""
 SLURM = {
@@ -60,7 +60,11 @@ def kill_group(group: int) -> None:
 @pytest.fixture(autouse=True)
 def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machines]:
     monkeypatch.chdir(tmp_path)
-    for name, seconds in (("HEARTBEAT_INTERVAL", 0.1), ("TAKEOVER_TIMEOUT", 20), ("PATIENCE", 0.3)):
+    for name, seconds in (
+        ("HEARTBEAT_INTERVAL", 0.1),
+        ("TAKEOVER_TIMEOUT", 20),
+        ("CONNECT_TIMEOUT", 0.3),
+    ):
         monkeypatch.setattr(registry, name, seconds)
     make_key_file(Path("key"))
     with Machines() as machines:
@@ -75,9 +79,9 @@ def registry_of(
     return made
 
 
-def records(key: str | None = None, at: str = "run", N: int = 2) -> dict[int, Heartbeat]:
-    (reader := registry_of(0, N, key, at)).look()
-    return reader.records(60)
+def heartbeats(key: str | None = None, at: str = "run", N: int = 2) -> dict[int, Heartbeat]:
+    (reader := registry_of(0, N, key, at)).poll()
+    return reader.heartbeats(60)
 
 
 def line_with(words: str, stream) -> str:
@@ -110,7 +114,7 @@ def test_the_printed_prefix_joins_and_the_listener_serves_until_the_run_ends(
     assert ("through a listener" in direct.stderr.read(), direct.wait(30)) == (True, 2)
     second.stdin.close()
     assert (second.wait(30), first.wait(30)) == (0, 0)
-    assert [record.state for record in records("key", folder).values()] == ["finished"] * 2
+    assert [heartbeat.state for heartbeat in heartbeats("key", folder).values()] == ["finished"] * 2
     again = machines.start(options, "false")
     (line,) = again.stderr
     assert (again.wait(30), "has ended" in line) == (0, True)
@@ -133,11 +137,11 @@ def test_a_listener_whose_command_fails_exits_and_its_port_stays(machines: Machi
     assert first.returncode == 1
     why = "machine 0 has failed before its first step: OSError: ['-c', '***'] (exit code 1)"
     assert why in line_with("machine 0", second.stderr)
-    assert records("key", f"thinwire://{at}")[0].state == "failed"
+    assert heartbeats("key", f"thinwire://{at}")[0].state == "failed"
     again = machines.start(f"--listen {at} --key key --machine 0/2", "sh", "-c", "echo; cat")
     assert again.stdout.readline() == "\n"
-    record = records("key", f"thinwire://{at}")[0]
-    assert (record.state, record.start, record.error[:7]) == ("starting", 2, "OSError")
+    heartbeat = heartbeats("key", f"thinwire://{at}")[0]
+    assert (heartbeat.state, heartbeat.start, heartbeat.error[:7]) == ("starting", 2, "OSError")
 
 
 @pytest.mark.slow
@@ -188,7 +192,7 @@ def test_each_signal_reaches_the_command_once_and_ends_no_run(machines: Machines
         send(run.pid, number)
         assert run.stdout.readline() == f"{number}\n"
     assert run.wait(30) == 130  # The command has exited with 0.
-    assert (records(N=1)[0].state, records(N=1)[0].reason) == ("stopped", "by SIGINT")
+    assert (heartbeats(N=1)[0].state, heartbeats(N=1)[0].reason) == ("stopped", "by SIGINT")
 
 
 @pytest.mark.slow
@@ -204,7 +208,7 @@ def test_a_script_that_has_failed_is_not_finished_unless_another_has_trained_sin
     )
     line = f"{{trains}} 1 {then}".format(trains=f"{sys.executable} trains.py")
     assert machines.start("--join run --machine 0/1", "sh", "-c", line).wait(30) == code
-    assert records(N=1)[0].state == ("failed" if code else "finished")
+    assert heartbeats(N=1)[0].state == ("failed" if code else "finished")
 
 
 SAVES = """
@@ -312,13 +316,13 @@ def test_a_machine_puts_its_run_in_the_place_of_one_that_has_not_trained(has_tra
     old, new, copy = registry_of(1, at="old"), registry_of(0), {}
     old.store.create("machines/ranks/0", b"8 16 1")
     old.store.create("machines/phases/0/2", b"[0, 2]")
-    old.copy_into(copy)
+    old.back_up(copy)
     new.store.create("machines/ranks/0", b"1 16 1")
     new.write(
         registry.HEARTBEATS, 0, (1, 1, 1), Heartbeat(run=new.seed, reached=+has_trained).to_bytes()
     )
     old.store = new.store
-    assert old.refill(copy) != has_trained
+    assert old.restore(copy) != has_trained
     assert new.find() == (new.seed if has_trained else old.seed)
     assert new.store.get("machines/ranks/0") == (b"1 16 1" if has_trained else b"8 16 1")
     assert new.store.get("machines/phases/0/2") == (None if has_trained else b"[0, 2]")
@@ -328,9 +332,9 @@ def test_a_command_that_began_in_a_new_run_starts_again_in_the_one_that_lives(ma
     run = machines.start("--join run --machine 0/2", "sh", "-c", "echo $PYTHONHASHSEED; cat")
     assert int(run.stdout.readline()) == registry_of(0).seed
     holder, copy = registry_of(1, at="old"), {}
-    holder.copy_into(copy)
+    holder.back_up(copy)
     holder.store = open_place("run")
-    assert holder.refill(copy)
+    assert holder.restore(copy)
     holder.write(
         registry.HEARTBEATS, 1, (1, 1, 1), Heartbeat("training", run=holder.seed).to_bytes()
     )

@@ -25,7 +25,7 @@ def run(tmp_path, monkeypatch):
     usual = replace(usual, step=400, steps=1000, round=50, speed=2.0, waiting=0.25)
 
     def write(machine: int, beat: int, **own) -> None:
-        writer.look()
+        writer.poll()
         writer.write(registry.HEARTBEATS, machine, (1, beat, 1), replace(usual, **own).to_bytes())
 
     def beat() -> None:
@@ -88,7 +88,7 @@ def test_the_report_draws_four_figures_and_keeps_text_as_text(run, capsys, tmp_p
 
 def test_watch_ends_with_the_run(tmp_path, capsys) -> None:
     writer = registry.Registry(open_place(tmp_path), 1)
-    record = Heartbeat("finished", run=writer.open(0, None), step=9, reached=9)
-    writer.write(registry.HEARTBEATS, 0, (1, 1, 1), record.to_bytes())
+    heartbeat = Heartbeat("finished", run=writer.open(0, None), step=9, reached=9)
+    writer.write(registry.HEARTBEATS, 0, (1, 1, 1), heartbeat.to_bytes())
     assert "finished, at step 9" in printed(capsys, "status", tmp_path, "--watch")
     assert "has finished already" in printed(capsys, "stop", tmp_path)

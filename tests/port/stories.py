@@ -28,7 +28,7 @@ def listen(root: Path, url: str) -> None:
 
 def work(root: Path, url: str, rank: int, wait: float | None) -> None:
     """Trains up to the first round that counts all workers, from the one in the file `end` on."""
-    driver.FIRST_PAUSE = driver.LONGEST_FOR_A_PORT = 0.1
+    driver.MIN_BACKOFF = driver.MAX_BACKOFF_OF_PORT = 0.1
     manifests.TURN_DELAY = 0.2
     if rank == 2:
         with loading_grpc():

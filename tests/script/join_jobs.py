@@ -25,8 +25,8 @@ from tests.groups import field_jobs
 from tests.optimizers import classifier, noise
 from thinwire.base.command import VARIABLE
 from thinwire.base.ending import has_failed
-from thinwire.bucket import protocol
 from thinwire.script import prefix
+from thinwire.script.joined import protocol
 from thinwire.script.libraries.torch import follower, machine_data
 
 ROWS, BATCH = 1440, 8
@@ -204,7 +204,7 @@ def outlives(me, sizes):
             bucket = runner.group
             bucket._driver.store.get = fails_once
         if (me.rank, number) == (0, 26):
-            bucket._lists._terms = replace(bucket._terms, wait=1.0)
+            bucket._manifests._config = replace(bucket._config, wait=1.0)
         if (me.rank, number) == (1, 26):  # As if the script had given its group this timeout.
             for lane in runner.worker.members.inside._lanes.groups:
                 lane._set_default_timeout(timedelta(seconds=0.2))

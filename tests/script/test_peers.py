@@ -1,4 +1,4 @@
-"""Whom a round waits for, by the records of the other machines."""
+"""Whom a round waits for, by the heartbeats of the other machines."""
 
 import pytest
 
@@ -8,16 +8,16 @@ from thinwire.script.joined.channel import Peer
 from thinwire.script.joined.peers import PeerTracker, just_ended, seed_machine_of
 
 NOBODY = RoundMembership(set(), set(), set(), {})
-TRAINS = Peer("training", life=5, has_rounds=True)
+TRAINS = Peer("training", incarnation=5, has_rounds=True)
 
 
 @pytest.mark.parametrize(
     ("peer", "is_long", "is_awaited"),
     [
         (TRAINS, True, True),
-        (TRAINS._replace(state="starting"), False, True),  # Its record lags.
-        (TRAINS._replace(state="starting", life=6), False, False),
-        (TRAINS._replace(life=6), False, False),
+        (TRAINS._replace(state="starting"), False, True),  # Its heartbeat lags.
+        (TRAINS._replace(state="starting", incarnation=6), False, False),
+        (TRAINS._replace(incarnation=6), False, False),
         *((TRAINS._replace(state=s), False, False) for s in ("stopping", "failed", "silent")),
         (TRAINS._replace(idle_at=80, steps=200), False, True),
         (TRAINS._replace(idle_at=80, steps=200), True, False),
@@ -27,14 +27,16 @@ TRAINS = Peer("training", life=5, has_rounds=True)
     ],
 )
 def test_a_round_waits_only_for_a_machine_that_will_come(peer, is_long, is_awaited) -> None:
-    (attendance := PeerTracker(0, 2)).take({0: RoundMetadata(step=80), 1: RoundMetadata(life=5)})
-    assert attendance.expected({1: peer}, {0, 1}, NOBODY, is_long) == ({1} if is_awaited else set())
+    (tracker := PeerTracker(0, 2)).take(
+        {0: RoundMetadata(step=80), 1: RoundMetadata(incarnation=5)}
+    )
+    assert tracker.expected({1: peer}, {0, 1}, NOBODY, is_long) == ({1} if is_awaited else set())
 
 
 def test_a_machine_that_has_just_returned_is_awaited() -> None:
-    (attendance := PeerTracker(0, 2)).take({0: RoundMetadata(), 1: RoundMetadata(life=5)})
+    (tracker := PeerTracker(0, 2)).take({0: RoundMetadata(), 1: RoundMetadata(incarnation=5)})
     here = RoundMembership(set(), {1}, set(), {})
-    assert attendance.expected({1: Peer("starting", life=6)}, {1}, here, False) == {1}
+    assert tracker.expected({1: Peer("starting", incarnation=6)}, {1}, here, False) == {1}
 
 
 def test_machines_that_all_start_again_wait_for_each_other() -> None:
@@ -59,5 +61,7 @@ def test_a_new_run_waits_for_a_machine_whose_failure_is_old() -> None:
         (Peer("starting"), None, False, 0),
     ],
 )
-def test_a_new_run_begins_from_a_checkpoint_if_machine_0_has_none(first, own, now, founder) -> None:
-    assert seed_machine_of({0: first}, 1, 0, own, now) == founder
+def test_a_new_run_begins_from_a_checkpoint_if_machine_0_has_none(
+    first, own, now, seed_machine
+) -> None:
+    assert seed_machine_of({0: first}, 1, 0, own, now) == seed_machine

@@ -1,6 +1,6 @@
-"""What a bucket's coroutines ask of a store: one call at a time, which a driver makes.
+"""The requests that a bucket's coroutines yield: one store call at a time, which a driver makes.
 
-So a simulation that breaks them at each of their yields runs the code of a real worker.
+So a simulation that interrupts them at any yield runs the code of a real worker.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from thinwire.base.host import Bytes
 from thinwire.errors import TransportError
 
 R = TypeVar("R")
-MIN_POLL, MAX_POLL = 0.02, 5.0
-"""Seconds between two looks of a worker that waits."""
+MIN_POLL = 0.02
+MAX_POLL = 5.0
+"""The range of seconds between two polls of a worker that waits."""
 VISIBILITY_TIMEOUT = 10.0
 """Seconds after which an object that should be there counts as missing."""
 REMINDER_INTERVAL = 60.0
@@ -87,6 +88,12 @@ def unless_stopped(coroutine: StoreCoroutine[R]) -> StoreCoroutine[R | None]:
         return (yield from coroutine)
     except Stopped:
         return None
+
+
+def now() -> StoreCoroutine[float]:
+    """Returns the driver's monotonic clock, in seconds."""
+    seconds: float = yield Pause(0)
+    return seconds
 
 
 def get(name: str) -> StoreCoroutine[bytes | None]:

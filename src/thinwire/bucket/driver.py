@@ -1,16 +1,17 @@
-"""Makes the calls that a bucket's coroutines ask for, and tries again while the store fails."""
+"""Makes the store calls that a bucket's coroutines yield, and retries those that fail."""
 
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from threading import Thread, main_thread
+from concurrent.futures import Future, wait
+from functools import partial
+from threading import Event, main_thread
 from typing import Any, Protocol, TypeVar
 
 from thinwire.base.backoff import doubling
 from thinwire.base.store import Store, lasts
+from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     REMINDER_INTERVAL,
@@ -28,20 +29,19 @@ from thinwire.errors import ConfigError, TransportError
 from thinwire.port.messages import Follow
 
 R = TypeVar("R")
-AT_ONCE = 8
+PARALLEL_CALLS = 8
 """Objects that are read or removed at the same time."""
-FIRST_PAUSE, LONGEST_PAUSE = 0.5, 30.0
-"""Seconds before a call that failed is tried again."""
-LONGEST_FOR_A_PORT = 2.0
-"""A listener that returns must soon have its clients back: rounds go on without absent ones."""
-RENEWAL = 5.0
-"""Seconds for which a call that the store refuses is tried again, with renewed credentials."""
-MISTAKES = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
-"""Errors that mean a mistake, not a store that is away."""
-LAST_SECOND = 1.0
+MIN_BACKOFF = 0.5
+MAX_BACKOFF = 30.0
+"""The range of seconds before a failed call is retried."""
+MAX_BACKOFF_OF_PORT = 2.0
+"""A listener that returns must soon have its clients back: rounds continue without absent ones."""
+RENEWAL_TIMEOUT = 5.0
+"""Seconds for which a call that the store refuses is retried with renewed credentials."""
+NOT_RETRIED = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
+"""Errors that mean a mistake, not an outage."""
+STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
-GLANCE = 0.1
-"""Seconds between two questions to the launcher."""
 STOPPED = "this machine was told to stop while it waited for the run"
 
 
@@ -51,15 +51,42 @@ class Signals(Protocol):
     def is_stopping(self) -> bool:
         """Returns whether the machine was told to stop."""
 
-    def news(self) -> object:
+    def view(self) -> object:
         """Returns a value that changes when a pause should end."""
 
 
 def followed(N: int) -> Follow:
-    """Returns what a listener sends to each of N workers, so that a round waits only to write."""
+    """Returns what a listener pushes to each of N workers, so that a round waits only to write."""
     names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends")
     # `Bucket` refuses a wrong N only after it has opened its store.
     return Follow(names, ("rounds", "lists"), ahead=3 * (N + 1) if isinstance(N, int) else 0)
+
+
+class _StopDeadline:
+    """The time at which one coroutine must end, once its machine was told to stop."""
+
+    def __init__(self, launcher: Signals, system: System) -> None:
+        self._launcher = launcher
+        self._system = system
+        self._deadline = math.inf
+
+    def seconds_left(self) -> float:
+        """Returns infinity while the machine has not been told to stop."""
+        now = self._system.monotonic()
+        if self._launcher.is_stopping():
+            self._deadline = min(self._deadline, now + STOP_GRACE)
+        return self._deadline - now
+
+    def wait(self, event: Event | None, timeout: float, unless: Callable[[], bool]) -> bool:
+        """Like `System.wait`, but ends at the deadline."""
+        end = self._system.monotonic() + timeout
+        if self.seconds_left() == math.inf:
+            if self._system.wait(event, timeout, lambda: unless() or self._launcher.is_stopping()):
+                return True
+            if unless():
+                return False
+        timeout = min(self.seconds_left(), end - self._system.monotonic())
+        return self._system.wait(event, max(0.0, timeout), unless)
 
 
 class Driver:
@@ -67,116 +94,123 @@ class Driver:
 
     Args:
         store: where the objects are.
-        patience: seconds for which a call that fails is tried again.
+        timeout: seconds for which a failing call is retried.
+        launcher: if given, a signal to stop ends every wait with `Stopped`.
+        system: has the clock and the threads.
 
     Attributes:
-        launcher: if set, a signal to stop ends every wait with `Stopped`.
-        settled: whether the worker has joined. Until then a store that refuses is not asked again.
+        has_joined: whether the worker has joined. Until then a refused call is not retried.
         failed: whether the last call has ended with an error.
         outages: how often the store has answered again after it had failed.
     """
 
-    def __init__(self, store: Store, patience: float) -> None:
-        self.store, self.patience = store, patience
-        self.settled = self.failed = self._reached = self._keeps_all = False
+    def __init__(
+        self, store: Store, timeout: float, launcher: Signals | None = None, system: System = REAL
+    ) -> None:
+        self.store = store
+        self.timeout = timeout
+        self.system = system
+        self.has_joined = False
+        self.failed = False
         self.outages = 0
-        self.launcher: Signals | None = None
-        self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="thinwire-bucket")
+        self._launcher = launcher
+        self._has_reached_store = False
+        self._warned_of_removal = False
+        self._pool = system.thread_pool(PARALLEL_CALLS, "thinwire-bucket")
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
-        """Makes the calls to the store that a coroutine asks for, and returns its result.
+        """Makes the store calls that a coroutine yields, and returns its result.
 
         Raises:
             ConfigError: the store refuses a call, or cannot be reached at the first one.
-            TransportError: it has failed for `patience` seconds.
+            TransportError: it has failed for `timeout` seconds.
         """
-        last = math.inf
-
-        def must_end() -> bool:
-            nonlocal last
-            if self.launcher is not None and self.launcher.is_stopping():
-                last = min(last, time.monotonic() + LAST_SECOND)
-            return time.monotonic() > last
-
+        answer_to: Callable[[StoreOp], Any] = self._answer
+        if self._launcher is not None:
+            deadline = _StopDeadline(self._launcher, self.system)
+            answer_to = partial(self._answer_unless_stopped, self._launcher, deadline)
         try:
-            ask = next(coroutine)
+            request = next(coroutine)
             while True:
                 try:
-                    answer = self._answer_unless(must_end, ask)
+                    answer = answer_to(request)
                 except Stopped as stopped:
-                    ask = coroutine.throw(stopped)
+                    request = coroutine.throw(stopped)
                 else:
-                    ask = coroutine.send(answer)
+                    request = coroutine.send(answer)
         except StopIteration as stop:
             result: R = stop.value
             return result
         finally:
             coroutine.close()
 
-    def _answer_unless(self, must_end: Callable[[], bool], ask: StoreOp) -> Any:
-        """Returns the answer to a request; raises `Stopped` as soon as the wait for it must end."""
-        if self.launcher is None or ask == Pause(0):
-            return self._answer(ask)
-        if must_end():
+    def _answer_unless_stopped(
+        self, launcher: Signals, deadline: _StopDeadline, request: StoreOp
+    ) -> Any:
+        """Returns the answer to a request; raises `Stopped` once the deadline has passed."""
+        if isinstance(request, Pause) and not request.seconds:
+            return self.system.monotonic()
+        if deadline.seconds_left() <= 0:
             raise Stopped(STOPPED)
-        if isinstance(ask, Pause):
-            end, news = time.monotonic() + ask.seconds, self.launcher.news()
-            while (left := end - time.monotonic()) > 0 and not self._pause(min(left, GLANCE)):
-                if must_end() or self.launcher.news() != news:
-                    break
-            return time.monotonic()
+        if isinstance(request, Pause):
+            view = launcher.view()
+            changes = self.store.changes
+            if deadline.wait(changes, request.seconds, lambda: launcher.view() != view):
+                assert changes is not None
+                changes.clear()
+            return self.system.monotonic()
         answer: Future[Any] = Future()
+        done = Event()
 
         def call() -> None:
             try:
-                answer.set_result(self._answer(ask))
+                answer.set_result(self._answer(request))
             except BaseException as error:
                 answer.set_exception(error)
+            done.set()
 
         try:
             # No client can be interrupted amid a transfer, so the call is left behind in a thread.
-            Thread(target=call, name="thinwire-store", daemon=True).start()
+            self.system.start_thread(call, "thinwire-store")
         except RuntimeError:  # Python is shutting down.
             call()
-        while not wait([answer], GLANCE).done:
-            if must_end():
-                raise Stopped(STOPPED)
+        if not deadline.wait(done, math.inf, lambda: False):
+            raise Stopped(STOPPED)
         return answer.result()
 
-    def _pause(self, seconds: float) -> bool:
-        """Waits; returns True sooner if the store tells of a new object."""
-        changes = self.store.changes
-        if changes is None:
-            time.sleep(seconds)
-        elif seconds and changes.wait(seconds):
-            changes.clear()
-            return True
-        return False
-
-    def _answer(self, ask: StoreOp) -> Any:
+    def _answer(self, request: StoreOp) -> Any:
         store = self.store
-        if isinstance(ask, Pause):
-            self._pause(ask.seconds)
-            return time.monotonic()
-        if isinstance(ask, Bind):
-            return store.bind(ask.run, ask.but)
-        if isinstance(ask, Probe):
-            return self._patiently(f"write {ask.name}", lambda: store.probe(ask.name))
-        if isinstance(ask, Create):
-            pieces = (ask.data,) if isinstance(ask.data, bytes) else ask.data
-            return self._patiently(f"write {ask.name}", lambda: store.create_of(ask.name, pieces))
-        if isinstance(ask, Names):
-            return self._patiently(f"list {ask.folder}/", lambda: store.names(ask.folder))
-        if isinstance(ask, Remove):
-            return self._removed(ask.names)
+        if isinstance(request, Pause):
+            self._pause(request.seconds)
+            return self.system.monotonic()
+        if isinstance(request, Bind):
+            return store.bind(request.run, request.but)
+        if isinstance(request, Probe):
+            return self._retried(f"write {request.name}", partial(store.probe, request.name))
+        if isinstance(request, Create):
+            pieces = (request.data,) if isinstance(request.data, bytes) else request.data
+            create = partial(store.create_of, request.name, pieces)
+            return self._retried(f"write {request.name}", create)
+        if isinstance(request, Names):
+            return self._retried(f"list {request.folder}/", partial(store.names, request.folder))
+        if isinstance(request, Remove):
+            return self._remove(request.names)
         objects: dict[str, bytes | None] = {}
-        self._patiently(f"read {', '.join(ask.names[:3])}", lambda: self._read(ask.names, objects))
-        return [objects[name] for name in ask.names]
+        read = partial(self._read, request.names, objects)
+        self._retried(f"read {', '.join(request.names[:3])}", read)
+        return [objects[name] for name in request.names]
+
+    def _pause(self, seconds: float) -> None:
+        """Waits for so many seconds, or until the store reports a new object."""
+        changes = self.store.changes
+        if seconds and self.system.wait(changes, seconds):
+            assert changes is not None
+            changes.clear()
 
     def _read(self, names: tuple[str, ...], objects: dict[str, bytes | None]) -> None:
         """Adds to `objects` those of these names that are not in it yet.
 
-        Only the caller tries again, so that no thread keeps a program from ending.
+        Only the caller retries, so that no thread of the pool keeps a program from ending.
         """
         missing = [name for name in names if name not in objects]
         # A last round may run while the program exits, when thread pools take no more work.
@@ -184,7 +218,7 @@ class Driver:
             for name in missing:
                 objects[name] = self.store.get(name)
             return
-        reads = {name: self._threads.submit(self.store.get, name) for name in missing}
+        reads = {name: self._pool.submit(self.store.get, name) for name in missing}
         wait(reads.values())
         for name, read in reads.items():
             if read.exception() is None:
@@ -192,66 +226,81 @@ class Driver:
         for read in reads.values():
             read.result()
 
-    def _removed(self, names: tuple[str, ...]) -> bool:
+    def _remove(self, names: tuple[str, ...]) -> bool:
         """Tries once to remove objects and then folders; training does not depend on it."""
         try:
             objects = [[name] for name in names if not name.endswith("/")]
-            each = self._threads.map if main_thread().is_alive() else map
+            each = self._pool.map if main_thread().is_alive() else map
             list(each(self.store.remove, objects))
             self.store.remove([name for name in names if name.endswith("/")])
         except Exception as error:
             if self.store.restarts and isinstance(error, ConnectionError):
                 return False  # The next call reports it, and the next clean-up removes them.
-            if not self._keeps_all:
+            if not self._warned_of_removal:
                 log_warning(
                     "cannot-write",
                     "%s: old objects such as %s cannot be removed (%s). Training continues, and "
                     "the bucket grows: allow workers to delete, or let old objects expire",
                     self.store, names[0], self.store.explain(error),
                 )  # fmt: skip
-            self._keeps_all = True
+            self._warned_of_removal = True
             return False
         return True
 
-    def _patiently(self, what: str, call: Callable[[], R]) -> R:
-        """Calls the store until it answers, refuses, or the patience has ended."""
-        began, warned, refused = time.monotonic(), None, None
-        longest = LONGEST_FOR_A_PORT if self.store.restarts else LONGEST_PAUSE
-        pauses, self.failed = doubling(FIRST_PAUSE, longest), True
+    def _retried(self, what: str, call: Callable[[], R]) -> R:
+        """Calls the store until it answers, refuses, or has failed for `timeout` seconds."""
+        began = self.system.monotonic()
+        warned_at: float | None = None
+        refused_since: float | None = None
+        backoff = doubling(MIN_BACKOFF, MAX_BACKOFF_OF_PORT if self.store.restarts else MAX_BACKOFF)
+        self.failed = True
         while True:
             try:
                 result = call()
                 break
-            except MISTAKES:
+            except NOT_RETRIED:
                 raise
             except Exception as error:
                 # The error itself is not passed on: its text may hold a password.
-                why, now, lasting = self.store.explain(error), time.monotonic(), lasts(error)
-            if self.launcher is not None and self.launcher.is_stopping():
+                why = self.store.explain(error)
+                is_refusal = lasts(error)
+            now = self.system.monotonic()
+            if self._launcher is not None and self._launcher.is_stopping():
                 raise Stopped(STOPPED)
-            refused = (now if refused is None else refused) if lasting else None
-            if not (self._reached or self.store.restarts) or (
-                refused is not None and now - refused >= RENEWAL * self.settled
-            ):
+            if not is_refusal:
+                refused_since = None
+            elif refused_since is None:
+                refused_since = now
+            if self._is_unusable(refused_since, now):
                 raise ConfigError(
                     f"{self.store} cannot be used: {why} (when asked to {what}). Check that it "
                     "exists, and that this worker's credentials are valid and may read, write and "
                     "list there; `thinwire doctor` with its URL tries each"
                 )
-            if now - began >= self.patience:
+            if now - began >= self.timeout:
                 raise TransportError(
                     f"{self.store} has failed for {now - began:.0f} s to {what}: {why}. Start this "
                     "worker again when the store is back, or give Bucket more patience="
                 )
-            if warned is None or now - warned > REMINDER_INTERVAL:
-                warned = now
+            if warned_at is None or now - warned_at > REMINDER_INTERVAL:
+                warned_at = now
                 log_warning(
                     "unreachable", "%s: does not answer (%s); trying again", self.store, why
                 )
-            time.sleep(min(next(pauses), self.patience))
+            self.system.sleep(min(next(backoff), self.timeout))
             self.store.renew()
-        self._reached, self.failed = True, False
-        if warned is not None:
+        self._has_reached_store = True
+        self.failed = False
+        if warned_at is not None:
             self.outages += 1
             log_warning("unreachable", "%s: answers again", self.store)
         return result
+
+    def _is_unusable(self, refused_since: float | None, now: float) -> bool:
+        """Returns whether a failed call shows a wrong place or wrong credentials."""
+        if not (self._has_reached_store or self.store.restarts):
+            return True
+        if refused_since is None:
+            return False
+        # Credentials that have worked before may only have expired.
+        return not self.has_joined or now - refused_since >= RENEWAL_TIMEOUT

@@ -131,7 +131,7 @@ class Ending:
         checksums = {self._rank: checksum}
         while not manifest:
             membership = yield from read_membership(round, last)
-            members = expected | membership.here
+            members = expected | membership.arrived
             awaited = select_awaited(members - membership.left, membership, 0.0)
             # A worker that has uploaded an update keeps training, or ends without loaded weights.
             awaited = awaited - membership.posted

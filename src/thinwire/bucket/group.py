@@ -3,30 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from thinwire.base.command import key_of_run
-from thinwire.base.log import for_own_code
-from thinwire.base.store import EncryptedStore
-from thinwire.bucket.calls import StoreCoroutine, unless_stopped
+from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.driver import Driver, followed
 from thinwire.bucket.manifests import DEFAULT_WAIT
-from thinwire.bucket.membership import StoreLost
-from thinwire.bucket.protocol import DEFAULT_STORE_TIMEOUT, ListedRounds
+from thinwire.bucket.opening import log_encryption
+from thinwire.bucket.protocol import BucketProtocol
+from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.errors import ConfigError
-from thinwire.exchange import Auto
 from thinwire.port import open_place
-from thinwire.replica.settings import Settings
 from thinwire.replica.worker import Worker
-from thinwire.runtime.group import Options
 from thinwire.runtime.round import Round
 
 R = TypeVar("R")
 
 
-class Bucket(ListedRounds):
+class Bucket(BucketProtocol):
     """A group whose workers meet in a bucket or a shared folder: `LocalSGD(group=...)`.
 
     Each worker writes its update there as one object a round and reads those of the others. No
@@ -88,26 +83,16 @@ class Bucket(ListedRounds):
     def __repr__(self) -> str:
         return f"Bucket({str(self._driver.store)!r}, rank={self.rank}, N={self.N})"
 
-    def settings_for(self, options: Options) -> Settings:
-        """Returns the settings; without `exchange=` error feedback is on for every compressor."""
-        # The residual keeps an update that comes too late for its round.
-        exchange = Auto() if options["exchange"] is None else options["exchange"]
-        return Settings.of({**options, "exchange": exchange})
-
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
         """Makes the calls to the store that a coroutine asks for, and returns its result."""
         return self._driver.drive(coroutine)
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         """Adds this worker to the run; it then holds the run's newest model."""
-        if isinstance(store := self._driver.store, EncryptedStore) and self.rank == 0:
-            for_own_code(
-                "%s: all objects are encrypted and authenticated (%s, fingerprint %s). Not "
-                "private: their names, sizes and times",
-                store, store.key.name, store.key.fingerprint,
-            )  # fmt: skip
+        if self.rank == 0:
+            log_encryption(self._driver.store)
         yield from super().joining(worker)
-        self._driver.settled = True
+        self._driver.has_joined = True
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:
         """Runs a worker's round, and notes whether the store was away meanwhile."""
@@ -115,9 +100,6 @@ class Bucket(ListedRounds):
         yield from super().rounds(round)
         if self._driver.outages > outages:
             round.mark_disturbed()
-            if self.refills():  # The last call of the round may have reached a new listener.
-                with suppress(StoreLost):
-                    yield from unless_stopped(self._check_store(round.worker))
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""

@@ -1,22 +1,23 @@
-"""How a round is decided: a worker posts its frame, waits for the list or makes it, and reads it.
+"""How a round is decided: its manifest names the updates that count, and is created once.
 
-The first worker in rank order makes the list when the frames of all expected workers are there. If
-it does not, others do, and after `wait` seconds with those that are there. The store refuses a
-second list. So all workers take the same frames, and there is nothing to agree on.
+The first worker in rank order writes the manifest when the updates of all expected workers are
+there. If it does not, others do, and after `wait` seconds with the updates that are there. The
+store refuses a second manifest. So all workers apply the same updates, without a vote.
 
 A worker that was too late for a round posts at once in the next one, whose other workers have only
 begun their local steps. So it waits for as long as those take, and then `wait` seconds more. All
-begin the round after it together: they find a common beat, and no clocks are compared.
+begin the round after it together, and no clocks are compared.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from typing import Protocol
 
 from thinwire.base.backoff import doubling
-from thinwire.base.schedules import H_at, Stages
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     MAX_POLL,
@@ -29,321 +30,345 @@ from thinwire.bucket.calls import (
     Pause,
     StoreCoroutine,
     get,
+    now,
 )
 from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint
 from thinwire.bucket.layout import RoundManifest, frame_name, frame_sum, numbers
-from thinwire.bucket.membership import Expected, Incarnation, RoundMembership, read_membership
-from thinwire.bucket.metadata import (
-    RunEnded,
-    concluded,
-    frames_in,
-    has_ended,
-    metadata_in,
-    read_metadata,
-)
+from thinwire.bucket.membership import Incarnation, RoundMembership, read_membership
+from thinwire.bucket.metadata import frames_in, read_metadata
 from thinwire.bucket.site import WholeWorker
 from thinwire.errors import ConfigError, FrameError, TransportError
 from thinwire.replica.worker import Worker
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 
 TURN_DELAY = 5.0
-"""Seconds after which the next worker in order makes a list that the one before it has not made."""
+"""Seconds after which the next worker in rank order does what the one before it has not done."""
 DEFAULT_WAIT = 60.0
-"""Seconds after which a round goes on without workers that are silent."""
-PART = 0.15
-"""A worker that waits pauses for this part of the time waited so far."""
+"""Seconds after which a round continues without workers that are silent."""
+POLL_FRACTION = 0.15
+"""A worker that waits pauses for this fraction of the time waited so far."""
 Frames = dict[int, bytes]
+"""The objects that workers have posted in a round, by rank."""
 
 
 @dataclass(frozen=True)
-class Terms:
+class WorkerConfig:
     """What a worker was given, and has found out about its store.
 
     Args:
         place: the store, for errors.
         rank: this worker.
         N: the most workers of the run.
-        wait: seconds after which a round goes on without silent workers; None for never.
-        patience: seconds for which a run that is gone, or rank 0, is waited for.
-        every: rounds from one state to the next.
-        exclusive: whether the store refuses to create an object twice. If not, rank 0 alone makes
-            lists.
+        wait: seconds after which a round continues without silent workers; None for never.
+        timeout: seconds for which a run that is gone, or rank 0, is waited for.
+        checkpoint_interval: rounds from one model checkpoint to the next.
+        exclusive: whether the store refuses to create an object twice. If not, rank 0 alone writes
+            manifests.
         run: the run's fingerprint.
-        word: what the log calls a worker.
+        noun: what the log calls a worker.
     """
 
     place: str
     rank: int
     N: int
     wait: float | None
-    patience: float
-    every: int
+    timeout: float
+    checkpoint_interval: int
     exclusive: bool = True
     run: int = 0
-    word: str = "rank"
+    noun: str = "rank"
 
     @property
-    def closes(self) -> bool:
-        """Whether this worker may make lists."""
+    def may_decide(self) -> bool:
+        """Whether this worker may write manifests."""
         return self.exclusive or self.rank == 0
 
 
 @dataclass(frozen=True, eq=False)
-class Decided:
-    """A round that is over: its list and frames or, if these cannot be read, a later state."""
+class Decision:
+    """A round that is over: its manifest and frames or, if these are lost, a later checkpoint."""
 
-    listed: RoundManifest | None
+    manifest: RoundManifest | None
     frames: Frames
-    later: StoredCheckpoint | None = None
+    checkpoint: StoredCheckpoint | None = None
+
+
+class RoundPolicy(Protocol):
+    """What a protocol adds to the decision of a round."""
+
+    def expected(self, ranks: set[int], members: RoundMembership, waited: float) -> set[int]:
+        """Returns whom to wait for, given the known ranks and the seconds waited."""
+
+    def check_round_is_needed(self, round: int, frames: Frames, members: RoundMembership) -> None:
+        """Raises an error if a round with just these frames must not take place."""
+
+    def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
+        """Returns a new manifest with all else that the workers must agree on."""
 
 
 class Manifests:
     """One worker's part in deciding rounds.
 
     Attributes:
-        last: the list of the last round that the worker has applied, if it is known.
-        left: the ranks that had left at its last look at a round.
-        lag: seconds for which it waits for an object that should be there.
-        awaited: for each rank, the milliseconds for which it has waited for that one.
+        last: the manifest of the last round that the worker has applied, if it is known.
+        left: the ranks that had left when it last listed a round's folder.
+        visibility_timeout: seconds for which it waits for an object that should be there.
+        waited_ms: for each rank, the milliseconds for which it has waited for that one.
     """
 
     def __init__(
-        self, terms: Terms, life: Incarnation, states: Checkpoints, site: WholeWorker
+        self,
+        config: WorkerConfig,
+        incarnation: Incarnation,
+        checkpoints: Checkpoints,
+        site: WholeWorker,
     ) -> None:
-        self._terms, self._life, self._states, self._site = terms, life, states, site
+        self._config = config
+        self._incarnation = incarnation
+        self._checkpoints = checkpoints
+        self._site = site
         self.last: RoundManifest | None = None
         self.left: set[int] = set()
-        self.lag = VISIBILITY_TIMEOUT
-        self.awaited: Counter[int] = Counter()
+        self.visibility_timeout = VISIBILITY_TIMEOUT
+        self.waited_ms: Counter[int] = Counter()
         self._warned: set[tuple[int, int]] = set()
 
     def read(self, round: int) -> StoreCoroutine[RoundManifest | None]:
-        """Returns the list of a round; None if there is none, or it is damaged."""
+        """Returns the manifest of a round; None if there is none, or it is damaged."""
         return self._parsed((yield from get(f"lists/{round}")), round)
 
     def _parsed(self, text: bytes | None, round: int) -> RoundManifest | None:
-        return RoundManifest.read(text, self._terms.run, round, self._terms.place)
+        return RoundManifest.read(text, self._config.run, round, self._config.place)
 
-    def past(self, worker: Worker, careful: bool) -> StoreCoroutine[Decided | None]:
-        """Returns the worker's round if it is over, and None if it is open.
+    def if_decided(self, worker: Worker, may_be_lost: bool) -> StoreCoroutine[Decision | None]:
+        """Returns the decision of the worker's round; None if the round is still open.
 
         Args:
             worker: may be behind.
-            careful: whether to consider that the round's list may have been lost.
+            may_be_lost: whether to consider that the store has lost the round's manifest.
         """
         text = yield from get(f"lists/{worker.round}")
-        if text is None and not (careful and (yield from _has_gone_on(worker.round))):
+        if text is None and not (may_be_lost and (yield from _run_is_past(worker.round))):
             return None
         return (yield from self._collect(worker, self._parsed(text, worker.round), {}))
 
-    def post(self, round: int, frame: bytes) -> StoreCoroutine[bool]:
-        """Posts this worker's frame; returns False if there is one, as of a former life."""
-        return bool((yield Create(frame_name(round, self._terms.rank), frame)))
-
     def decide(
-        self, worker: Worker, have: Frames, took: float, extra: float, expected: Expected
-    ) -> StoreCoroutine[Decided]:
-        """Waits for the list of the worker's round, or makes it.
+        self, worker: Worker, frames: Frames, took: float, extra: float, policy: RoundPolicy
+    ) -> StoreCoroutine[Decision]:
+        """Waits for the manifest of the worker's round, or writes it.
 
         Args:
             worker: has posted.
-            have: its own frame, if the store has taken it.
+            frames: its own, if the store has taken it.
             took: seconds that its local steps take.
             extra: seconds that it waits for the others beyond `wait`.
-            expected: leaves out workers that are known not to come.
+            policy: of the worker's protocol.
 
         Raises:
-            TransportError: only rank 0 may make the list, and has not for `patience` seconds.
-            Ended: the run of machines has finished without this one.
-            Emptied: the store has lost the run, and this worker's frame.
+            TransportError: only rank 0 may write the manifest, and has not for `timeout` seconds.
+            StoreLost: the store has lost the run, and this worker's frame.
         """
-        terms, round, began = self._terms, worker.round, (yield Pause(0))
-        known = yield from self._known(round)
-        limit = float("inf") if terms.wait is None else terms.wait + extra
-        longest = min(MAX_POLL, (terms.wait or DEFAULT_WAIT) / 4)
-        roll, look, complete = RoundMembership.of([], self.last), 0.0, None
-        remind = extra + (terms.wait or DEFAULT_WAIT) / 2
+        config = self._config
+        round = worker.round
+        began = yield from now()
+        known = yield from self._known_ranks(round)
+        deadline = math.inf if config.wait is None else config.wait + extra
+        max_poll = min(MAX_POLL, (config.wait or DEFAULT_WAIT) / 4)
+        members = RoundMembership.of([], self.last)
+        next_listing = 0.0
+        next_reminder = extra + (config.wait or DEFAULT_WAIT) / 2
+        complete_since: float | None = None
         while True:
-            waited = (yield Pause(0)) - began
-            yield from self._life.check_if_refills()
-            if waited >= look:
+            waited = (yield from now()) - began
+            yield from self._incarnation.check_amid_wait()
+            if waited >= next_listing:
                 # To list a folder costs as much as a dozen reads.
-                roll, look = (yield from read_membership(round, self.last)), _next_look(waited)
-                self.left = roll.left
-            coming = expected((known | roll.here) - roll.left, roll, waited)
-            silent = sorted({*coming, terms.rank} - have.keys())
-            wanted = sorted({*silent, *roll.posted} - have.keys())
+                members = yield from read_membership(round, self.last)
+                next_listing = waited + min(15.0, max(0.25, waited))
+                self.left = members.left
+            expected = policy.expected((known | members.arrived) - members.left, members, waited)
+            expected = expected | {config.rank}
+            wanted = sorted((expected | members.posted) - frames.keys())
             text, *got = yield Get((f"lists/{round}", *(frame_name(round, r) for r in wanted)))
-            have |= self._whole(round, dict(zip(wanted, got, strict=True)))
+            frames |= self._intact(round, wanted, got)
             if text is not None:
-                return (yield from self._collect(worker, self._parsed(text, round), have))
-            silent = [rank for rank in silent if rank not in have and rank not in roll.posted]
-            complete = None if silent else waited if complete is None else complete
-            before = {rank for rank in have if rank < terms.rank}
-            turn = TURN_DELAY * len(before & expected(before, roll, waited))
-            due = waited >= limit or (complete is not None and waited - complete >= turn)
-            if due and roll.left and (notes := metadata_in(have, terms.run, round)):
-                H = H_at(self._site.H, round)
-                if has_ended(notes, self.last, roll.left, H):
-                    raise RunEnded
-            closes = due and terms.closes and bool(have)
-            if closes or waited >= remind:
-                yield from self._life.check(terms.patience)
-                if (yield from _has_gone_on(round)):
-                    return (yield from self._collect(worker, None, have))
-            if closes:
-                roll = yield from read_membership(round, self.last)
+                return (yield from self._collect(worker, self._parsed(text, round), frames))
+
+            silent = sorted(expected - frames.keys() - members.posted)
+            if silent:
+                complete_since = None
+            elif complete_since is None:
+                complete_since = waited
+            lower = {rank for rank in frames if rank < config.rank}
+            turn = TURN_DELAY * len(lower & policy.expected(lower, members, waited))
+            is_own_turn = complete_since is not None and waited - complete_since >= turn
+            is_due = is_own_turn or waited >= deadline
+            if is_due:
+                policy.check_round_is_needed(round, frames, members)
+
+            decides = is_due and config.may_decide and bool(frames)
+            if decides or waited >= next_reminder:
+                yield from self._incarnation.check(config.timeout)
+                if (yield from _run_is_past(round)):
+                    return (yield from self._collect(worker, None, frames))
+            if decides:
+                members = yield from read_membership(round, self.last)
                 # With wait=None a worker that has just returned is waited for, too.
-                returned = roll.here & expected(roll.here, roll, waited)
-                if waited >= limit or not returned - roll.posted - have.keys():
-                    return (yield from self._close(worker, have, roll, took))
-            if due and not have and waited >= self.lag:
+                returned = members.arrived & policy.expected(members.arrived, members, waited)
+                if waited >= deadline or not returned - members.posted - frames.keys():
+                    return (yield from self._write(worker, frames, members, took, policy))
+            if is_due and not frames and waited >= self.visibility_timeout:
                 raise ConfigError(
-                    f"{terms.place}: {frame_name(round, terms.rank)} is damaged, and no other "
+                    f"{config.place}: {frame_name(round, config.rank)} is damaged, and no other "
                     "worker ends the round. Remove that object, and start this worker again"
                 )
-            if waited >= remind:
-                remind = waited + REMINDER_INTERVAL
-                self._remind(round, silent, waited - limit)
-            now = yield Pause(max(MIN_POLL, min(longest, PART * waited)))
-            self.awaited.update(dict.fromkeys(silent, int(1e3 * (now - began - waited))))
+            if waited >= next_reminder:
+                next_reminder = waited + REMINDER_INTERVAL
+                self._remind(round, silent, waited - deadline)
+            woken = yield Pause(max(MIN_POLL, min(max_poll, POLL_FRACTION * waited)))
+            self.waited_ms.update(dict.fromkeys(silent, int(1e3 * (woken - began - waited))))
 
-    def _known(self, round: int) -> StoreCoroutine[set[int]]:
-        """Returns the ranks that a round waits for: those on the last list, or too late for it."""
-        terms = self._terms
-        if terms.wait is None or self.last is None or len(self.last.ranks) == terms.N:
-            return set(range(terms.N))
+    def _known_ranks(self, round: int) -> StoreCoroutine[set[int]]:
+        """Returns the ranks that were in the last round, or too late for it."""
+        config = self._config
+        if config.wait is None or self.last is None or len(self.last.ranks) == config.N:
+            return set(range(config.N))
         return {*self.last.ranks, *numbers((yield Names(f"rounds/{round - 1}")))}
 
     def _remind(self, round: int, silent: list[int], overdue: float) -> None:
-        terms = self._terms
-        if terms.closes or terms.wait is None or overdue < 0:
+        config = self._config
+        if config.may_decide or config.wait is None or overdue < 0:
             if silent:
-                word = terms.word
                 log_warning(
-                    "waiting",
-                    "%s %d, round %d: waits for %ss %s",
-                    word,
-                    terms.rank,
-                    round,
-                    word,
-                    silent,
-                )
+                    "waiting", "%s %d, round %d: waits for %ss %s",
+                    config.noun, config.rank, round, config.noun, silent,
+                )  # fmt: skip
             return
-        why = f"{terms.place} has no conditional writes, so rank 0 alone ends rounds"
-        if overdue > terms.patience:
+        why = f"{config.place} has no conditional writes, so rank 0 alone ends rounds"
+        if overdue > config.timeout:
             raise TransportError(
-                f"round {round} has waited for rank 0 for over {terms.patience:g} s: {why}. Start "
+                f"round {round} has waited for rank 0 for over {config.timeout:g} s: {why}. Start "
                 "rank 0, and then this worker again"
             )
-        log_warning("waiting", "rank %d, round %d: waits for rank 0: %s", terms.rank, round, why)
+        log_warning("waiting", "rank %d, round %d: waits for rank 0: %s", config.rank, round, why)
 
-    def _close(
-        self, worker: Worker, have: Frames, roll: RoundMembership, took: float
-    ) -> StoreCoroutine[Decided]:
-        """Makes the list, with all frames that are there now; another worker may be first."""
-        round, compare = worker.round, worker.settings.watch.compare
-        if new := sorted(roll.posted - have.keys()):
+    def _write(
+        self,
+        worker: Worker,
+        frames: Frames,
+        members: RoundMembership,
+        took: float,
+        policy: RoundPolicy,
+    ) -> StoreCoroutine[Decision]:
+        """Writes the manifest, with all frames that are there now; another worker may be first."""
+        round = worker.round
+        if new := sorted(members.posted - frames.keys()):
             got = yield Get(tuple(frame_name(round, rank) for rank in new))
-            have |= self._whole(round, dict(zip(new, got, strict=True)))
-        ranks = sorted(have)
-        listed = RoundManifest(
-            ranks, sorted(roll.left - have.keys()), [frame_sum(have[rank]) for rank in ranks],
-            [self._terms.run, round], self.last.digest if self.last else None, float(f"{took:.3g}"),
-        )  # fmt: skip
-        notes = metadata_in(have, self._terms.run, round)
-        H = self._site.H
-        listed = concluded(listed, notes, self.last, H if isinstance(H, Stages) else None)
-        if compare and round % compare == 0:
-            listed = replace(listed, anchor=self._site.whole.digest())
-        if (yield Create(f"lists/{round}", listed.to_bytes())):
-            return Decided(listed, have)
-        return (yield from self._collect(worker, None, have))
+            frames |= self._intact(round, new, got)
+        ranks = sorted(frames)
+        manifest = RoundManifest(
+            ranks=ranks,
+            left=sorted(members.left - frames.keys()),
+            sums=[frame_sum(frames[rank]) for rank in ranks],
+            of=[self._config.run, round],
+            after=self.last.digest if self.last else None,
+            took=float(f"{took:.3g}"),
+        )
+        manifest = policy.completed(manifest, round, frames)
+        compare_interval = worker.settings.watch.compare
+        if compare_interval and round % compare_interval == 0:
+            manifest = replace(manifest, anchor=self._site.whole.digest())
+        if (yield Create(f"lists/{round}", manifest.to_bytes())):
+            return Decision(manifest, frames)
+        return (yield from self._collect(worker, None, frames))
 
     def _collect(
-        self, worker: Worker, listed: RoundManifest | None, have: Frames
-    ) -> StoreCoroutine[Decided]:
+        self, worker: Worker, manifest: RoundManifest | None, frames: Frames
+    ) -> StoreCoroutine[Decision]:
         """Reads a round that is over.
 
         Raises:
-            ConfigError: one of its objects stays missing or damaged, and there is no later state.
+            ConfigError: one of its objects stays missing or damaged, and no checkpoint is later.
         """
-        terms, round, began = self._terms, worker.round, (yield Pause(0))
-        pauses, warned = doubling(MIN_POLL, min(MAX_POLL, self.lag / 10)), False
+        config = self._config
+        round = worker.round
+        timeout = self.visibility_timeout
+        began = yield from now()
+        pauses = doubling(MIN_POLL, min(MAX_POLL, timeout / 10))
+        has_warned = False
         while True:
-            yield from self._life.check_if_refills()
-            listed = listed or (yield from self.read(round))
-            if listed is None:
+            yield from self._incarnation.check_amid_wait()
+            if manifest is None:
+                manifest = yield from self.read(round)
+            if manifest is None:
                 fault = f"lists/{round} is missing or damaged"
-            elif not listed.follows(self.last):
+            elif not manifest.follows(self.last):
                 fault = f"lists/{round - 1} was written twice, as by two processes of rank 0"
             else:
-                have = {rank: frame for rank, frame in have.items() if listed.holds(rank, frame)}
-                if missing := [rank for rank in listed.ranks if rank not in have]:
+                frames = {r: frame for r, frame in frames.items() if manifest.holds(r, frame)}
+                if missing := [rank for rank in manifest.ranks if rank not in frames]:
                     got = yield Get(tuple(frame_name(round, rank) for rank in missing))
-                    have |= self._whole(round, dict(zip(missing, got, strict=True)), listed.holds)
-                if not (names := [frame_name(round, r) for r in missing if r not in have]):
-                    return Decided(listed, have)
-                fault = f"{', '.join(names)} is missing, damaged or was replaced"
-            if (later := (yield from self._states.newest(after=round))) is not None:
-                return Decided(listed, have, later)
+                    frames |= self._intact(round, missing, got, manifest.holds)
+                lost = [frame_name(round, rank) for rank in missing if rank not in frames]
+                if not lost:
+                    return Decision(manifest, frames)
+                fault = f"{', '.join(lost)} is missing, damaged or was replaced"
+            checkpoint = yield from self._checkpoints.newest(after=round)
+            if checkpoint is not None:
+                return Decision(manifest, frames, checkpoint)
             waited = (yield Pause(next(pauses))) - began
-            if waited > self.lag:
-                damaged = "".join(
-                    f", state/{n} is damaged" for n in self._states.damaged if n > round
-                )
+            if waited > timeout:
+                later = [number for number in self._checkpoints.damaged if number > round]
+                damaged = "".join(f", state/{number} is damaged" for number in later)
                 raise ConfigError(
-                    f"{terms.place}: {fault}{damaged}, so this worker cannot apply round {round}. "
-                    f"Workers that still run store a state every {terms.every} rounds: start this "
-                    "one again after the next. If none runs, `thinwire export` writes the newest "
-                    "model that can be read; start a new run from it"
+                    f"{config.place}: {fault}{damaged}, so this worker cannot apply round {round}. "
+                    f"Workers that still run store a state every {config.checkpoint_interval} "
+                    "rounds: start this one again after the next. If none runs, `thinwire export` "
+                    "writes the newest model that can be read; start a new run from it"
                 )
-            if waited > self.lag / 4 and not warned:
-                warned = True
+            if waited > timeout / 4 and not has_warned:
+                has_warned = True
                 log_warning(
-                    "waiting", "rank %d: %s; waiting for up to %g s", terms.rank, fault, self.lag
+                    "waiting", "rank %d: %s; waiting for up to %g s", config.rank, fault, timeout
                 )
 
-    def _whole(
+    def _intact(
         self,
         round: int,
-        frames: dict[int, bytes | None],
+        ranks: Sequence[int],
+        objects: Sequence[bytes | None],
         counts: Callable[[int, bytes], bool] = lambda rank, frame: True,
     ) -> Frames:
-        """Returns those frames that are there, whole, and count, by rank."""
-        whole = {}
-        for rank, frame in frames.items():
-            if frame is None:
+        """Returns those of these ranks' objects that are there, are intact, and count."""
+        intact = {}
+        for rank, data in zip(ranks, objects, strict=True):
+            if data is None:
                 continue
             try:
-                update, statistics, note = frames_in(frame)
-                unseal(update, Address(self._terms.run, round, rank), Kind.UPDATE, Kind.PARTS)
-                if statistics:
-                    at = Address(self._terms.run, round, rank, BUFFER_PART)
-                    unseal(statistics, at, Kind.VECTOR)
-                if note:
-                    read_metadata(note, self._terms.run, round, rank)
+                self._verify(data, round, rank)
             except FrameError as error:
                 if (round, rank) not in self._warned:
-                    log_warning(
-                        "damaged-file",
-                        "%s is treated as missing: %s",
-                        frame_name(round, rank),
-                        error,
-                    )
+                    name = frame_name(round, rank)
+                    log_warning("damaged-file", "%s is treated as missing: %s", name, error)
                 self._warned.add((round, rank))
                 continue
-            if counts(rank, frame):
-                whole[rank] = frame
-        return whole
+            if counts(rank, data):
+                intact[rank] = data
+        return intact
+
+    def _verify(self, data: bytes, round: int, rank: int) -> None:
+        """Raises a FrameError unless all frames in a worker's object are intact."""
+        run = self._config.run
+        update, statistics, metadata = frames_in(data)
+        unseal(update, Address(run, round, rank), Kind.UPDATE, Kind.PARTS)
+        if statistics:
+            unseal(statistics, Address(run, round, rank, BUFFER_PART), Kind.VECTOR)
+        if metadata:
+            read_metadata(metadata, run, round, rank)
 
 
-def _next_look(waited: float) -> float:
-    return waited + min(15.0, max(0.25, waited))
-
-
-def _has_gone_on(round: int) -> StoreCoroutine[bool]:
-    """Returns whether some worker has done this round, whatever has become of its list."""
+def _run_is_past(round: int) -> StoreCoroutine[bool]:
+    """Returns whether some worker has done this round, whatever has become of its manifest."""
     for folder in ("rounds", "rest"):
         if any(number > round for number in numbers((yield Names(folder)))):
             return True

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Literal
 
 from thinwire.base.backoff import doubling
 from thinwire.base.warning import log_warning
@@ -17,13 +17,14 @@ from thinwire.bucket.calls import (
     Pause,
     StoreCoroutine,
     get,
+    now,
 )
 from thinwire.bucket.layout import RoundManifest, fingerprint, incarnations_in, marks_in, numbers
 from thinwire.bucket.opening import Run, find_run, write_settings
 from thinwire.errors import ConfigError, TransportError
 
 STARTED = b"started; reads updates in parts"
-"""What the object of a life holds. Releases that cannot read such updates write "started"."""
+"""What an incarnation's claim holds. Releases that cannot read such updates write "started"."""
 
 
 class StoreLost(Exception):
@@ -37,71 +38,86 @@ class Incarnation:
         rank: the worker's.
         place: the store, for errors.
         run: the run that the worker has joined.
-        refills: returns whether the worker stores the run again if it is gone. Else it waits, since
-            a mount may only have dropped.
+        token: random; it tells apart two processes that start at once.
     """
 
-    def __init__(self, rank: int, place: str, run: Run, refills: Callable[[], bool]) -> None:
-        self._refills = refills
-        self._folder, self._rank, self._place, self._run = f"lives/{rank}", rank, place, run
-        self._own = (0, os.urandom(4).hex())
+    def __init__(self, rank: int, place: str, run: Run, token: str) -> None:
+        self._rank = rank
+        self._place = place
+        self._run = run
+        self._folder = f"lives/{rank}"
+        self._token = token
+        self._number = 0
+
+    @property
+    def _own(self) -> tuple[int, str]:
+        return self._number, self._token
+
+    def restores_lost_store(self) -> bool:
+        """Returns whether the worker stores the run again if it is gone.
+
+        By default it waits for the run to return, since a mount may only have dropped.
+        """
+        return False
 
     def begin(self) -> StoreCoroutine[None]:
-        """Takes the rank."""
-        lives = incarnations_in((yield Names(self._folder)))
-        self._own = (1 + max((number for number, _ in lives), default=0), self._own[1])
+        """Claims the rank."""
+        earlier = incarnations_in((yield Names(self._folder)))
+        self._number = 1 + max((number for number, _ in earlier), default=0)
         yield self._claim()
 
     def _claim(self) -> Create:
-        return Create("{}/{}.{}".format(self._folder, *self._own), STARTED)
+        return Create(f"{self._folder}/{self._number}.{self._token}", STARTED)
 
     def is_over(self) -> StoreCoroutine[bool]:
         """Returns whether a later process has this rank, or the run is gone."""
-        lives = incarnations_in((yield Names(self._folder)))
-        if self._own in lives:
-            return lives[-1] > self._own
+        claims = incarnations_in((yield Names(self._folder)))
+        if self._own in claims:
+            return claims[-1] > self._own
         run = yield from find_run(self._place)
         return run is None or fingerprint(run) != fingerprint(self._run)
 
-    def check(self, patience: float) -> StoreCoroutine[bool]:
+    def check(self, timeout: float) -> StoreCoroutine[bool]:
         """Returns once the store holds this run, with whether it has lost objects meanwhile.
 
         Raises:
             ConfigError: a later process has this rank, or the place now holds another run.
-            TransportError: the run has been gone for `patience` seconds.
-            Emptied: the worker `refills`, and must now do so.
+            TransportError: the run has been gone for `timeout` seconds.
+            StoreLost: the worker `restores_lost_store`, and must now do so.
         """
-        began, warned, pauses = (yield Pause(0)), None, doubling(MIN_POLL, MAX_POLL)
-        while self._own not in self._not_replaced((yield Names(self._folder))):
+        began = yield from now()
+        warned_at: float | None = None
+        pauses = doubling(MIN_POLL, MAX_POLL)
+        while not (yield from self._has_claim()):
             run = yield from find_run(self._place)
             if run is not None and fingerprint(run) != fingerprint(self._run):
                 raise ConfigError(
                     f"{self._place} now holds another run than the one that this worker has "
                     "joined. Start the worker again to join it, and give each run its own folder"
                 )
-            if self._refills():
+            if self.restores_lost_store():
                 raise StoreLost
-            if run is not None or (yield from self._has_lists()):
+            if run is not None or (yield from self._has_manifests()):
                 yield from self.put_back()  # Old objects have expired.
                 return True
-            now = yield Pause(next(pauses))
-            if now - began > patience:
+            time = yield Pause(next(pauses))
+            if time - began > timeout:
                 raise TransportError(
-                    f"the run in {self._place} has been gone for {now - began:.0f} s. Mount or "
+                    f"the run in {self._place} has been gone for {time - began:.0f} s. Mount or "
                     "restore it, and start this worker again"
                 )
-            if warned is None or now - warned > REMINDER_INTERVAL:
-                warned = now
+            if warned_at is None or time - warned_at > REMINDER_INTERVAL:
+                warned_at = time
                 log_warning(
                     "unreachable",
                     "rank %d: the run in %s is gone, as when a mount drops; waiting for it for up "
-                    "to %g s", self._rank, self._place, patience,
+                    "to %g s", self._rank, self._place, timeout,
                 )  # fmt: skip
-        return warned is not None
+        return warned_at is not None
 
-    def check_if_refills(self) -> StoreCoroutine[None]:
-        """Like `check`, but only for a worker that has joined, and would store the run again."""
-        if self._refills() and self._own[0]:
+    def check_amid_wait(self) -> StoreCoroutine[None]:
+        """Like `check`, but only for a worker that has joined, and would restore a lost store."""
+        if self.restores_lost_store() and self._number:
             yield from self.check(0.0)
 
     def put_back(self) -> StoreCoroutine[None]:
@@ -109,78 +125,88 @@ class Incarnation:
         yield write_settings(self._run)
         yield self._claim()
 
-    def _has_lists(self) -> StoreCoroutine[bool]:
-        """Returns whether the store still has a list of this run."""
-        for round in numbers((yield Names("lists")))[-1:]:
-            text = yield from get(f"lists/{round}")
-            return RoundManifest.read(text, fingerprint(self._run), round, self._place) is not None
-        return False
+    def _has_manifests(self) -> StoreCoroutine[bool]:
+        """Returns whether the store still has a round manifest of this run."""
+        rounds = numbers((yield Names("lists")))
+        if not rounds:
+            return False
+        text = yield from get(f"lists/{rounds[-1]}")
+        return RoundManifest.read(text, fingerprint(self._run), rounds[-1], self._place) is not None
 
-    def _not_replaced(self, names: list[str]) -> list[tuple[int, str]]:
-        lives = incarnations_in(names)
-        if lives and lives[-1] > self._own:
+    def _has_claim(self) -> StoreCoroutine[bool]:
+        """Returns whether the store has this claim; raises a ConfigError if it has a later one."""
+        claims = incarnations_in((yield Names(self._folder)))
+        if claims and claims[-1] > self._own:
             raise ConfigError(
                 f"another process was started as rank {self._rank} of the run in {self._place}, so "
                 "this one ends. Give each worker a rank of its own, and each optimizer a folder"
             )
-        return lives
+        return self._own in claims
 
 
 def reads_parts(rank: int) -> StoreCoroutine[bool]:
     """Returns False if the newest process with this rank cannot read an update in parts."""
-    for number, name in incarnations_in((yield Names(f"lives/{rank}")))[-1:]:
-        return (yield from get(f"lives/{rank}/{number}.{name}".rstrip("."))) != b"started"
-    return True
+    claims = incarnations_in((yield Names(f"lives/{rank}")))
+    if not claims:
+        return True
+    number, token = claims[-1]
+    claim = yield from get(f"lives/{rank}/{number}.{token}".rstrip("."))
+    return claim != b"started"
 
 
 @dataclass(frozen=True)
 class RoundMembership:
-    """What the names in a round's folder say.
+    """Who takes part in one round, by the names in its folder.
 
     Args:
-        posted: the ranks that have written a frame.
-        here: those that have joined in this round.
+        posted: the ranks that have written an update.
+        arrived: those that have joined in this round.
         left: those that have left, in this round or before.
         marks: the number of each rank's last mark.
     """
 
     posted: set[int]
-    here: set[int]
+    arrived: set[int]
     left: set[int]
     marks: dict[int, int]
 
     @staticmethod
     def of(names: list[str], last: RoundManifest | None) -> RoundMembership:
-        """Returns the roll of a round, from the names in its folder and the list before it."""
-        marks, posted = marks_in(names), set(numbers(names))
-        here = {rank for rank, (_, left) in marks.items() if not left}
-        left = {*marks, *(last.left if last else ())} - here - posted
+        """Returns it from the names in the round's folder, and the manifest of the round before."""
+        marks = marks_in(names)
+        posted = set(numbers(names))
+        arrived = {rank for rank, (_, has_left) in marks.items() if not has_left}
+        left_before = last.left if last else []
+        left = {*marks, *left_before} - arrived - posted
         return RoundMembership(
-            posted, here, left, {rank: number for rank, (number, _) in marks.items()}
+            posted, arrived, left, {rank: number for rank, (number, _) in marks.items()}
         )
 
-    def mark(self, round: int, rank: int, word: str) -> Create:
-        """Returns the call that marks a rank as "here" or "left", in place of its earlier marks."""
+    def mark(self, round: int, rank: int, word: Literal["here", "left"]) -> Create:
+        """Returns the call that marks a rank as arrived or left, in place of its earlier marks."""
         return Create(f"rounds/{round}/{rank}.{self.marks.get(rank, 0) + 1}.{word}", word.encode())
 
 
 Expected = Callable[[set[int], RoundMembership, float], set[int]]
-"""Returns whom to wait for, given the ranks that have taken part, a roll, and the time waited."""
+"""Returns whom to wait for, given the known ranks, the membership, and the seconds waited."""
 
 
 def read_membership(round: int, last: RoundManifest | None) -> StoreCoroutine[RoundMembership]:
-    """Returns the roll of a round that follows this list."""
+    """Returns the membership of the round that follows this manifest."""
     return RoundMembership.of((yield Names(f"rounds/{round}")), last)
 
 
 def arrive(rank: int, round: int, last: RoundManifest | None) -> StoreCoroutine[bool]:
     """Tells the others to wait for a worker in the open round; returns whether all had left.
 
-    If all had left, the run begins again, and their goodbyes count no more.
+    If all had left, the run resumes, and all of them are expected again.
     """
-    roll = yield from read_membership(round, last)
-    rested = last is not None and roll.left >= {*last.ranks, *roll.here, *roll.posted}
-    if round or roll.marks:
-        for each in sorted({rank, *(roll.left if rested else ())}):
-            yield roll.mark(round, each, "here")
-    return rested
+    members = yield from read_membership(round, last)
+    all_had_left = False
+    if last is not None:
+        all_had_left = members.left >= {*last.ranks, *members.arrived, *members.posted}
+    if round or members.marks:
+        returning = {rank, *members.left} if all_had_left else {rank}
+        for each in sorted(returning):
+            yield members.mark(round, each, "here")
+    return all_had_left

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 from typing import Any
 
 from thinwire.base.backoff import doubling
+from thinwire.base.log import for_own_code
+from thinwire.base.store import EncryptedStore, Store
 from thinwire.bucket.calls import (
     MIN_POLL,
     VISIBILITY_TIMEOUT,
@@ -16,6 +17,7 @@ from thinwire.bucket.calls import (
     Pause,
     StoreCoroutine,
     get,
+    now,
 )
 from thinwire.bucket.layout import (
     FOLDERS,
@@ -49,9 +51,11 @@ def find_run(place: str) -> StoreCoroutine[Run | None]:
     """
     text = yield from get(SETTINGS)
     run = _parsed(text)
-    for number in () if run else numbers((yield Names("settings")))[::-1]:
+    copies = [] if run else numbers((yield Names("settings")))
+    for number in reversed(copies):
         copy = yield from get(f"settings/{number}")
-        if run := _parsed(copy):
+        run = _parsed(copy)
+        if run:
             break
         text = text or copy
     if run is None and text is not None:
@@ -83,38 +87,54 @@ def run_or_nothing(place: str) -> StoreCoroutine[Run | None]:
     """
     if (run := (yield from find_run(place))) is not None:
         return run
-    if not (taken := sorted(set(FOLDERS) & set((yield Names(""))))):
+    taken = sorted(set(FOLDERS) & set((yield Names(""))))
+    if not taken:
         return None
     # Another worker may be creating the run just now.
-    began, pauses = (yield Pause(0)), doubling(MIN_POLL, 1.0)
-    while (run := (yield from find_run(place))) is None:
-        if (yield Pause(next(pauses))) - began > VISIBILITY_TIMEOUT / 2:
-            raise ConfigError(
-                f"{place} holds {'/, '.join(taken)}/ but no {SETTINGS}. If these are of a run, put "
-                f"its {SETTINGS} back; for a new run, give a folder of its own"
-            )
+    run = yield from await_run(place, VISIBILITY_TIMEOUT / 2)
+    if run is None:
+        raise ConfigError(
+            f"{place} holds {'/, '.join(taken)}/ but no {SETTINGS}. If these are of a run, put "
+            f"its {SETTINGS} back; for a new run, give a folder of its own"
+        )
     return run
 
 
-def proposal(worker: Worker, own: Info, N: int, notes: bool = False) -> Run:
-    """Returns the run that a worker with this hello would create; with `notes`, one of machines.
+def bucket_format(worker: Worker) -> Run:
+    """Returns the keys that name the format of a new run of `tw.Bucket`."""
+    if worker.site.size > 1:
+        return {"format": WITH_PARTS, "notes": False}
+    # The earliest format that serves, so that earlier releases can take part.
+    return {"format": WITHOUT_NOTES if statistics_in(worker.shared) else WITHOUT_STATISTICS}
+
+
+def join_format() -> Run:
+    """Returns the same for a run of `thinwire run --join`, whose updates have round metadata."""
+    return {"format": FORMAT, "notes": True}
+
+
+def proposal(own: Info, N: int, format: Run, name: str) -> Run:
+    """Returns the run that a worker would create.
+
+    Args:
+        own: the worker's handshake.
+        N: the most workers of the run.
+        format: see `bucket_format`.
+        name: random; it tells the run from all others.
 
     Raises:
         ConfigError: its settings are wrong.
     """
     if "problem" in own:
         raise ConfigError(own["problem"])
-    # The earliest format that serves, so that earlier releases can take part.
-    format = WITHOUT_NOTES if statistics_in(worker.shared) else WITHOUT_STATISTICS
-    newer = {"format": FORMAT if notes else WITH_PARTS, "notes": notes}
     own = {
         **own,
         "thinwire": own["thinwire"] + MARK,
-        **(newer if notes or worker.site.size > 1 else {"format": format}),
+        **format,
         "settings": {**own["settings"], "N": N},
         # Frozen tensors with their checksums: nobody sends them, so they must be equal.
         "tensors": [*own["tensors"], *own.get("still", [])],
-        "name": os.urandom(16).hex(),
+        "name": name,
     }
     own.pop("still", None)
     # Workers with buffers="local" may take part: they send no statistics, and read none.
@@ -129,7 +149,7 @@ def write_settings(run: Run, name: str = SETTINGS) -> Create:
 
 def compare(run: Run, own: Run, place: str) -> None:
     """Raises a ConfigError that names both sides if a worker's settings are not the run's."""
-    if _has_notes(run) != _has_notes(own):
+    if _is_of_join_mode(run) != _is_of_join_mode(own):
         raise ConfigError(
             f"{place}: machines of `thinwire run --join` and workers with group=tw.Bucket(...) "
             "cannot share a run. Give another folder"
@@ -155,14 +175,25 @@ def compare(run: Run, own: Run, place: str) -> None:
     note_releases(ours, {f"the run in {place}": theirs})
 
 
-def _has_notes(run: Run) -> bool:
+def _is_of_join_mode(run: Run) -> bool:
     return bool(run.get("notes", run.get("format") == WITH_NOTES))
 
 
-def await_run(place: str, patience: float) -> StoreCoroutine[Run | None]:
+def await_run(place: str, timeout: float) -> StoreCoroutine[Run | None]:
     """Returns the run that some worker creates; None if there is none after so many seconds."""
-    began, pauses = (yield Pause(0)), doubling(MIN_POLL, 1.0)
+    began = yield from now()
+    pauses = doubling(MIN_POLL, 1.0)
     while (run := (yield from find_run(place))) is None:
-        if (yield Pause(next(pauses))) - began > patience:
+        if (yield Pause(next(pauses))) - began > timeout:
             break
     return run
+
+
+def log_encryption(store: Store) -> None:
+    """Logs what the key of an encrypted store protects."""
+    if isinstance(store, EncryptedStore):
+        for_own_code(
+            "%s: all objects are encrypted and authenticated (%s, fingerprint %s). Not "
+            "private: their names, sizes and times",
+            store, store.key.name, store.key.fingerprint,
+        )  # fmt: skip

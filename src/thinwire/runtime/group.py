@@ -21,6 +21,7 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base import flat, piecewise
 from thinwire.base.command import command_options
 from thinwire.base.log import show_log
+from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.bound import FEWEST
@@ -66,9 +67,11 @@ class Group(ABC):
         needs_others: whether a worker can run no round once the others have ended.
         takes_mean: whether a round applies the mean of all workers' updates, as `isoloco` needs.
         auto_by_default: whether a script for DDP gets H="auto" in this group, and not H=8.
+        system: the clock and the threads of the worker's rounds.
     """
 
     name = ""
+    system: System = REAL
     global_ranks: Sequence[int] = ()
     needs_others = auto_by_default = False
     takes_mean = True

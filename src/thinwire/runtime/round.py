@@ -37,6 +37,7 @@ from thinwire.base.flat import ALL, Difference
 from thinwire.base.host import Bytes
 from thinwire.base.schedules import Timed
 from thinwire.base.streams import Context, has_streams
+from thinwire.base.system import REAL, System
 from thinwire.base.units import format_size
 from thinwire.base.warning import log_warning
 from thinwire.errors import FrameError, NonFiniteError
@@ -174,13 +175,22 @@ class Round:
 
     @staticmethod
     def of(
-        worker: Worker, number: int, local_steps: int, late: int, called: bool, meets: bool = False
+        worker: Worker,
+        number: int,
+        local_steps: int,
+        late: int,
+        called: bool,
+        meets: bool = False,
+        system: System = REAL,
     ) -> Round:
         """Begins a round; if local steps continue meanwhile, it copies what it reads.
 
-        With `meets`, the ranks of this site `meet` first if the round is late.
+        With `meets`, the ranks of this site `meet` first if the round is late. The round is timed
+        by the clock of `system`.
         """
         round = Round(worker, number, local_steps, called, late, worker.learning_rate())
+        round.took = Stopwatch(system.monotonic)
+        round.coding = Stopwatch(system.monotonic)
         named = worker.named[round.part.tensors]
         written, large, round.edited = worker.writes.edits.take(named)
         round.large = large if worker.writes.agrees_on_edits(worker.settings) else []

@@ -77,13 +77,15 @@ class RoundRunner:
         self._note: Callable[[int], list[int] | None] | None = None
         self._noted: list[int] | None = None
         self.local = self.since_meeting = 0
-        self.clock, self.pacer = RoundClock(), Pacer(worker)
-        self.progress = Progress(worker, group)
+        now = group.system.monotonic
+        self.clock = RoundClock(now)
+        self.pacer = Pacer(worker, now)
+        self.progress = Progress(worker, group, now)
         self.on_way: deque[Round] = deque()
         self.counted, self._in_rows = Position(), False
         # Neither function refers to this object: else it, and its connections, would not be freed
         # at once.
-        self._thread = WorkThread(worker.run_coroutine, worker.abort)
+        self._thread = WorkThread(worker.run_coroutine, worker.abort, group.system)
 
     # What other code may set.
 
@@ -400,7 +402,7 @@ class RoundRunner:
             # The bytes are not counted, so that a resumed run counts as an uninterrupted one does.
             worker.members.run_coroutine(choose_placement(worker), Stats())
         meets = self._site_meets(late)
-        round = Round.of(worker, self.begun, self.local, late, called, meets)
+        round = Round.of(worker, self.begun, self.local, late, called, meets, self.group.system)
         self._in_rows = round.in_rows
         self.group.round_begins(round)
         if round.edited:

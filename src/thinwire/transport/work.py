@@ -11,7 +11,6 @@ from __future__ import annotations
 import atexit
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from thinwire.base import host
 from thinwire.base.streams import Context
+from thinwire.base.system import REAL, System, Thread
 from thinwire.transport.base import CommCoroutine, CommOp
 
 R = TypeVar("R")
@@ -79,9 +79,9 @@ class Work(Generic[R]):
         self.error = error
         self._over.set()
 
-    def join(self) -> None:
+    def join(self, system: System = REAL) -> None:
         """Waits until the work has ended."""
-        self._over.wait()
+        system.wait(self._over)
 
     def wait(self) -> R:
         """Waits until the work has ended; returns its result or raises its error."""
@@ -147,7 +147,7 @@ class WorkThread:
     Args:
         drive: runs a coroutine over a transport, and returns its result.
         abort: ends the waits of the thread.
-        clock: returns seconds.
+        system: has the clock, and starts the thread.
 
     Attributes:
         waited: seconds that local steps have waited for the thread.
@@ -157,13 +157,15 @@ class WorkThread:
         self,
         drive: Callable[[CommCoroutine[Any]], Any],
         abort: Callable[[], None],
-        clock: Callable[[], float] = time.monotonic,
+        system: System = REAL,
     ) -> None:
-        self._drive, self._abort, self._clock = drive, abort, clock
+        self._drive = drive
+        self._abort = abort
+        self._system = system
         self.waited = 0.0
         self._lock = threading.Lock()
         self._left: deque[tuple[Work[Any], Context]] = deque()
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
 
     def beside(self, coroutine: WorkCoroutine[R]) -> CommCoroutine[R]:
         """Runs a coroutine here, and the work that it begins in the thread."""
@@ -175,9 +177,9 @@ class WorkThread:
                 if isinstance(op, Begin):
                     self._begin(op.work, op.stream or host.streams())
                 elif isinstance(op, Await):
-                    began = self._clock()
-                    op.work.join()
-                    self.waited += self._clock() - began
+                    began = self._system.monotonic()
+                    op.work.join(self._system)
+                    self.waited += self._system.monotonic() - began
                 else:
                     # All ranks keep the same order, so work that has begun comes first.
                     self.finish()
@@ -193,7 +195,7 @@ class WorkThread:
         with self._lock:
             left = list(self._left)
         for work, _ in left:
-            work.join()
+            work.join(self._system)
 
     def end(self) -> None:
         """Ends the thread when the program ends."""
@@ -212,9 +214,7 @@ class WorkThread:
             self._left.append((work, streams))
             if self._thread is None:
                 # A daemon, since the interpreter waits for all other threads before `end` runs.
-                name = "thinwire-rounds"
-                self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-                self._thread.start()
+                self._thread = self._system.start_thread(self._run, "thinwire-rounds")
                 atexit.register(self.end)
 
     def _run(self) -> None:

@@ -1,14 +1,24 @@
 """`thinwire run --join` and `--listen`: the launcher, which stays beside one machine's command.
 
-    options.py    reads what was typed
-    machine.py    does the rest in order
-    child.py      runs the command, through the process of keeper.py
-    serving.py    keeps a listener's port open for as long as other machines need it
-    watcher.py    keeps this machine's record true, and acts on those of the others
-    meter.py      turns the script's counts into speed, loss and waiting
-    command.py    compares and hides command lines, which may hold tokens
-    roster.py     the records in the run's store
-    record.py     one record, and what follows from all of them
+These modules decide. They are given a clock and a store, so tests/simulator runs them, too:
+
+    launcher.py     admits the machine, runs its command, and chooses the exit code
+    supervisor.py   sends this machine's heartbeats, and acts on those of the others
+    shutdown.py     ends the command after `thinwire stop`, or when the run is done without it
+    peer_log.py     logs what has happened to the other machines
+    port_keeper.py  keeps a listener's port open for as long as other machines need it
+    registry.py     the heartbeats in the run's store
+    heartbeat.py    one heartbeat, and what follows from those of all machines
+    meter.py        turns the script's counters into speed, loss and waiting time
+    host.py         what these modules need of the operating system
+
+These connect them to the operating system:
+
+    options.py      reads the command line, and slurm.py a job's variables
+    machine.py      opens store and port, and gives the command its environment
+    child.py        runs the command, through the process of keeper.py
+    serving.py      opens the port, also in a process that outlives the launcher
+    command.py      compares and hides command lines, which may hold tokens
 
 What happens inside the command's processes is in `thinwire/script/joined/`.
 """

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
-from thinwire.script.joined.channel import NOTIFIED, STOPPING, Channel
+from thinwire.script.joined.channel import NOTIFIED, STOPPING, FolderChannel
 from thinwire_cli.join import keeper
 
 _KEEPER = "import os, runpy; runpy.run_path(os.environ.pop('_KEEPER'), run_name='__main__')"
@@ -33,20 +33,21 @@ class Child:
     """One start of the command. Any thread may signal it.
 
     Args:
-        launcher: the folder that it shares with this process.
+        channel: the folder that it shares with this process.
 
     Attributes:
         stopped_by: the last signal to stop that this process has got; else 0.
     """
 
-    def __init__(self, launcher: Channel) -> None:
-        self._launcher, self.stopped_by = launcher, 0
+    def __init__(self, channel: FolderChannel) -> None:
+        self._channel = channel
+        self.stopped_by = 0
         self._own, self._theirs = socket.socketpair()
 
     def signal(self, number: int) -> None:
         """Passes a signal on."""
         is_stop = signal.Signals(number).name in keeper.STOPS
-        self._launcher.mark(STOPPING if is_stop else NOTIFIED, str(int(number)))
+        self._channel.mark(STOPPING if is_stop else NOTIFIED, str(int(number)))
         with suppress(OSError):
             self._own.send(bytes([number]))
 
@@ -74,7 +75,7 @@ class Child:
                     handlers.callback(signal.signal, number, signal.signal(number, pass_on))
             with self._theirs as theirs:
                 theirs.set_inheritable(True)
-                own = {"_KEEPER": keeper.__file__, "_KEEPER_FOLDER": str(self._launcher.folder)}
+                own = {"_KEEPER": keeper.__file__, "_KEEPER_FOLDER": str(self._channel.folder)}
                 between = subprocess.Popen(
                     [sys.executable, "-I", "-S", "-c", _KEEPER, str(theirs.fileno()), *command],
                     env={**environment, **own},

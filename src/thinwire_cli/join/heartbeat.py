@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, get_args
 
 from thinwire.base.text import one_line
@@ -13,7 +13,7 @@ from thinwire.script.joined.channel import State
 
 LIMIT, HISTORY_LIMIT = 1 << 14, 1 << 16
 """The most bytes of a record, and of a history. Larger ones are not read."""
-TEXT = 400
+MAX_REASON = 400
 """The most characters of a reason."""
 ENDED: tuple[State, ...] = ("stopped", "failed", "finished")
 BY_REQUEST = "by `thinwire stop`"
@@ -32,7 +32,7 @@ class Heartbeat:
         error: the reason of its last failure, also in an earlier start.
         run: the seed of its run.
         start: how often it was started.
-        life: a random number that names this start.
+        incarnation: a random number that names this start.
         by_port: whether its command uses a listener.
         command: 16 bits that depend on the command with which it has last trained; 0 for none.
         time: when this was written, by the machine's own clock.
@@ -52,7 +52,7 @@ class Heartbeat:
     error: str = ""
     run: int = 0
     start: int = 0
-    life: int = 0
+    incarnation: int = field(default=0, metadata={"key": "life"})
     by_port: bool = False
     command: int = 0
     time: float = 0.0
@@ -70,15 +70,14 @@ class Heartbeat:
     idle_at: int = 0
 
     @property
-    def news(self) -> tuple[object, ...]:
+    def urgent(self) -> tuple[object, ...]:
         """What the other machines must learn at once when it changes."""
         return self.state, self.reason, self.first_step, self.holds, self.has_rounds, self.idle_at
 
     def to_bytes(self) -> bytes:
         """Returns what `read` takes."""
-        usual = vars(Heartbeat())
-        own = {name: value for name, value in asdict(self).items() if value != usual[name]}
-        return json.dumps(own, separators=(",", ":")).encode()
+        stored = {_KEYS[n]: value for n, value in vars(self).items() if value != _DEFAULTS[n]}
+        return json.dumps(stored, separators=(",", ":")).encode()
 
     @staticmethod
     def read(data: bytes | None) -> Heartbeat | None:
@@ -86,19 +85,24 @@ class Heartbeat:
 
         Its texts are cut, and steer no terminal. Fields of later releases are left out.
         """
-        held, usual = _parsed(data, LIMIT), vars(Heartbeat())
+        held = _parsed(data, LIMIT)
         if not isinstance(held, dict) or held.get("state", "starting") not in get_args(State):
             return None
-        own = {f.name: held[f.name] for f in fields(Heartbeat) if f.name in held}
-        if not all(_is_like(value, usual[name]) for name, value in own.items()):
+        own = {name: held[key] for name, key in _KEYS.items() if key in held}
+        if not all(_is_like(value, _DEFAULTS[name]) for name, value in own.items()):
             return None
         if not all(map(_is_number, own.get("losses", ()))):
             return None
         if not all(isinstance(folder, str) for folder in own.get("holds", ())):
             return None
         for name in own.keys() & {"reason", "error"}:
-            own[name] = one_line(own[name], TEXT)
+            own[name] = one_line(own[name], MAX_REASON)
         return Heartbeat(**own)
+
+
+_DEFAULTS = vars(Heartbeat())
+_KEYS = {each.name: each.metadata.get("key", each.name) for each in fields(Heartbeat)}
+"""The key under which each field is stored."""
 
 
 class Point(NamedTuple):

@@ -1,89 +1,116 @@
-"""A run's records in its store: who may start, who is alive, and whether the run is done.
+"""A run's heartbeats in its store: who may start, who is alive, and whether the run is done.
 
     machines/run                the number of machines and a random seed, which names the run
     machines/tried/2            machine 2 has called
     machines/starts/2/3         machine 2 was admitted for the third time
-    machines/records/2.3.17.1   the 17th record of that start; its news have changed once
+    machines/records/2.3.17.1   the 17th heartbeat of that start; its urgent part has changed once
     machines/records/stop       `thinwire stop` was called
     machines/history/2.3.17     its steps and losses over time
 
-No store can replace an object safely, so each record is a new one, and older ones are removed. One
-listing then shows who is alive and whose news have changed, and no clocks are compared.
+No store can replace an object safely, so each heartbeat is a new one, and older ones are removed.
+One listing then shows who is alive and who has something urgent to say. No clocks are compared.
 
-Up to format 6 a run has no records, and `machines/ended/2` says that machine 2 has finished.
+Up to format 6 a run has none of these heartbeats, and `machines/ended/2` says that machine 2 has
+finished.
 """
 
 from __future__ import annotations
 
 import json
 import re
-import secrets
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from thinwire.base.log import LOG
 from thinwire.base.store import EncryptedStore, Store, lasts
+from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire_cli.join.heartbeat import ENDED, Heartbeat, Point, finisher, read_history
 
 R = TypeVar("R")
 HEARTBEAT_INTERVAL = 2.0
-"""Seconds between two records of a machine."""
+"""Seconds between two heartbeats of a machine."""
 TAKEOVER_TIMEOUT = 8.0
-"""Seconds without a new record after which a machine's number is free."""
-PATIENCE = 300.0
+"""Seconds without a new heartbeat after which a machine's number is free."""
+SILENCE_TIMEOUT = 60.0
+"""Seconds without a new heartbeat after which the other machines count it as gone."""
+CONNECT_TIMEOUT = 300.0
 """Seconds for which a machine waits at its start for a listener, or for machine 0."""
-ASKS = 3.0
+RESTORE_TIMEOUT = 3.0
 """Seconds for which a listener with an empty folder waits for a machine that has the run."""
-RUN, HEARTBEATS, HISTORY = "machines/run", "machines/records", "machines/history"
-TRIED, STOP = "machines/tried", "stop"
+MAX_MACHINES = 1 << 16
+RUN = "machines/run"
+HEARTBEATS = "machines/records"
+HISTORY = "machines/history"
+TRIED = "machines/tried"
+STOP = "stop"
 TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
 NEW_RUN = "For a new run, remove its folder, or name another with --join"
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
 
 
-@dataclass
-class Seen:
-    """The newest record of a machine, as one reader has seen it.
+class Version(NamedTuple):
+    """The numbers in a heartbeat's name, after that of its machine.
 
     Args:
-        record: its content; step and loss may be older than its name.
-        version: start, beat and count of changes in its name.
-        at: the reader's `watched` when that name was new; None if it was there at the first look.
+        start: how often the machine was started.
+        beat: counts the heartbeats of that start.
+        changes: counts those whose urgent part was new.
     """
 
-    record: Heartbeat
-    version: tuple[int, int, int]
+    start: int
+    beat: int
+    changes: int
+
+
+@dataclass
+class Seen:
+    """The newest heartbeat of a machine, as one reader has seen it.
+
+    Args:
+        heartbeat: its content; step and loss may be older than its name.
+        version: from its name.
+        at: the reader's `watched` when that name was new; None if it was there at the first poll.
+    """
+
+    heartbeat: Heartbeat
+    version: Version
     at: float | None
 
 
 class Registry:
-    """The records of a run, for one reader.
+    """The heartbeats of a run, for one reader.
 
     Args:
         store: where the run is kept.
         machines: how many it must have; None takes the run's number.
+        system: has the clock.
 
     Attributes:
-        seed: the run's, once `open` or `find` has returned.
+        seed: the run's, once `open` has returned.
         seen: by machine.
-        names: those of all records at the last look.
+        names: those of all heartbeats at the last poll.
         stop: whether `thinwire stop` was called.
-        has_strangers: whether the last look has found a record of another run.
-        watched: seconds for which it has been looking, without those in which the store was away.
+        has_other_run: whether the last poll has found a heartbeat of another run.
+        watched: seconds for which it has been polling, without those in which the store was away.
     """
 
-    def __init__(self, store: Store, machines: int | None = None) -> None:
-        self.store, self.N, self.seed = store, machines or 0, 0
+    def __init__(self, store: Store, machines: int | None = None, system: System = REAL) -> None:
+        self.store = store
+        self.system = system
+        self.N = machines or 0
+        self.seed = 0
         self.seen: dict[int, Seen] = {}
         self.names: set[str] = set()
-        self.stop = self.has_strangers = self._reached = False
-        self.watched, self._looked = 0.0, 0.0
+        self.stop = False
+        self.has_other_run = False
+        self.watched = 0.0
+        self._polled_at: float | None = None
+        self._has_reached_store = False
 
     # The run.
 
@@ -97,8 +124,10 @@ class Registry:
         Raises:
             ConfigError: the place cannot be reached, or its run has another key or size.
         """
-        store, began = self.store, time.monotonic()
-        if (seed := self.find()) is None and self.call(self._holds_another_run):
+        store = self.store
+        began = self.system.monotonic()
+        seed = self.find()
+        if seed is None and self.call(self._holds_run_of_bucket):
             raise ConfigError(f"{store} holds a run that did not begin with --join. {NEW_RUN}")
         if creates is None:
             creates = self.call(lambda: store.probe(f"{TRIED}/{machine}")) or machine == 0
@@ -106,47 +135,52 @@ class Registry:
                 LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
         elif seed is None and store.restarts:
             self.call(lambda: store.create(f"{TRIED}/{machine}", b""))
-        # If only the records name the run, its own object is put back.
+        # If only the heartbeats name the run, its own object is put back.
         is_named = self.call(lambda: "run" in store.names("machines"))
         if not is_named and (creates or seed is not None):
-            seed = secrets.randbits(31) if seed is None else seed
+            seed = self.system.random_bits(31) if seed is None else seed
             own = json.dumps({"machines": self.N, "seed": seed}).encode()
             self.call(lambda: store.create(RUN, own))
         while (seed := self.find()) is None:
-            if time.monotonic() - began > PATIENCE:
+            if self.system.monotonic() - began > CONNECT_TIMEOUT:
                 raise ConfigError(f"no run has appeared in {store}: start machine 0 first")
-            time.sleep(HEARTBEAT_INTERVAL / 8)
+            self.system.sleep(HEARTBEAT_INTERVAL / 8)
         if seed != self.seed:
-            self.seed, self.seen = seed, {}
+            self.seed = seed
+            self.seen = {}
         return seed
 
-    def ask_callers(self, machine: int) -> bool:
-        """Returns whether a caller brings a run to an empty listener, which may replace another."""
+    def wait_for_restore(self, machine: int) -> bool:
+        """Returns whether a client brings a run to an empty listener, which may replace another."""
         if self.find() is not None:
             return False
-        end, others = time.monotonic() + ASKS, {str(m) for m in range(self.N) if m != machine}
+        deadline = self.system.monotonic() + RESTORE_TIMEOUT
+        others = {str(other) for other in range(self.N) if other != machine}
         while self.find() is None:
-            if time.monotonic() > end or others <= {*self.call(lambda: self.store.names(TRIED))}:
+            if self.system.monotonic() > deadline:
                 return False
-            time.sleep(HEARTBEAT_INTERVAL / 20)
+            if others.issubset(self.call(lambda: self.store.names(TRIED))):
+                return False  # All are starting, so none has a run.
+            self.system.sleep(HEARTBEAT_INTERVAL / 20)
         return True
 
-    def _holds_another_run(self) -> bool:
+    def _holds_run_of_bucket(self) -> bool:
         if TRAINED not in self.store.names(""):
             return False
-        # In a store that lets old objects expire, `RUN` may be gone while the run goes on.
+        # In a store that lets old objects expire, `RUN` may be gone while the run continues.
         return not self.store.names("machines")
 
-    def find(self, patience: float | None = None) -> int | None:
+    def find(self, timeout: float | None = None) -> int | None:
         """Returns the seed of the run in the store; None if there is none."""
-        return self.call(self.stored_seed, patience)
+        return self.call(self.stored_seed, timeout)
 
     def stored_seed(self) -> int | None:
         """Like `find`, but with a single try."""
         store = self.store
         try:
-            if "run" not in store.names("machines") or (text := store.get(RUN)) is None:
-                return None if store.restarts else self._seed_of_records()
+            text = store.get(RUN) if "run" in store.names("machines") else None
+            if text is None:
+                return None if store.restarts else self._seed_of_heartbeats()
         except ConfigError:
             if not isinstance(store, EncryptedStore) or store.restarts:
                 raise
@@ -156,14 +190,15 @@ class Registry:
             ) from None
         try:
             run = json.loads(text)
-            N, seed = int(run["machines"]), int(run["seed"])
+            N = int(run["machines"])
+            seed = int(run["seed"])
         except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
             N = seed = 0
-        if not 0 < N < 1 << 16:
+        if not 0 < N < MAX_MACHINES:
             raise ConfigError(
                 f"{store}: {RUN} is encrypted or damaged; give the run's --key. {NEW_RUN}"
             )
-        if (self.N or N) != N:
+        if self.N not in (0, N):
             raise ConfigError(
                 f"--machine gives {self.N} machines, but the run in {store} has {N} machines: "
                 f"give --machine I/{N}. {NEW_RUN}"
@@ -171,36 +206,42 @@ class Registry:
         self.N = N
         return seed
 
-    def _seed_of_records(self) -> int | None:
-        """Returns the seed that the records name: in some stores old objects expire."""
-        newest = _newest(self.store.names(HEARTBEATS), self.N or 1 << 16)
+    def _seed_of_heartbeats(self) -> int | None:
+        """Returns the seed that the heartbeats name: in some stores old objects expire."""
+        newest = _newest(self.store.names(HEARTBEATS), self.N or MAX_MACHINES)
         for _, name in newest.values():
-            if (record := Heartbeat.read(self.store.get(f"{HEARTBEATS}/{name}"))) is not None:
+            heartbeat = Heartbeat.read(self.store.get(f"{HEARTBEATS}/{name}"))
+            if heartbeat is not None:
                 self.N = self.N or 1 + max(newest)
-                return record.run
+                return heartbeat.run
         return None
 
     # Reading.
 
-    def look(self, whole: bool = False) -> None:
-        """Reads the records whose news have changed; with `whole`, all new ones."""
-        names, is_first = self.store.names(HEARTBEATS), not self._looked
-        now = time.monotonic()
-        self.watched += 0.0 if is_first else min(now - self._looked, 2 * HEARTBEAT_INTERVAL)
-        self._looked, self.names, self.has_strangers = now, {*names}, False
+    def poll(self, reads_all: bool = False) -> None:
+        """Reads the heartbeats whose urgent part has changed; or all, for steps and losses."""
+        names = self.store.names(HEARTBEATS)
+        now = self.system.monotonic()
+        is_first = self._polled_at is None
+        if self._polled_at is not None:
+            self.watched += min(now - self._polled_at, 2 * HEARTBEAT_INTERVAL)
+        self._polled_at = now
+        self.names = set(names)
+        self.has_other_run = False
         for machine, (version, name) in _newest(names, self.N).items():
             old = self.seen.get(machine)
-            is_new = old is None or old.version != version
-            if old is not None and not whole and old.version[::2] == version[::2]:
-                record: Heartbeat | None = old.record
+            if old is not None and not reads_all and _says_the_same(old.version, version):
+                heartbeat: Heartbeat | None = old.heartbeat
             else:
-                record = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
-            if record is not None and record.run != self.seed:
-                self.has_strangers = True
-            elif record is not None:
-                at = self.watched if is_new or old is None else old.at
-                self.seen[machine] = Seen(record, version, None if is_first else at)
-        self.stop = STOP in names and self._get(f"{HEARTBEATS}/{STOP}") == self._request()
+                heartbeat = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
+            if heartbeat is None:
+                continue
+            if heartbeat.run != self.seed:
+                self.has_other_run = True
+                continue
+            at = old.at if old is not None and old.version == version else self.watched
+            self.seen[machine] = Seen(heartbeat, version, None if is_first else at)
+        self.stop = STOP in names and self._get(f"{HEARTBEATS}/{STOP}") == self._stop_request()
 
     def _get(self, name: str) -> bytes | None:
         try:
@@ -209,47 +250,49 @@ class Registry:
             return None  # Somebody without the key has written it.
 
     def silent_for(self, machine: int) -> float:
-        """Returns the seconds for which this reader has seen no new record of a machine."""
+        """Returns the seconds for which this reader has seen no new heartbeat of a machine."""
         return self.watched - (self.seen[machine].at or 0.0)
 
-    def records(self, silence: float) -> dict[int, Heartbeat]:
-        """Returns all records; a machine that should write, and has not for so long, is silent."""
-        return {
-            m: replace(seen.record, state="silent")
-            if seen.record.state not in ENDED and self.silent_for(m) > silence
-            else seen.record
-            for m, seen in sorted(self.seen.items())
-        }
+    def heartbeats(self, timeout: float = SILENCE_TIMEOUT) -> dict[int, Heartbeat]:
+        """Returns all heartbeats; a machine that has sent none for `timeout` seconds is silent."""
+        found = {}
+        for machine, seen in sorted(self.seen.items()):
+            found[machine] = seen.heartbeat
+            if seen.heartbeat.state not in ENDED and self.silent_for(machine) > timeout:
+                found[machine] = replace(seen.heartbeat, state="silent")
+        return found
 
     def alive(self, machines: Iterable[int], seconds: float, every: bool = False) -> list[int]:
-        """Watches for up to so many seconds, and returns those machines that write a record.
+        """Polls for up to so many seconds, and returns those machines that send a heartbeat.
 
         It returns at the first of them, or with `every` when all have.
         """
-        machines, began = list(machines), self.watched
+        machines = list(machines)
+        began = self.watched
         while True:
-            seen = {
-                m: s for m in machines if (s := self.seen.get(m)) and s.record.state not in ENDED
-            }
-            alive = [m for m, each in seen.items() if each.at is not None and each.at > began]
-            if len(alive) >= (len(seen) if every else min(1, len(seen))):
+            known = (machine for machine in machines if machine in self.seen)
+            running = [m for m in known if self.seen[m].heartbeat.state not in ENDED]
+            alive = [m for m in running if (self.seen[m].at or 0.0) > began]
+            enough = len(running) if every else min(1, len(running))
+            if len(alive) >= enough or self.watched - began >= seconds:
                 return alive
-            if self.watched - began >= seconds:
-                return alive
-            time.sleep(HEARTBEAT_INTERVAL / 8)
-            self.call(self.look)
+            self.system.sleep(HEARTBEAT_INTERVAL / 8)
+            self.call(self.poll)
+
+    def some_machine_has_finished(self) -> bool:
+        """Returns whether the last poll has shown one; that need not be the end of the run."""
+        return any(seen.heartbeat.state == "finished" for seen in self.seen.values())
 
     def finisher(self) -> int | None:
         """Returns a machine that has finished the run; None if the run is not done."""
-        records = {machine: seen.record for machine, seen in self.seen.items()}
-        if not records:
+        if not self.seen:
             ended = (int(name) for name in self.store.names("machines/ended") if name.isdecimal())
             return min(ended, default=None)
-        if not any(record.state == "finished" for record in records.values()):
+        if not self.some_machine_has_finished():
             return None
-        self.look(whole=True)
-        records = {machine: seen.record for machine, seen in self.seen.items()}
-        return finisher(records, TRAINED in self.store.names(""))
+        self.poll(reads_all=True)
+        heartbeats = {machine: seen.heartbeat for machine, seen in self.seen.items()}
+        return finisher(heartbeats, TRAINED in self.store.names(""))
 
     def histories(self, machines: Iterable[int]) -> dict[int, list[Point]]:
         """Returns the history of each of these machines."""
@@ -268,125 +311,136 @@ class Registry:
         Raises:
             ConfigError: another launcher has it.
         """
-        store, starts = self.store, f"machines/starts/{machine}"
+        store = self.store
+        folder = f"machines/starts/{machine}"
         taken = ConfigError(
             f"machine {machine} of the run in {store} is running already: give this one "
             "another number with --machine, or stop that one"
         )
-        before = [int(n) for n in self.call(lambda: store.names(starts)) if n.isdecimal()]
-        self.call(self.look)
+        admitted = [int(n) for n in self.call(lambda: store.names(folder)) if n.isdecimal()]
+        self.call(self.poll)
         if self.alive([machine], TAKEOVER_TIMEOUT):
             raise taken
-        start = 1 + max([0, *before, *(v[0] for v, _ in _all(self.names, machine))])
-        # Of two that start at once, neither has seen a record of the other.
-        if not self.call(lambda: store.create(f"{starts}/{start}", b"")):
+        with_heartbeats = [version.start for version, _ in _of_machine(self.names, machine)]
+        start = 1 + max([0, *admitted, *with_heartbeats])
+        # Of two that start at once, neither has seen a heartbeat of the other.
+        if not self.call(lambda: store.create(f"{folder}/{start}", b"")):
             raise taken
         with suppress(Exception):
-            store.remove(f"{starts}/{number}" for number in sorted(before)[:-2])
+            store.remove(f"{folder}/{number}" for number in sorted(admitted)[:-2])
         return start
 
     def write(self, folder: str, machine: int, version: tuple[int, ...], data: bytes) -> str:
-        """Stores a machine's record or history, and removes older ones; returns its name."""
+        """Stores a machine's heartbeat or history, and removes older ones; returns its name."""
         name = ".".join(map(str, (machine, *version)))
         self.store.create(f"{folder}/{name}", data)
-        there = self.names if folder == HEARTBEATS else self.store.names(folder)
-        older = sorted(each for each in _all(there, machine) if each[0] < version)
+        names = self.names if folder == HEARTBEATS else self.store.names(folder)
+        older = sorted(each for each in _of_machine(names, machine) if each.version < version)
         # One stays: a listing may miss both a new name and one that is being removed.
         with suppress(Exception):
-            self.store.remove(f"{folder}/{old}" for _, old in older[:-1])
+            self.store.remove(f"{folder}/{old.name}" for old in older[:-1])
         return name
 
     def ask_to_stop(self) -> None:
         """Tells all machines to end after a last round."""
         self.store.remove([f"{HEARTBEATS}/{STOP}"])
-        self.store.create(f"{HEARTBEATS}/{STOP}", self._request())
+        self.store.create(f"{HEARTBEATS}/{STOP}", self._stop_request())
 
     def continue_run(self) -> None:
         """Takes back the request to stop."""
         self.store.remove([f"{HEARTBEATS}/{STOP}"])
         self.stop = False
 
-    def _request(self) -> bytes:
+    def _stop_request(self) -> bytes:
         return f"stop run {self.seed}".encode()
 
     # A store that has lost the run.
 
-    def copy_into(self, copy: dict[str, bytes]) -> None:
+    def back_up(self, backup: dict[str, bytes]) -> None:
         """Adds the small objects that a new machine needs to find its place in the run."""
         store = self.store
         phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
         folders = ("machines/speeds", "machines/plans", "machines/ranks", *phases)
         inside = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
         for name in (*inside, RUN):
-            if name not in copy and (data := self._get(name)):
-                copy[name] = data
+            if name not in backup and (data := self._get(name)):
+                backup[name] = data
 
-    def is_bare(self) -> bool:
-        """Returns whether a machine has named the run again, and what `copy_into` takes is lost."""
-        return {"run", "ranks"} & {*self.store.names("machines")} == {"run"}
+    def has_only_its_name(self) -> bool:
+        """Returns whether a machine has named the run again, and what `back_up` takes is lost."""
+        names = self.store.names("machines")
+        return "run" in names and "ranks" not in names
 
-    def refill(self, copy: dict[str, bytes]) -> bool:
+    def restore(self, backup: dict[str, bytes]) -> bool:
         """Puts this run in the place of none, or of one that has not trained; returns if it has."""
         store = self.store
-        names = (name for _, name in _newest(store.names(HEARTBEATS), 1 << 16).values())
-        records = filter(
-            None, (Heartbeat.read(self._get(f"{HEARTBEATS}/{name}")) for name in names)
-        )
-        if any(r.run != self.seed and (r.reached or r.holds) for r in records):
-            return False
+        for _, name in _newest(store.names(HEARTBEATS), MAX_MACHINES).values():
+            other = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
+            if other is not None and other.run != self.seed and (other.reached or other.holds):
+                return False
         for machine, seen in self.seen.items():
-            if seen.record.state == "finished":  # Nobody else will say so again.
-                self.write(HEARTBEATS, machine, seen.version, seen.record.to_bytes())
+            if seen.heartbeat.state == "finished":  # Nobody else will say so again.
+                self.write(HEARTBEATS, machine, seen.version, seen.heartbeat.to_bytes())
         # The run's name comes last: other launchers start their commands again when they see it.
-        for name in sorted(copy, key=lambda name: name == RUN):
-            if self._get(name) != copy[name]:
+        for name in sorted(backup, key=lambda name: name == RUN):
+            if self._get(name) != backup[name]:
                 store.remove([name])
-                store.create(name, copy[name])
+                store.create(name, backup[name])
         return True
 
-    def call(self, call: Callable[[], R], patience: float | None = None) -> R:
+    def call(self, call: Callable[[], R], timeout: float | None = None) -> R:
         """Calls the store, again if it may only be away; raises a ConfigError if that fails."""
-        store, began, warned = self.store, time.monotonic(), False
-        patience = PATIENCE if patience is None else patience
+        store = self.store
+        timeout = CONNECT_TIMEOUT if timeout is None else timeout
+        began = self.system.monotonic()
+        has_warned = False
         while True:
             try:
-                result, self._reached = call(), True
+                result = call()
+                self._has_reached_store = True
                 return result
             except ConfigError:
                 raise
             except Exception as error:
                 # The error itself is not passed on: its text may hold a password.
-                why, lasting = store.explain(error), lasts(error)
-            if lasting or not (store.restarts or self._reached):
+                why = store.explain(error)
+                is_refusal = lasts(error)
+            if is_refusal or not (store.restarts or self._has_reached_store):
                 raise ConfigError(f"{store} cannot be used: {why}. Check its name and your rights")
-            if (warned or not patience) and time.monotonic() - began >= patience:
-                advice = "the address, that the listener still runs, and that its port is open"
-                raise ConfigError(
-                    f"{store} cannot be reached ({why}). Check "
-                    f"{advice if store.restarts else 'it with `thinwire doctor`'}"
-                )
-            if not warned:
+            if (has_warned or not timeout) and self.system.monotonic() - began >= timeout:
+                advice = "it with `thinwire doctor`"
+                if store.restarts:
+                    advice = "the address, that the listener still runs, and that its port is open"
+                raise ConfigError(f"{store} cannot be reached ({why}). Check {advice}")
+            if not has_warned:
                 # Machines may start in any order, so the listener need not be there yet.
                 log_warning(
                     "unreachable", "%s does not answer (%s); waiting up to %g s",
-                    store, why, patience, mild=not self._reached,
+                    store, why, timeout, mild=not self._has_reached_store,
                 )  # fmt: skip
-            warned = True
-            time.sleep(HEARTBEAT_INTERVAL / 4)
+            has_warned = True
+            self.system.sleep(HEARTBEAT_INTERVAL / 4)
             store.renew()
 
 
-Named = tuple[tuple[int, int, int], str]
+class _Named(NamedTuple):
+    version: Version
+    name: str
 
 
-def _parsed(names: Iterable[str]) -> Iterable[tuple[int, Named]]:
+def _says_the_same(old: Version, new: Version) -> bool:
+    return old.start == new.start and old.changes == new.changes
+
+
+def _parsed(names: Iterable[str]) -> Iterator[tuple[int, _Named]]:
     for found in filter(None, map(_NAME.fullmatch, names)):
-        yield int(found[1]), ((int(found[2]), int(found[3]), int(found[4] or 0)), found[0])
+        version = Version(int(found[2]), int(found[3]), int(found[4] or 0))
+        yield int(found[1]), _Named(version, found[0])
 
 
-def _all(names: Iterable[str], machine: int) -> list[Named]:
+def _of_machine(names: Iterable[str], machine: int) -> list[_Named]:
     return [named for number, named in _parsed(names) if number == machine]
 
 
-def _newest(names: Iterable[str], N: int) -> dict[int, Named]:
+def _newest(names: Iterable[str], N: int) -> dict[int, _Named]:
     return {machine: named for machine, named in sorted(_parsed(names)) if machine < N}

@@ -110,7 +110,7 @@ def _report_machines(place: str, key: Path | None, output: Path) -> None:
     from thinwire_cli.status import open_run, overview
 
     now = overview(roster := open_run(place, key))
-    histories = roster.call(lambda: roster.histories(now.records), 0)
+    histories = roster.call(lambda: roster.histories(now.heartbeats), 0)
     if output.suffix.lower() == ".html":
         write_atomically(output, machines.page(now, histories).encode())
     elif figures := machines.panels(histories):

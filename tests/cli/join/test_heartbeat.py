@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from thinwire_cli.join.heartbeat import (
     LIMIT,
-    TEXT,
+    MAX_REASON,
     Heartbeat,
     Point,
     far_from_others,
@@ -31,7 +31,7 @@ def test_a_record_reads_back_also_with_fields_of_a_later_release() -> None:
 
 
 def test_the_largest_record_that_a_launcher_writes_is_within_the_limit() -> None:
-    text, holds = "\U0001f600" * TEXT, ["/optimizer-99999/phase-99999"] * 16
+    text, holds = "\U0001f600" * MAX_REASON, ["/optimizer-99999/phase-99999"] * 16
     assert Heartbeat.read(Heartbeat("failed", text, text, holds=holds).to_bytes()).reason == text
 
 

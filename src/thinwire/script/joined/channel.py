@@ -1,6 +1,6 @@
-"""What a machine's launcher and the processes of its command tell each other, in a private folder.
+"""The channel between a machine's launcher and the processes of its command: a private folder.
 
-    news            from the launcher: what the records of the other machines say
+    view            from the launcher: what the heartbeats of the other machines say
     status          from the script's first rank, after each step
     stopping        exists once either has seen a signal to stop
     halted          exists after the last round that `thinwire stop` asks for
@@ -9,13 +9,14 @@
     signalled.123   its own handler has been called
     error.123       the error with which it has ended
 
-The launcher alone writes and reads records in the run's store, so rounds send nothing for them.
+The launcher alone writes and reads heartbeats in the run's store, so rounds send nothing for them.
 """
 
 from __future__ import annotations
 
 import json
 import os
+from abc import ABC, abstractmethod
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -25,18 +26,20 @@ from typing import Literal, NamedTuple
 from thinwire.base.command import command_options
 
 State = Literal["starting", "training", "stopping", "stopped", "failed", "finished", "silent"]
-"""What a machine is doing. It is "silent" if its launcher has written nothing for a while."""
+"""What a machine is doing. It is "silent" if its launcher has sent no heartbeat for a while."""
 RUNNING: tuple[State, ...] = ("starting", "training")
-STOPPING, HALTED, NOTIFIED = "stopping", "halted", "notified"
+STOPPING = "stopping"
+HALTED = "halted"
+NOTIFIED = "notified"
 STATUS_BYTES = 1024
 
 
 class Peer(NamedTuple):
-    """What the rounds need of another machine's record.
+    """What the rounds need of another machine's heartbeat.
 
     Args:
         state: what it is doing.
-        life: a random number that names this start of its command.
+        incarnation: a random number that names this start of its command.
         is_old: whether it had ended a while before this machine started.
         first_step: the steps that its script had when it began; -1 before that.
         holds: the folders of the phases whose model it has.
@@ -46,7 +49,7 @@ class Peer(NamedTuple):
     """
 
     state: State
-    life: int = 0
+    incarnation: int = 0
     is_old: bool = False
     first_step: int = -1
     holds: tuple[str, ...] = ()
@@ -59,14 +62,14 @@ class ClusterView(NamedTuple):
     """What the launcher has read in the run's store.
 
     Args:
-        peers: the other machines that have a record.
+        peers: the other machines that have a heartbeat.
         stop: whether `thinwire stop` was called.
-        was_emptied: whether the store has lost the run, and has its name again.
+        store_was_lost: whether the store has lost the run, and has its name again.
     """
 
     peers: dict[int, Peer]
     stop: bool = False
-    was_emptied: bool = False
+    store_was_lost: bool = False
 
 
 @dataclass
@@ -84,7 +87,7 @@ class Status:
         holds: the folders of the phases whose model it has.
         loss_sum, losses: the sum of the losses of so many steps.
         waited: seconds for which rounds have held it up.
-        waits_since: `time.monotonic()` when the current wait began; else 0.
+        waits_since: the monotonic clock when the current wait began; else 0.
     """
 
     first_step: int = -1
@@ -101,26 +104,40 @@ class Status:
     waits_since: float = 0.0
 
 
-class Channel:
-    """The private folder. A full disk, or a folder that is gone, only makes its news stale."""
+class Channel(ABC):
+    """What launcher and command share: flags, the launcher's view, and the script's status."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self._text, self._news = folder, b"", ClusterView({})
-        self._status: int | None = None
+    @abstractmethod
+    def mark(self, flag: str, text: str = "") -> None:
+        """Sets a flag."""
 
-    def mark(self, name: str, text: str = "") -> None:
-        """Makes a file."""
-        with suppress(OSError):
-            (self.folder / name).write_text(text)
+    @abstractmethod
+    def unmark(self, flag: str) -> None:
+        """Clears a flag, if it is set."""
 
-    def unmark(self, name: str) -> None:
-        """Removes a file, if it is there."""
-        with suppress(OSError):
-            (self.folder / name).unlink()
+    @abstractmethod
+    def has(self, flag: str) -> bool:
+        """Returns whether a flag is set."""
 
-    def has(self, name: str) -> bool:
-        """Returns whether a file is there."""
-        return os.path.exists(self.folder / name)
+    @abstractmethod
+    def text_of(self, flag: str) -> str:
+        """Returns the text with which a flag was set; "" if it is not set."""
+
+    @abstractmethod
+    def publish(self, view: ClusterView) -> None:
+        """Gives the command the launcher's view."""
+
+    @abstractmethod
+    def view(self) -> ClusterView:
+        """Returns the launcher's newest view."""
+
+    @abstractmethod
+    def report(self, status: Status) -> None:
+        """Gives the launcher the script's status."""
+
+    @abstractmethod
+    def status(self) -> Status | None:
+        """Returns the script's status; None if it has none, or is just writing it."""
 
     def is_stopping(self) -> bool:
         """Returns whether this machine was told to stop."""
@@ -130,39 +147,71 @@ class Channel:
         """Returns whether a signal may be the reason if the script ends now."""
         return self.has(STOPPING) or self.has(NOTIFIED)
 
-    def tell(self, news: ClusterView) -> None:
-        """Gives the command the launcher's news."""
-        if (text := json.dumps(news).encode()) != self._text:
-            with suppress(OSError):
-                (self.folder / "news.part").write_bytes(text)
-                os.replace(self.folder / "news.part", self.folder / "news")
-                self._text, self._news = text, news
+    def halt(self) -> None:
+        """Notes that the script has had the last round that `thinwire stop` asks for."""
+        self.mark(HALTED)
+        self.mark(STOPPING)
 
-    def news(self) -> ClusterView:
-        """Returns the launcher's newest news."""
+
+class FolderChannel(Channel):
+    """The private folder. A full disk, or a folder that is gone, only makes its content stale."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._view = ClusterView({})
+        self._view_text = b""
+        self._status_file: int | None = None
+
+    def mark(self, flag: str, text: str = "") -> None:
         with suppress(OSError):
-            if (text := (self.folder / "news").read_bytes()) != self._text:
+            (self.folder / flag).write_text(text)
+
+    def unmark(self, flag: str) -> None:
+        with suppress(OSError):
+            (self.folder / flag).unlink()
+
+    def has(self, flag: str) -> bool:
+        return os.path.exists(self.folder / flag)
+
+    def text_of(self, flag: str) -> str:
+        with suppress(OSError, ValueError):
+            return (self.folder / flag).read_text()
+        return ""
+
+    def publish(self, view: ClusterView) -> None:
+        text = json.dumps(view).encode()
+        if text == self._view_text:
+            return
+        with suppress(OSError):
+            (self.folder / "view.part").write_bytes(text)
+            os.replace(self.folder / "view.part", self.folder / "view")
+            self._view = view
+            self._view_text = text
+
+    def view(self) -> ClusterView:
+        with suppress(OSError):
+            text = (self.folder / "view").read_bytes()
+            if text != self._view_text:
                 peers, *flags = json.loads(text)
-                self._news = ClusterView({int(machine): Peer(*p) for machine, p in peers.items()}, *flags)
-                self._text = text
-        return self._news
+                self._view = ClusterView({int(m): Peer(*peer) for m, peer in peers.items()}, *flags)
+                self._view_text = text
+        return self._view
 
     def report(self, status: Status) -> None:
-        """Gives the launcher the script's status; one write in place, since each step calls it."""
+        # One write in place, since each step calls this.
         with suppress(OSError):
-            if self._status is None:
-                self._status = os.open(self.folder / "status", os.O_WRONLY | os.O_CREAT, 0o600)
-            os.pwrite(self._status, json.dumps(vars(status)).encode().ljust(STATUS_BYTES), 0)
+            if self._status_file is None:
+                self._status_file = os.open(self.folder / "status", os.O_WRONLY | os.O_CREAT, 0o600)
+            os.pwrite(self._status_file, json.dumps(vars(status)).encode().ljust(STATUS_BYTES), 0)
 
     def status(self) -> Status | None:
-        """Returns the script's status; None if it has none, or is just writing it."""
         with suppress(OSError, ValueError, TypeError):
             return Status(**json.loads((self.folder / "status").read_bytes()))
         return None
 
 
 @cache
-def launcher_channel() -> Channel | None:
-    """Returns the launcher of this process; None if that runs on another host, as with `srun`."""
+def launcher_channel() -> FolderChannel | None:
+    """Returns the channel to this process's launcher; None if that runs elsewhere, as with srun."""
     folder = command_options()["join"].get("launcher")
-    return Channel(Path(folder)) if folder and os.path.isdir(folder) else None
+    return FolderChannel(Path(folder)) if folder and os.path.isdir(folder) else None

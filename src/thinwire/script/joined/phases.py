@@ -18,10 +18,11 @@ from torch import Tensor
 from thinwire.base.command import command_options, key_of_run
 from thinwire.bucket.calls import Create, Names, StoreCoroutine, get, unless_stopped
 from thinwire.bucket.driver import Driver
-from thinwire.bucket.layout import numbers
-from thinwire.bucket.protocol import DEFAULT_STORE_TIMEOUT
+from thinwire.bucket.layout import inside_place, numbers
+from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.internals.torch import default_store
 from thinwire.port import open_place
+from thinwire.port.messages import Follow
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.rounds import switched
 
@@ -35,14 +36,14 @@ class Phase(NamedTuple):
         optimizer: which of the script's optimizers it serves.
         number: counted from 0.
         step: the steps that the script had taken before it.
-        founder: the machine with whose model it begins.
+        seed_machine: the machine with whose model it begins.
         trained: the indices in the optimizer of the tensors that rounds move; none if not known.
     """
 
     optimizer: int = 0
     number: int = 0
     step: int = 0
-    founder: int = 0
+    seed_machine: int = 0
     trained: Sequence[int] = ()
 
     @property
@@ -97,12 +98,17 @@ def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
     return phase
 
 
+def open_driver(folder: str = "", follow: Follow | None = None) -> Driver:
+    """Returns a new driver for the run's store, or for the folder of a phase inside it."""
+    where = inside_place(command_options()["join"]["where"], folder)
+    store = open_place(where, key=key_of_run(None), follow=follow)
+    return Driver(store, DEFAULT_STORE_TIMEOUT, launcher_channel())
+
+
 @cache
 def _driver() -> Driver:
-    store = open_place(command_options()["join"]["where"], key=key_of_run(None))
-    driver = Driver(store, DEFAULT_STORE_TIMEOUT)
-    driver.settled = True  # The command has tried the store, so a refusal means expired keys.
-    driver.launcher = launcher_channel()
+    driver = open_driver()
+    driver.has_joined = True  # The launcher has tried the store, so a refusal means expired keys.
     return driver
 
 

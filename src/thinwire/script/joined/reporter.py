@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Callable
 from functools import partial
-from threading import RLock, current_thread, main_thread
+from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any
 
@@ -18,161 +18,132 @@ from torch import Tensor
 from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
-from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, Channel, Status
+from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, Channel
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.loops import ExpectedEnd
-from thinwire.script.joined.machine import MachineGroup
+from thinwire.script.joined.protocol import JoinProtocol
+from thinwire.script.joined.status import StatusTracker
 from thinwire.script.rounds import ScriptRounds
 
 STOPS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
-TRAINS_ON = 120.0
+STOP_TIMEOUT = 120.0
 """A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
-AFTER_A_NOTICE = 3
+MAX_STEPS_AFTER_NOTICE = 3
 """The same for so many steps after SIGUSR1 or SIGUSR2."""
-MOST_HELD = 16
-"""The most phases that a status names."""
 
 
 class Reporter:
     """One process's reports. All ranks note their signals, and the first one reports the rest.
 
     Args:
-        launcher: this machine's.
+        channel: to this machine's launcher.
         data: this process's.
     """
 
-    def __init__(self, launcher: Channel, data: MachineData) -> None:
-        self._launcher, self._status, self._losses = launcher, Status(), LossSum()
-        self._end, self._is_first = ExpectedEnd(data), False
-        # The step of each optimizer that has rounds, and that of all before them.
+    def __init__(self, channel: Channel, data: MachineData) -> None:
+        self._channel = channel
+        self._tracker = StatusTracker(channel)
+        self._status = self._tracker.status
+        self._losses = LossSum()
+        self._end = ExpectedEnd(data)
+        # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}
-        self._earlier = self._since_notice = self._open_rounds = 0
-        self._lock = RLock()
+        self._earlier_steps = 0
+        self._steps_since_notice = 0
         self._stopping_since = math.inf
 
-    def joins(self, machine: MachineGroup, taken: int, is_first: bool) -> None:
+    def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
         """Notes that an optimizer with so many steps is about to join its run."""
-        status, self._is_first = self._status, is_first
-        self._launcher.mark(f"trains.{os.getpid()}")
-        self._note_signals()
-        status.first_step = taken if status.first_step < 0 else status.first_step
-        self._count(machine.phase.optimizer, taken)
-        self._wait_begins()
+        self._tracker.reports = is_first
+        self._channel.mark(f"trains.{os.getpid()}")
+        self._wrap_signal_handlers()
+        self._count(protocol.phase.optimizer, taken)
+        self._tracker.joins(taken)
 
-    def has_joined(self, machine: MachineGroup, rounds: ScriptRounds) -> None:
+    def has_joined(self, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
         """Follows the rounds of an optimizer that now has the run's model."""
-        self._status.holds = [*self._status.holds, machine.phase.folder][-MOST_HELD:]
-        self._status.round = rounds.round
-        rounds.runner.on_begin.append(partial(self._count_rounds, 1))
-        machine.on_round_end.append(partial(self._count_rounds, -1))
-        rounds.runner.on_wait.append(lambda _: self._wait_begins(for_round=True))
-        rounds.runner.on_applied.append(lambda report: self._round_ended(report.round))
-        rounds.on_detach.callback(self._has_left, machine)
-        self._wait_ends()
+        self._tracker.has_joined(protocol, rounds.runner)
+        rounds.on_detach.callback(self._tracker.has_left, protocol)
 
     def backward_begins(self, losses: Any) -> None:
         """Takes what the script gives to `backward()`."""
-        if self._is_first:
+        if self._tracker.reports:
             self._losses.add(losses)
 
     def scaler_steps(self, scaler: Any) -> None:
         """Takes the scale of a `GradScaler` out of this step's loss."""
         self._losses.unscale(scaler.scale)
 
-    def stepped(self, optimizer: int, taken: int, last: int, worth: float) -> None:
+    def stepped(self, optimizer: int, taken: int, last: int, weight: float) -> None:
         """Reports a step.
 
         Args:
             optimizer: the number of its optimizer.
             taken: that one's count of steps.
             last: the count at which a trainer has said that it ends; else 0.
-            worth: what a step adds to that count.
+            weight: what a step adds to that count.
         """
-        self._note_signals()
-        if not self._is_first:
+        self._wrap_signal_handlers()
+        if not self._tracker.reports:
             return
         status = self._status
-        status.taken, status.worth = status.taken + 1, worth
+        status.taken += 1
+        status.worth = weight
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
-        own = max(self._steps.values())
-        last = last or self._end.after_step(own)
-        status.steps = last and self._earlier + max(last, own)
+        step = max(self._steps.values())
+        last = last or self._end.after_step(step)
+        status.steps = self._earlier_steps + max(last, step) if last else 0
         self._forget_signals()
-        self._wait_ends()
+        self._tracker.wait_ends()
 
     def _count(self, optimizer: int, taken: int) -> None:
         self._steps[optimizer] = taken
-        self._status.step = self._earlier + max(self._steps.values())
-
-    def _has_left(self, machine: MachineGroup) -> None:
-        status = self._status
-        status.holds = [folder for folder in status.holds if folder != machine.phase.folder]
-        self._wait_ends()
+        self._status.step = self._earlier_steps + max(self._steps.values())
 
     def training_ends(self) -> None:
         """Notes that no optimizer has rounds; a further one counts its steps from here."""
-        self._earlier, self._steps = self._status.step, {}
+        self._earlier_steps = self._status.step
+        self._steps = {}
         self._end.forget()
-
-    def _round_ended(self, round: int) -> None:
-        status = self._status
-        status.round, status.rounds = round + 1, status.rounds + 1
-        self._wait_ends()
-
-    def _count_rounds(self, more: int) -> None:
-        """Ends a wait with the last late round: the script may evaluate before it applies that."""
-        with self._lock:
-            self._open_rounds += more
-            if not self._open_rounds:
-                self._wait_ends()
-
-    def _wait_begins(self, for_round: bool = False) -> None:
-        with self._lock:
-            if self._is_first and (self._open_rounds or not for_round):
-                self._status.waits_since = self._status.waits_since or time.monotonic()
-                self._launcher.report(self._status)
-
-    def _wait_ends(self) -> None:
-        with self._lock:
-            status = self._status
-            if status.waits_since:
-                status.waited += time.monotonic() - status.waits_since
-            status.waits_since = 0.0
-            if self._is_first:
-                self._launcher.report(status)
 
     # Signals.
 
-    def _note_signals(self) -> None:
+    def _wrap_signal_handlers(self) -> None:
         """Wraps the script's own handlers, since the launcher may not get the same signal."""
-        for name in STOPS if current_thread() is main_thread() else ():
-            handler = signal.getsignal(number := signal.Signals[name])
+        if current_thread() is not main_thread():
+            return
+        for name in STOPS:
+            number = signal.Signals[name]
+            handler = signal.getsignal(number)
             if callable(handler) and getattr(handler, "func", None) is not _noted:
-                signal.signal(number, partial(_noted, self._launcher, os.getpid(), handler))
+                signal.signal(number, partial(_noted, self._channel, os.getpid(), handler))
 
     def _forget_signals(self) -> None:
         """Takes back a signal after which the script has trained on."""
-        launcher, now = self._launcher, time.monotonic()
-        self._since_notice = (self._since_notice + 1) * launcher.has(NOTIFIED)
-        if self._since_notice > AFTER_A_NOTICE:
-            launcher.unmark(NOTIFIED)
-        stopping = launcher.is_stopping() and not (launcher.has(HALTED) or launcher.news().stop)
-        self._stopping_since = min(self._stopping_since, now) if stopping else math.inf
-        if now - self._stopping_since > TRAINS_ON:
-            launcher.unmark(STOPPING)
+        channel = self._channel
+        now = time.monotonic()
+        self._steps_since_notice = self._steps_since_notice + 1 if channel.has(NOTIFIED) else 0
+        if self._steps_since_notice > MAX_STEPS_AFTER_NOTICE:
+            channel.unmark(NOTIFIED)
+        if channel.is_stopping() and not (channel.has(HALTED) or channel.view().stop):
+            self._stopping_since = min(self._stopping_since, now)
+        else:
+            self._stopping_since = math.inf
+        if now - self._stopping_since > STOP_TIMEOUT:
+            channel.unmark(STOPPING)
 
 
 def _noted(
-    launcher: Channel,
+    channel: Channel,
     process: int,
     handler: Callable[[int, FrameType | None], Any],
     number: int,
     frame: FrameType | None,
 ) -> Any:
     if os.getpid() == process:  # A forked worker has inherited the handler.
-        launcher.mark(f"signalled.{process}")
-        launcher.mark(STOPPING, str(int(number)))
+        channel.mark(f"signalled.{process}")
+        channel.mark(STOPPING, str(int(number)))
     return handler(number, frame)
 
 

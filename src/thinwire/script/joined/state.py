@@ -21,7 +21,7 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
-from thinwire.bucket.metadata import BLOCK_ENDED, IN_BLOCK, MostAdvanced, RoundMetadata
+from thinwire.bucket.metadata import BLOCK_ENDED, IN_BLOCK, RoundMetadata
 from thinwire.internals.torch import default_store, is_capturing
 from thinwire.replica.held import params_of
 from thinwire.replica.site import local
@@ -29,8 +29,9 @@ from thinwire.script.ending import all_agree
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.checks import DataChecks, Tally
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.machine import MachineGroup
 from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.protocol import JoinProtocol
+from thinwire.script.joined.run_state import MostAdvanced
 from thinwire.script.joined.speeds.pace import Pace
 from thinwire.script.loads import KEY, STEPS
 from thinwire.script.manual_steps import ManualSteps
@@ -81,15 +82,17 @@ class StateInStore(StateKeeper):
 
     def __init__(
         self,
-        machine: MachineGroup,
+        machine: JoinProtocol,
         taken: int,
         data: MachineData,
         tally: Tally,
         rounds: ScriptRounds,
     ) -> None:
-        self._rounds, self._notes, self.phase = rounds, machine.notes, machine.phase
+        self._rounds = rounds
+        self._protocol = machine
+        self.phase = machine.phase
         self._data, self.checks = data, DataChecks(data, tally, rounds)
-        self._notes.on_notes.append(self.checks.compare)
+        machine.on_metadata.append(self.checks.compare)
         self.pace, self._has_own_schedule = Pace(data, machine, rounds), True
         self.on_step: list[Callable[[], None]] = []
         # The `block` of each other machine that has one; None until a round has shown them.
@@ -109,7 +112,8 @@ class StateInStore(StateKeeper):
         if (launcher := launcher_channel()) is not None:
             unsent.is_stopping = launcher.is_stopping
         self._take_news()
-        other, self.origin = self._notes.news["other start"], self._notes.news["origin"]
+        other = machine.state.began_with_other_weights
+        self.origin = machine.state.origin
         # A script without an optimizer has taken a few steps before it was found.
         is_new = not (rounds.round or isinstance(rounds.inner, ManualSteps))
         warns = other and is_new and rounds.worker.members.is_first
@@ -157,7 +161,7 @@ class StateInStore(StateKeeper):
 
     def keeps_model(self) -> bool:
         """Also true if the script has saved the model, and another machine will do so later."""
-        saved = self._rounds.agreed_state.model.read and self._notes.news.get("apart", False)
+        saved = self._rounds.agreed_state.model.read and self._protocol.state.steps_differ
         return self._rounds.model_is_chosen or saved
 
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
@@ -233,29 +237,34 @@ class StateInStore(StateKeeper):
                 None if g.get("lr") is None else float(g["lr"]) for g in rounds.inner.param_groups
             ],
             seconds=float(f"{pacer.quick_step_seconds:.3g}"),
-            wish=pacer.take_wish(),
+            proposed_stage=pacer.take_wish(),
             block=BLOCK_ENDED if self._waits_in_block else IN_BLOCK * self.in_block,
         )
-        self._notes.own, rounds.skips.samples = self.pace.completed(self.checks.completed(note)), 0
+        self._protocol.metadata = self.pace.completed(self.checks.completed(note))
+        rounds.skips.samples = 0
 
     def _take_news(self) -> None:
         """Takes what the last round has decided; on all ranks of the machine at the same step."""
-        news, rounds = self._notes.news, self._rounds
-        if news.get("stages") and rounds.worker.settings.auto_stages:
-            rounds.runner.pacer.adopt(news["stages"])
-        before, front = self.front, MostAdvanced(*news["front"]) if news.get("front") else None
+        state = self._protocol.state
+        rounds = self._rounds
+        if state.stages and rounds.worker.settings.auto_stages:
+            rounds.runner.pacer.adopt(state.stages)
+        before = self.front
+        front = state.most_advanced
         if front is not None and front != before:
             earlier = before.rates if before else [0.0] * len(front.rates)
-            self._has_own_schedule = _lie_between(self._notes.own.rates, earlier, front.rates)
+            self._has_own_schedule = _lie_between(
+                self._protocol.metadata.rates, earlier, front.rates
+            )
         self.front = front
         self.pace.take_news()
-        self.next_phase = Phase(*news["next"]) if news.get("next") else None
-        self._blocks = news.get("blocks")
-        self.checks.note_away(news.get("away", []))
+        self.next_phase = state.next_phase
+        self._blocks = state.join_blocks
+        self.checks.note_away(state.away)
         if not self.next_phase:
-            self.checks.name_finished(dict(news.get("finished", ())))
-        ends = news.get("ended") and not (self.run_has_ended or self.next_phase)
-        self.run_has_ended = bool(news.get("ended"))
+            self.checks.name_finished(state.finished_earlier)
+        ends = state.has_ended and not (self.run_has_ended or self.next_phase)
+        self.run_has_ended = state.has_ended
         if ends and front and front.step > rounds.taken and rounds.worker.members.is_first:
             log_warning(
                 "uneven-end",
@@ -275,7 +284,7 @@ class StateInStore(StateKeeper):
             self._waits_in_block = True
             while self._waits_in_block:
                 self._rounds.sync()
-                stops = self._notes.news.get("stopping")
+                stops = self._protocol.state.is_stopping
                 goes_on = not (self.run_has_ended or self.next_phase or stops)
                 self._waits_in_block = goes_on and IN_BLOCK in (self._blocks or ())
             if self.front is not None and self._blocks and not self._was_behind:
@@ -316,7 +325,9 @@ class StateInStore(StateKeeper):
         spare = H_at(rounds.H, rounds.round)
         is_further = self.front and rounds.taken >= self.front.step + spare and not self._follows
         if self.run_has_ended and is_further:
-            self.run_has_ended = self._notes.news["ended"] = False  # This one trains for longer.
+            # This script trains for longer than the one that has finished.
+            self.run_has_ended = False
+            self._protocol.state.has_ended = False
 
 
 def _lie_between(own: Rates, earlier: Rates, later: Rates) -> bool:

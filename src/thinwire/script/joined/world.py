@@ -30,7 +30,7 @@ from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.checks import Tally
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import MachineWrappers, name_in_store
-from thinwire.script.joined.machine import MachineGroup, own_ranks
+from thinwire.script.joined.machine import own_ranks, protocol_for
 from thinwire.script.joined.phases import Phase, newest_phase
 from thinwire.script.joined.reporter import Reporter
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
@@ -210,7 +210,9 @@ class JoinedWorld(World):
 
     def start_phase(self, models: list[Any], optimizer: Optimizer, phase: Phase) -> ScriptRounds:
         """Starts rounds with the other machines, for what an optimizer trains of these models."""
-        follower, machine, (rank, size) = self.follower, MachineGroup(phase), own_ranks()
+        follower = self.follower
+        machine = protocol_for(phase)
+        rank, size = own_ranks()
         # `shapes` waits for all machines, or one that is quick to start would train alone.
         if (counted := self._data.shapes()[machine.rank].ranks) != size and rank == 0:
             log_warning(
@@ -222,8 +224,8 @@ class JoinedWorld(World):
         if (loaded := LOADED.pop(optimizer, {})) and STEPS not in loaded and rank == 0:
             log_warning("partial-resume", OF_PREFIX)
         taken = loaded.get(STEPS, steps_taken(optimizer))
-        machine.notes.own = RoundMetadata(step=taken + 1)
-        machine.notes.origin = loaded.get(RUN, "" if taken or phase.number else None)
+        machine.metadata = RoundMetadata(step=taken + 1)
+        machine.origin = loaded.get(RUN, "" if taken or phase.number else None)
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)
         site, name = dist.group.WORLD if size > 1 else None, name_in_store(len(self._numbers))
@@ -278,7 +280,7 @@ class JoinedWorld(World):
             return False
         if rounds.worker.site.rank == 0:
             trained = sorted({*phase.trained, *_indices_of(training_in(optimizer), params)})
-            founder = old.front.rank if old.front else phase.founder
+            founder = old.front.rank if old.front else phase.seed_machine
             if replaced:  # Perhaps no other machine has these weights.
                 founder = rounds.worker.members.rank
             Phase(phase.optimizer, phase.number + 1, rounds.taken, founder, trained).announce()

@@ -14,9 +14,8 @@ from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.loops import counts_epochs
-from thinwire.script.joined.machine import MachineGroup
-from thinwire.script.joined.phases import Phase
-from thinwire.script.joined.speeds.first import plan_of
+from thinwire.script.joined.phases import open_driver
+from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.speeds.review import Review
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import StepSkipper
@@ -38,9 +37,9 @@ class Pace:
         in_block: whether the script has been inside a `join()` block.
     """
 
-    def __init__(self, data: MachineData, machine: MachineGroup, rounds: ScriptRounds) -> None:
+    def __init__(self, data: MachineData, machine: JoinProtocol, rounds: ScriptRounds) -> None:
         self._data, self._machine, self._rounds = data, machine, rounds
-        self._review = Review(data, lambda coroutine: MachineGroup(Phase()).drive(coroutine))
+        self._review = Review(data, lambda coroutine: open_driver().drive(coroutine))
         self.last_step, self.in_block = 0, False
         self._steps: tuple[int, ...] = ()
         # What earlier steps have not counted yet, in parts of a step; and this epoch's count.
@@ -51,7 +50,7 @@ class Pace:
         self._unread: list[int] = []
         # Copies, since a late round runs in a thread, and ends at another step on each rank.
         self._why_fixed, self._last_of_fastest = "", 0
-        machine.notes.on_notes.append(self._take_notes)
+        machine.on_metadata.append(self._take_notes)
         data.on_epoch_end.append(self._epoch_ends)
         rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
         self._follow_plan()
@@ -182,20 +181,22 @@ class Pace:
         )
 
     def _take_notes(self, notes: Mapping[int, RoundMetadata]) -> None:
-        rounds, news = self._rounds, self._machine.notes.news
+        rounds = self._rounds
+        state = self._machine.state
         H = H_at(rounds.H, rounds.worker.round - 1)
         plans = self._review.take(notes, H, self._why_fixed)
         if len(plans) > 1:
-            news["plans"] = [list(plan) for plan in plans]
+            state.plans = list(plans)
         if last := max((note.last for note in notes.values()), default=0):
-            news["last"] = last
+            state.last_step = last
 
     def take_news(self) -> None:
         """Takes what the last round has decided; on all ranks of the machine at the same step."""
-        data, news = self._data, self._machine.notes.news
-        for held in news.get("plans", ())[len(data.plans) :]:
-            data.add_plan(plan_of(held, data.work()))
-        self._last_of_fastest = news.get("last", 0)
+        data = self._data
+        state = self._machine.state
+        for plan in state.plans[len(data.plans) :]:
+            data.add_plan(plan)
+        self._last_of_fastest = state.last_step
         # At once, since machines may come to the plan's first batch in different rounds.
         self._machine.left_out = {m for m, own in enumerate(data.plans[-1].steps) if not own}
 

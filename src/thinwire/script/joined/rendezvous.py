@@ -1,0 +1,71 @@
+"""The barrier at the start of a new run, at which machines learn each other's ranks and batches.
+
+    machines/ranks/2    the `MachineShape` of machine 2
+
+Each object is created once, so a machine that returns finds the shapes with which the run began.
+"""
+
+from __future__ import annotations
+
+import re
+
+from thinwire.base.backoff import doubling
+from thinwire.base.log import LOG
+from thinwire.bucket.calls import (
+    MIN_POLL,
+    REMINDER_INTERVAL,
+    Create,
+    Get,
+    Pause,
+    StoreCoroutine,
+    now,
+)
+from thinwire.script.joined.channel import Channel
+from thinwire.script.joined.data.loaders import MachineShape
+from thinwire.script.joined.peers import just_ended
+from thinwire.script.joined.protocol import FIRST_REMINDER, MachineId
+from thinwire.script.joined.speeds.first import Known
+
+START_TIMEOUT = 600.0
+"""Seconds for which a new run waits for all its machines."""
+_SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5})?")
+"""Up to format 5, an object holds the number of ranks alone."""
+
+
+def exchange_shapes(
+    identity: MachineId, own: MachineShape, speed: Known, channel: Channel | None, logs: bool
+) -> StoreCoroutine[list[MachineShape]]:
+    """Returns the shape with which each machine has begun; waits for those of a new run.
+
+    Args:
+        identity: this machine's.
+        own: its shape; it also stands in for those of machines that do not come.
+        speed: what it knows of its speed.
+        channel: to its launcher, which knows of machines that have failed.
+        logs: whether this process says what it waits for.
+    """
+    names = tuple(f"machines/ranks/{machine}" for machine in range(identity.machines))
+    text = " ".join(map(str, own)).encode()
+    if identity.machines > 1:
+        yield speed.stored(identity.machine)  # First, so that it is there when the shape is.
+    yield Create(names[identity.machine], text)
+    began = yield from now()
+    pauses = doubling(MIN_POLL, 1.0)
+    next_reminder = FIRST_REMINDER
+    while None in (stored := (yield Get(names))):
+        missing = [machine for machine, data in enumerate(stored) if data is None]
+        may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
+        waited = (yield Pause(next(pauses))) - began
+        if waited > START_TIMEOUT or not may_come:
+            for machine in missing:
+                yield speed._replace(user_speed=0.0).stored(machine)
+                yield Create(names[machine], text)
+        elif waited > next_reminder and logs:
+            next_reminder += REMINDER_INTERVAL
+            LOG.info(
+                "machine %d waits for machines %s to start; in %.0f s it begins without them",
+                identity.machine, missing, START_TIMEOUT - waited,
+            )  # fmt: skip
+    return [
+        MachineShape(*map(int, data.split())) if _SHAPE.fullmatch(data) else own for data in stored
+    ]

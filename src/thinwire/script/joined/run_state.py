@@ -1,0 +1,130 @@
+"""What a machine knows of its run, and what a round's manifest adds to that. Pure functions.
+
+From the round metadata of all machines, the writer of a manifest derives what all must agree on:
+the schedule of H="auto", and which machine is the most advanced. A machine that returns reads both
+in the last manifest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from thinwire.base.schedules import Stages
+from thinwire.bucket.layout import RoundManifest
+from thinwire.bucket.metadata import RoundMetadata
+from thinwire.script.joined.data.split import Plan
+from thinwire.script.joined.phases import Phase
+
+Metadata = Mapping[int, RoundMetadata]
+"""That of one round, by machine."""
+
+
+class MostAdvanced(NamedTuple):
+    """The machine whose script is furthest, with that script's step and learning rates."""
+
+    rank: int
+    step: int
+    rates: list[float | None]
+
+
+class RunEnded(Exception):
+    """The most advanced script has finished, and only machines that are behind it are left."""
+
+
+@dataclass
+class RunState:
+    """What a machine knows of its run, as of its last round. All its ranks have a copy.
+
+    Args:
+        origin: tells the checkpoints of this run's scripts from others; "" if that is not known.
+        began_with_other_weights: whether this machine's first weights were not the run's.
+        most_advanced: None before the first round.
+        stages: the schedule that H="auto" has chosen so far.
+        plans: the plans of the machines' steps, once there are several.
+        last_step: at which the trainer of the fastest machine ends; 0 if that is not known.
+        has_ended: whether the run's model is final.
+        next_phase: the one for which other machines have left this phase.
+        steps_differ: whether some machine is behind, or away.
+        away: the machines that have stopped.
+        finished_earlier: the last step of each machine that has left while this one goes further.
+        join_blocks: the `block` of each other machine that has one; None until a round shows them.
+        is_stopping: whether this machine was told to stop.
+    """
+
+    origin: str = ""
+    began_with_other_weights: bool = False
+    most_advanced: MostAdvanced | None = None
+    stages: list[list[int]] | None = None
+    plans: list[Plan] = field(default_factory=list)
+    last_step: int = 0
+    has_ended: bool = False
+    next_phase: Phase | None = None
+    steps_differ: bool = False
+    away: list[int] = field(default_factory=list)
+    finished_earlier: dict[int, int] = field(default_factory=dict)
+    join_blocks: list[int] | None = None
+    is_stopping: bool = False
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns what `from_json` takes, also after a trip through `json`."""
+        return dict(vars(self))
+
+    @staticmethod
+    def from_json(data: Mapping[str, Any]) -> RunState:
+        """Returns the state that `to_json` has described."""
+        state = RunState(**data)
+        if state.most_advanced is not None:
+            state.most_advanced = MostAdvanced(*state.most_advanced)
+        if state.next_phase is not None:
+            state.next_phase = Phase(*state.next_phase)
+        state.plans = [Plan(tuple(steps), *rest) for steps, *rest in data["plans"]]
+        state.finished_earlier = {int(m): step for m, step in state.finished_earlier.items()}
+        return state
+
+
+def most_advanced_of(manifest: RoundManifest | None) -> MostAdvanced | None:
+    """Returns the most advanced machine that a manifest names."""
+    return MostAdvanced(*manifest.front) if manifest and manifest.front else None
+
+
+def has_ended(
+    metadata: Metadata, last: RoundManifest | None, left: Container[int], H: int = 1
+) -> bool:
+    """Returns whether the most advanced script has finished, and none of these goes further.
+
+    It may have taken up to H - 1 steps after its last round. A slower machine ends with it.
+    """
+    advanced = most_advanced_of(last)
+    if advanced is None or advanced.rank not in left or advanced.rank in metadata:
+        return False
+    return all(each.slower or each.step < advanced.step + H for each in metadata.values())
+
+
+def with_most_advanced(
+    manifest: RoundManifest, metadata: Metadata, last: RoundManifest | None
+) -> RoundManifest:
+    """Returns a new manifest that names the most advanced machine."""
+    candidates = [MostAdvanced(rank, each.step, each.rates) for rank, each in metadata.items()]
+    # Its script may be in a long last evaluation, so it counts until it sends again.
+    before = most_advanced_of(last)
+    if before is not None and before.rank not in metadata:
+        candidates.append(before)
+
+    def progress(candidate: MostAdvanced) -> int:
+        return candidate.step - metadata.get(candidate.rank, RoundMetadata()).slower
+
+    return replace(manifest, front=[*max(candidates, key=progress)])
+
+
+def with_stages(
+    manifest: RoundManifest, round: int, metadata: Metadata, stages: Stages
+) -> RoundManifest:
+    """Returns a new manifest with the schedule, extended by the first machine's proposal."""
+    proposals = [each.proposed_stage for each in metadata.values() if each.proposed_stage]
+    if stages.auto and proposals:
+        # Beside an overlapped round, the steps of the next one have begun.
+        first = round + 2 if stages.at(round).late else round + 1
+        stages = stages.then([[first, *proposals[0]]])
+    return replace(manifest, stages=stages.since(0))

@@ -1,0 +1,90 @@
+"""Keeps the `Status` of a script for its launcher: steps, rounds, and the time that it waits."""
+
+from __future__ import annotations
+
+from functools import partial
+from threading import RLock
+
+from thinwire.base.system import REAL, System
+from thinwire.runtime.runner import RoundRunner
+from thinwire.script.joined.channel import Channel, Status
+from thinwire.script.joined.protocol import JoinProtocol
+
+MAX_PHASES = 16
+"""The most phases that a status names."""
+
+
+class StatusTracker:
+    """Follows the rounds of one process, and reports each change.
+
+    Args:
+        channel: to the launcher.
+        system: has the clock.
+
+    Attributes:
+        status: its owner adds the steps and losses, and then calls `wait_ends`.
+        reports: whether this process reports; only a machine's first rank does.
+    """
+
+    def __init__(self, channel: Channel, system: System = REAL) -> None:
+        self.status = Status()
+        self.reports = False
+        self._channel = channel
+        self._system = system
+        self._open_rounds = 0
+        self._lock = RLock()  # An overlapped round ends in a thread of its own.
+
+    def joins(self, step: int) -> None:
+        """Notes that an optimizer with so many steps is about to join its run."""
+        if self.status.first_step < 0:
+            self.status.first_step = step
+        self._wait_begins()
+
+    def has_joined(self, protocol: JoinProtocol, runner: RoundRunner) -> None:
+        """Follows the rounds of an optimizer that now has the run's model."""
+        self.status.holds = [*self.status.holds, protocol.phase.folder][-MAX_PHASES:]
+        self.status.round = runner.applied
+        runner.on_begin.append(partial(self._count_open_rounds, 1))
+        protocol.on_round_end.append(partial(self._count_open_rounds, -1))
+        runner.on_wait.append(lambda _: self._wait_for_round_begins())
+        runner.on_applied.append(lambda report: self._round_is_applied(report.round))
+        self.wait_ends()
+
+    def has_left(self, protocol: JoinProtocol) -> None:
+        """Notes that an optimizer has no rounds any more."""
+        folder = protocol.phase.folder
+        self.status.holds = [each for each in self.status.holds if each != folder]
+        self.wait_ends()
+
+    def wait_ends(self) -> None:
+        """Notes that the script runs, and reports its status."""
+        with self._lock:
+            status = self.status
+            if status.waits_since:
+                status.waited += self._system.monotonic() - status.waits_since
+            status.waits_since = 0.0
+            if self.reports:
+                self._channel.report(status)
+
+    def _round_is_applied(self, round: int) -> None:
+        self.status.round = round + 1
+        self.status.rounds += 1
+        self.wait_ends()
+
+    def _count_open_rounds(self, change: int) -> None:
+        """Ends a wait with the last open round: the script may evaluate before it applies that."""
+        with self._lock:
+            self._open_rounds += change
+            if not self._open_rounds:
+                self.wait_ends()
+
+    def _wait_for_round_begins(self) -> None:
+        with self._lock:
+            if self._open_rounds:
+                self._wait_begins()
+
+    def _wait_begins(self) -> None:
+        with self._lock:
+            if self.reports:
+                self.status.waits_since = self.status.waits_since or self._system.monotonic()
+                self._channel.report(self.status)

@@ -1,0 +1,245 @@
+"""One machine's launcher: admits it to the run, runs its command, and chooses the exit code."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from thinwire.base.log import LOG
+from thinwire.base.text import one_line
+from thinwire.base.warning import log_warning
+from thinwire.errors import ConfigError
+from thinwire.port.address import SCHEME
+from thinwire.script.joined.channel import State
+from thinwire_cli.join import registry as timing
+from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, Heartbeat
+from thinwire_cli.join.host import Admission, Command, Host
+from thinwire_cli.join.keeper import STOPS
+from thinwire_cli.join.options import Joining
+from thinwire_cli.join.port_keeper import PortKeeper
+from thinwire_cli.join.registry import HEARTBEATS, NEW_RUN, SILENCE_TIMEOUT, Registry, Version
+from thinwire_cli.join.shutdown import Shutdown
+from thinwire_cli.join.supervisor import Intervals, Supervisor
+from thinwire_cli.signals import Interrupted
+
+TIMEOUT_AFTER_SIGNAL = 1.0
+"""Seconds for which a machine that was told to stop tries to send its last heartbeat."""
+
+
+class Outcome(NamedTuple):
+    """How one start of the command has ended: the last heartbeat's words, and the exit code."""
+
+    state: State
+    reason: str
+    code: int
+
+
+class Launcher:
+    """Runs the command as one machine of a run.
+
+    Args:
+        options: the run, and this machine's number.
+        registry: has the run's store, and the clock.
+        host: starts the command.
+    """
+
+    def __init__(self, options: Joining, registry: Registry, host: Host) -> None:
+        self._options = options
+        self._machine = options.machine
+        self._registry = registry
+        self._system = registry.system
+        self._host = host
+        self._stopped_by = 0
+
+    def run(self, port: PortKeeper | None) -> int:
+        """Returns the exit code for a loop around the command.
+
+        That is 0 if the run is done or was stopped on request, and never 0 after a signal.
+
+        Args:
+            port: this machine's, if it is the listener.
+
+        Raises:
+            ConfigError: this machine cannot take part; the others notice nothing.
+        """
+        if port is not None and self._registry.wait_for_restore(self._machine):
+            log_warning(
+                "old-run",
+                "another machine still trains a run, and has stored it in this empty folder. "
+                "This machine continues that run. For a new run, stop all machines first",
+            )
+        try:
+            while (code := self._start()) is None:
+                log_warning(
+                    "old-run",
+                    "another machine has brought the run that it trains, so the command starts "
+                    "again and continues that run. For a new run, stop all machines first",
+                )
+        except ConfigError:
+            if port is not None:
+                port.serve_after_command(has_failed=True, stopped_by=0)
+            raise
+        if port is not None:
+            port.serve_after_command(code != 0, self._stopped_by)
+        return code
+
+    # Admission.
+
+    def _start(self) -> int | None:
+        """Starts the command once, unless the run needs no more of it.
+
+        Returns:
+            The exit code; None if the command must start again, in another run.
+        """
+        registry = self._registry
+        if self._options.may_be_host and registry.find() is None:
+            log_warning(
+                "unreachable",
+                "waiting for machine 0 to make the folder %s. If you mean a listener, give its "
+                "port, too: --join HOST:PORT", registry.store,
+            )  # fmt: skip
+        seed = registry.open(self._machine, self._options.creates)
+        registry.call(registry.poll)
+        self._check_same_route()
+        start = registry.admit(self._machine)
+        finisher = registry.call(registry.finisher)
+        seen = registry.seen.get(self._machine)
+        last = Heartbeat() if seen is None else seen.heartbeat
+        checksum = self._host.command_checksum(seed)
+        has_changed = last.command not in (0, checksum)
+
+        if finisher is not None:
+            text = f"the run in {registry.store} has ended; `thinwire export` writes its model"
+            if has_changed and last.state == "finished":
+                raise ConfigError(f"{text}. {NEW_RUN}")
+            log_warning("old-run", "%s. %s", text, NEW_RUN)
+            if last.state != "finished" and registry.seen:
+                self._send_only(last, start, "finished", f"machine {finisher} has finished the run")
+            return 0
+        if registry.stop and not self._continues_stopped_run(last):
+            log_warning(
+                "stopped", "`thinwire stop` has stopped this run. Run this again to continue it"
+            )
+            self._send_only(last, start, "stopped", BY_REQUEST)
+            return 0
+
+        admission = Admission(seed, 1 + self._system.random_bits(30), has_changed)
+        first = Heartbeat(
+            error=last.error,
+            run=seed,
+            start=start,
+            incarnation=admission.incarnation,
+            by_port=self._options.by_port,
+            command=last.command,
+            reached=last.reached,
+        )
+        with self._host.new_command() as command:
+            intervals = Intervals(self._host.status_interval, self._poll_interval())
+            supervisor = Supervisor(registry, self._machine, first, command, checksum, intervals)
+            return self._supervise(supervisor, command, admission)
+
+    def _poll_interval(self) -> float:
+        where = self._options.where
+        is_object_store = "://" in where and not where.startswith(SCHEME)
+        # Each request to an object store costs money.
+        return timing.HEARTBEAT_INTERVAL if is_object_store else timing.HEARTBEAT_INTERVAL / 5
+
+    def _send_only(self, last: Heartbeat, start: int, state: State, reason: str) -> None:
+        """Sends the one heartbeat of a start whose command does not run."""
+        registry = self._registry
+        heartbeat = replace(
+            last,
+            state=state,
+            reason=reason,
+            run=registry.seed,
+            start=start,
+            holds=[],
+            time=self._system.time(),
+        )
+        version = Version(start, beat=0, changes=0)
+        registry.call(
+            lambda: registry.write(HEARTBEATS, self._machine, version, heartbeat.to_bytes())
+        )
+
+    def _check_same_route(self) -> None:
+        """Raises a ConfigError if others use the folder without its listener, or the reverse."""
+        registry = self._registry
+        by_port = self._options.by_port
+        others = [m for m, seen in registry.seen.items() if seen.heartbeat.by_port != by_port]
+        if registry.alive(others, timing.TAKEOVER_TIMEOUT):
+            # A listener does not tell its clients what others write into its folder.
+            raise ConfigError(
+                f"the other machines use {registry.store} {'without' if by_port else 'through'} "
+                "a listener: give this one the same --join as theirs"
+            )
+
+    def _continues_stopped_run(self, last: Heartbeat) -> bool:
+        """Returns whether the user has made this start; else a restart loop has made it."""
+        registry = self._registry
+        if last.reason == BY_REQUEST or not registry.seen:
+            registry.call(registry.continue_run)
+        # The user may be starting all machines again just now.
+        deadline = self._system.monotonic() + timing.TAKEOVER_TIMEOUT
+        while registry.stop and self._system.monotonic() < deadline:
+            self._system.sleep(timing.HEARTBEAT_INTERVAL / 4)
+            registry.call(registry.poll)
+        return not registry.stop
+
+    # The command.
+
+    def _supervise(
+        self, supervisor: Supervisor, command: Command, admission: Admission
+    ) -> int | None:
+        supervisor.start()
+        try:
+            code = command.run(admission)
+        except Interrupted as stop:
+            name = signal.Signals(stop.code - 128).name
+            supervisor.end("stopped", f"by {name}", TIMEOUT_AFTER_SIGNAL)
+            raise
+        except ConfigError:
+            supervisor.end("failed", "its command cannot be started", timing.TAKEOVER_TIMEOUT)
+            raise
+        self._stopped_by = command.stopped_by
+        if supervisor.run_was_replaced and not self._stopped_by:
+            supervisor.end("stopped", "", 0.0)
+            return None
+        state, reason, code = outcome_of(command, code, supervisor.shutdown)
+        if self._stopped_by:
+            timeout = TIMEOUT_AFTER_SIGNAL
+        elif state == "finished":
+            timeout = SILENCE_TIMEOUT  # A listener that replaces a lost one must learn of the end.
+        else:
+            timeout = timing.TAKEOVER_TIMEOUT
+        if not supervisor.end(state, reason, timeout):
+            store = self._registry.store
+            log_warning("unreachable", "this machine has %s, but could not tell %s", state, store)
+        if state == "stopped":
+            LOG.info("this machine was stopped %s. The same command continues the run", reason)
+        return code
+
+
+def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
+    """Returns what it means that a command has exited with this code."""
+    channel = command.channel
+    if shutdown.reason not in ("", BY_REQUEST):
+        return Outcome("finished", shutdown.reason, 0)
+    if channel.is_stopping() or (channel.was_signalled() and code == 0):
+        reason = shutdown.why_it_stops()
+        if reason == BY_REQUEST:
+            return Outcome("stopped", reason, 0)
+        return Outcome("stopped", reason, code or 128 + (command.stopped_by or signal.SIGTERM))
+    if -code in {signal.Signals[name].value for name in STOPS}:
+        return Outcome("stopped", f"by {signal.Signals(-code).name}", code)
+    # `python train.py | tee log` exits with 0 whatever has become of the script.
+    if code == 0 and not command.training_has_failed():
+        return Outcome("finished", "", 0)
+    code = code or 1
+    how = f"exit code {code}"
+    with suppress(ValueError):
+        how = f"killed by {signal.Signals(-code).name}"
+    if error := command.error():
+        how = f"{one_line(error, MAX_REASON - 40)} ({how})"
+    return Outcome("failed", how, code)
