@@ -1,12 +1,12 @@
-"""Divides a script's data and its random numbers among joined machines; docs/join.md has the rules.
+"""Shards a script's data and manages its RNG state in join mode; docs/join.md has the rules.
 
-    split.py       which batches are whose, and in which order a pass hands them out
-    generators.py  the global generators: common to all machines, or each one's own
-    activity.py    what the script is doing
-    roles.py       whether a loader trains: the guess, and its check
-    loaders.py     the lengths of loaders, and this machine's part of each
-    passes.py      one pass over a loader
-    checks.py      what the machines compare, and what the log says of the data
+    split.py       which batches belong to which machine, and the sampler that yields them
+    generators.py  the global RNGs, whose state is either shared by all machines or per machine
+    activity.py    whether the script is training or evaluating, and the RNG state for each
+    roles.py       the heuristics that decide whether a loader feeds training, and their check
+    loaders.py     the lengths of loaders, and this machine's shard of each
+    passes.py      one pass over a loader, from `iter(loader)` to its end
+    checks.py      consistency checks between machines, and log messages about the data
 
-Each process of a command imports all but `checks.py`, so these import nothing heavy.
+Every process of a command imports all of these but `checks.py`, so they must import nothing heavy.
 """

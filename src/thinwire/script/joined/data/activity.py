@@ -1,4 +1,8 @@
-"""What a script is doing, and the random numbers that go with it."""
+"""Tracks whether a script is training or evaluating, and switches its RNG state to match.
+
+During training each machine needs its own random numbers, for dropout and augmentation. At all
+other times the machines need the same ones, so that dataset splits and initial weights are equal.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,16 @@ import torch
 from torch import nn
 
 from thinwire.internals.torch import in_backward, is_capturing
-from thinwire.script.joined.data.generators import ON_HOST, Generators, Seeds, mixed
+from thinwire.script.joined.data.generators import HOST_RNGS, RNGSwitcher, Seeds, derive_seed
 
-LAST_STEPS = 4
-"""A loader that reads ahead ends so many steps before its epoch does, at most."""
-PURPOSES = 64
-"""The uses of so many seeds are counted; earlier ones belong to epochs that are over."""
+MAX_STEPS_AFTER_LOADER_END = 4
+"""A loader that prefetches is exhausted at most this many steps before its epoch ends."""
+MAX_SEED_PURPOSES = 64
+"""`new_seeds` keeps call counts for this many purposes. Older ones belong to finished epochs."""
 
 
-class Counts(NamedTuple):
-    """How often a script has run a backward pass, stepped, scored, and fetched any batch."""
+class EventCounts(NamedTuple):
+    """The script's backward passes, optimizer steps, evaluation forwards and fetched batches."""
 
     backward: int = 0
     steps: int = 0
@@ -29,13 +33,13 @@ class Counts(NamedTuple):
 
 
 class SavedPosition(NamedTuple):
-    """What a checkpoint keeps of the data.
+    """The position in the data that a checkpoint stores.
 
     Args:
-        epochs: the passes that had begun to train, without those that were still open.
-        head: of an open stream, a checksum of its last group of batches.
-        fetches: the batches that this stream had given.
-        seed: torch's, if the generators were the machine's own; else 0.
+        epochs: the number of training passes that had begun, not counting unfinished ones.
+        head: for an unfinished stream, the checksum of the first batch of its latest group.
+        fetches: the number of batches that the unfinished pass had yielded.
+        seed: torch's seed if the per-machine RNG state was active; otherwise 0.
     """
 
     epochs: int = 0
@@ -45,152 +49,188 @@ class SavedPosition(NamedTuple):
 
 
 class Activity:
-    """Follows a script between training and all else, and switches its generators.
+    """Tracks when a script enters and leaves training, and switches its RNG state.
 
     Args:
-        generators: None on a machine that is the only one.
+        rng: switches the global RNGs; None if the run has only one machine.
 
     Attributes:
-        counts: since the process began.
-        models: those of the script's optimizers.
-        has_new_optimizer: whether no step has followed the newest optimizer, or the start.
-        has_loader: whether some loader has trained.
-        has_rollouts: whether the script has trained on what its model has made.
-        loaded: returns the position in a checkpoint that no step has followed; None without one.
+        counts: the events since the process started.
+        models: the models that the script's optimizers train.
+        has_new_optimizer: whether there was no step since the start, or since the newest optimizer
+            was created.
+        has_loader: whether some loader has fed training.
+        has_rollouts: whether the script has trained on samples that its model generated.
+        loaded: returns the position from a checkpoint that was loaded after the last step, or None.
     """
 
-    def __init__(self, generators: Generators | None) -> None:
-        self.generators, self.counts = generators, Counts()
+    def __init__(self, rng: RNGSwitcher | None) -> None:
+        self.rng = rng
+        self.counts = EventCounts()
         self.models: WeakSet[nn.Module] = WeakSet()
-        self.has_new_optimizer, self.has_loader, self.has_rollouts = True, False, False
+        self.has_new_optimizer = True
+        self.has_loader = False
+        self.has_rollouts = False
         self.loaded: Callable[[], SavedPosition | None] = lambda: None
-        self._has_parted = self._steps_in_eval_mode = False
-        self._epochs = self._last_steps = 0
-        self._step, self._resumed = (0, 0), SavedPosition()
-        self._seeds: Seeds = []
-        self._uses: dict[object, int] = {}
+        self._has_used_per_machine_rng = False
+        self._trains_in_eval_mode = False
+        self._epochs = 0
+        # After a loader has ended: how many further steps may still belong to its epoch.
+        self._trailing_steps = 0
+        # The index of the optimizer that stepped last, and its step count.
+        self._last_step = (0, 0)
+        self._resumed_from = SavedPosition()
+        self._script_seeds: Seeds = []
+        self._calls_by_purpose: dict[object, int] = {}
 
-    def count(self, what: str) -> None:
-        """Adds one to a field of `counts`."""
-        self.counts = self.counts._replace(**{what: getattr(self.counts, what) + 1})
+    def count(self, event: str) -> None:
+        """Increments the field of `counts` that has this name."""
+        self.counts = self.counts._replace(**{event: getattr(self.counts, event) + 1})
 
     @property
     def epochs(self) -> int:
-        """The passes that have begun to train, also before a resume.
+        """The number of training passes that have begun, including those before a resume.
 
-        Unlike steps, which a machine may skip, all machines count these alike.
+        This count is equal on all machines. The step count is not, since a machine may skip steps.
         """
-        if (loaded := self.loaded()) is not None and loaded != self._resumed:
-            self._resumed, self._epochs = loaded, loaded.epochs
+        loaded = self.loaded()
+        if loaded is not None and loaded != self._resumed_from:
+            self._resumed_from = loaded
+            self._epochs = loaded.epochs
         return self._epochs
 
     @property
     def is_evaluating(self) -> bool:
-        """Whether all models that train are in eval mode, and have not trained in that mode."""
+        """Whether all trained models are in eval mode, unless the script trains in that mode."""
         in_eval_mode = bool(self.models) and not any(model.training for model in self.models)
-        return in_eval_mode and not self._steps_in_eval_mode
+        return in_eval_mode and not self._trains_in_eval_mode
 
     def note_seeds(self) -> None:
-        """Takes the script's seeds, until it trains or may have restored its generators."""
-        if self._seeds and (self._has_parted or self.loaded()):
+        """Captures the script's seeds, from which all shared seeds are derived.
+
+        They are frozen once the script has trained, or has loaded a checkpoint that may have
+        restored its RNG state. From then on the state can differ between machines.
+        """
+        if self._script_seeds and (self._has_used_per_machine_rng or self.loaded()):
             return
-        # One for each generator: a script may seed its ranks apart in one, and alike in another.
-        is_new = self._seeds[:1] != [torch.initial_seed()]
-        self._seeds = [torch.initial_seed()] + [
-            mixed(each.content()) if is_new or each.mark() is not None else self._seeds[number]
-            for number, each in enumerate(ON_HOST)
-            if number
-        ]
+        # Each RNG gets its own seed: a script may seed one per rank, and another equally on all.
+        torch_seed = torch.initial_seed()
+        torch_seed_changed = self._script_seeds[:1] != [torch_seed]
+        seeds = [torch_seed]
+        for index, generator in enumerate(HOST_RNGS[1:], start=1):
+            if torch_seed_changed or generator.seed_marker() is not None:
+                seeds.append(derive_seed(generator.state_bytes()))
+            else:
+                seeds.append(self._script_seeds[index])
+        self._script_seeds = seeds
 
     def new_seeds(self, *purpose: object) -> Seeds:
-        """Returns seeds that are equal on all machines, and other ones at each call."""
+        """Returns seeds that are equal on all machines, and different at each call."""
         self.note_seeds()
-        uses = self._uses[purpose] = self._uses.pop(purpose, 0) + 1
-        if len(self._uses) > PURPOSES:
-            del self._uses[next(iter(self._uses))]
-        return [mixed(seed, purpose, uses) for seed in self._seeds]
+        # Popping and inserting again keeps the dict ordered from least to most recently used.
+        calls = self._calls_by_purpose.pop(purpose, 0) + 1
+        self._calls_by_purpose[purpose] = calls
+        if len(self._calls_by_purpose) > MAX_SEED_PURPOSES:
+            oldest = next(iter(self._calls_by_purpose))
+            del self._calls_by_purpose[oldest]
+        return [derive_seed(seed, purpose, calls) for seed in self._script_seeds]
 
     def reuse_seeds(self, *purpose: object) -> None:
-        """Makes `new_seeds` repeat its last answer for this purpose."""
-        self._uses[purpose] = self._uses.get(purpose, 1) - 1
+        """Makes the next call of `new_seeds` for this purpose repeat its last result."""
+        self._calls_by_purpose[purpose] = self._calls_by_purpose.get(purpose, 1) - 1
 
-    # Training.
+    # Training uses the per-machine RNG state.
 
     def backward_begins(self) -> None:
-        """Notes a backward pass; one in eval mode may be an attack, or a saliency map."""
+        """Records a backward pass as a sign of training.
+
+        One in eval mode does not count: it may compute an adversarial attack or a saliency map.
+        """
         if not self.is_evaluating:
             self.count("backward")
-            self.trains()
+            self.use_per_machine_rng()
 
     def stepped(self, optimizer: int, steps: int) -> None:
-        """Notes a step, given the number of its optimizer and that one's count."""
+        """Records an optimizer step, given the optimizer's index and its step count."""
         self.count("steps")
-        self.trains()  # A step may come without a backward pass.
-        self._step, self.has_new_optimizer = (optimizer, steps), False
-        self._steps_in_eval_mode = not any(model.training for model in self.models)
-        if self._last_steps:
-            self._last_steps -= 1
+        self.use_per_machine_rng()  # A step may come without a backward pass.
+        self._last_step = (optimizer, steps)
+        self.has_new_optimizer = False
+        self._trains_in_eval_mode = not any(model.training for model in self.models)
+        if self._trailing_steps:
+            # The loader has ended, so any of these steps may be the last one of the epoch.
+            self._trailing_steps -= 1
             self.pauses()
 
-    def epoch_begins(self) -> None:
-        """Notes that a pass over a loader is seen to train."""
-        self._epochs, self.has_loader = self.epochs + 1, True
+    def on_epoch_begin(self) -> None:
+        """Records that a pass over a loader is confirmed to feed training."""
+        self._epochs = self.epochs + 1
+        self.has_loader = True
 
-    def batch_trains(self) -> None:
-        """Notes that the script fetches a batch to train on."""
-        self._last_steps = 0
-        self.trains()
+    def on_training_batch(self) -> None:
+        """Records that the script fetches a batch to train on."""
+        self._trailing_steps = 0
+        self.use_per_machine_rng()
 
-    def epoch_ends(self, at_once: bool) -> None:
-        """Notes the end of a pass that trains; not `at_once` if its last batch has yet to train."""
-        self._last_steps = LAST_STEPS
-        if at_once:
-            self.pauses()
-
-    def trains(self) -> None:
-        """Gives the script this machine's own random numbers."""
-        if self.generators is not None and _may_switch():
-            self.note_seeds()
-            self._has_parted = True
-            self.generators.to_own()
-
-    def trains_again(self) -> None:
-        """Like `trains`, after a pause; it leaves alone a seed that the script has set since."""
-        if self.generators is not None and self._has_parted and not self.generators.are_own:
-            self.trains()
-
-    # All else.
-
-    def pauses(self) -> None:
-        """Gives the script the random numbers that are common to all machines."""
-        if self.generators is not None and self.generators.are_own and _may_switch():
-            self.generators.to_common(self._common_seeds("pause"))
-
-    def evaluation_begins(self, ends_visibly: bool) -> None:
-        """Pauses, if training is sure to be noticed before it draws again.
-
-        A script without a loader may draw its next batches, or a rollout, right after its
-        evaluation. They would be equal on all machines.
+    def on_epoch_end(self, immediately: bool) -> None:
+        """Records the end of a training pass.
 
         Args:
-            ends_visibly: whether a call will tell of the evaluation's end.
+            immediately: False if the script has yet to train on the last batch.
+        """
+        self._trailing_steps = MAX_STEPS_AFTER_LOADER_END
+        if immediately:
+            self.pauses()
+
+    def use_per_machine_rng(self) -> None:
+        """Switches the global RNGs to this machine's own state."""
+        if self.rng is not None and _can_switch_rng():
+            self.note_seeds()
+            self._has_used_per_machine_rng = True
+            self.rng.to_per_machine()
+
+    def trains_again(self) -> None:
+        """Switches back to the per-machine RNG state, if training has used it before.
+
+        Unlike `use_per_machine_rng`, it does nothing while that state is active. So it leaves
+        alone a seed that the script has set in the meantime.
+        """
+        if self.rng is not None and self._has_used_per_machine_rng and not self.rng.is_per_machine:
+            self.use_per_machine_rng()
+
+    # Everything else uses the shared RNG state.
+
+    def pauses(self) -> None:
+        """Switches the global RNGs to the state that all machines share."""
+        if self.rng is not None and self.rng.is_per_machine and _can_switch_rng():
+            self.rng.to_shared(self._shared_seeds("pause"))
+
+    def evaluation_begins(self, ends_visibly: bool) -> None:
+        """Switches to the shared RNG state, if the return to training will be detected in time.
+
+        A script without a loader may sample its next batches, or a rollout, right after its
+        evaluation. With the shared state they would be equal on all machines.
+
+        Args:
+            ends_visibly: whether a call, such as `model.train()`, will signal the evaluation's end.
         """
         if self.has_loader or (ends_visibly and not self.has_rollouts):
             self.pauses()
 
-    def evaluation_ends(self) -> None:
-        """Notes the end of a pass that has not trained, or of an evaluation without a loader."""
+    def on_evaluation_end(self) -> None:
+        """Records the end of a pass without training, or of an evaluation without a loader."""
         if not self.has_loader:
             if not self.has_new_optimizer:
                 self.trains_again()
-        elif self.generators is not None and _may_switch():
+        elif self.rng is not None and _can_switch_rng():
             self.pauses()
-            self.generators.renew_common(self._common_seeds("evaluation"))
+            self.rng.reseed_shared(self._shared_seeds("evaluation"))
 
-    def _common_seeds(self, purpose: str) -> Seeds:
-        return self.new_seeds(purpose, self.epochs or self._step)
+    def _shared_seeds(self, purpose: str) -> Seeds:
+        # A script without a loader has no epochs, so its step marks its progress instead.
+        return self.new_seeds(purpose, self.epochs or self._last_step)
 
 
-def _may_switch() -> bool:
-    # Activation checkpointing has set the generators for a part of its backward pass.
+def _can_switch_rng() -> bool:
+    # During a backward pass, activation checkpointing may have set the RNG state to recompute.
     return current_thread() is main_thread() and not (in_backward() or is_capturing())

@@ -1,7 +1,10 @@
-"""What the machines compare in each round, and what the log says of the data.
+"""Checks in each round that the machines' data is consistent, and logs how much was trained on.
 
-Dividing a script's data rests on guesses. So each machine's note has a few numbers about its data,
-and a mismatch is named once, with both values and the way out.
+Sharding an unchanged script's data relies on heuristics. So each machine's round metadata carries a
+few numbers about its data. A mismatch is reported once, with both values and how to fix it.
+
+A machine without a sharded loader also sends a sketch of its inputs: a short string of bits that is
+equal on machines that train on the same samples.
 """
 
 from __future__ import annotations
@@ -22,138 +25,158 @@ from thinwire.base.warning import WarningName, log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import is_capturing
 from thinwire.script.joined.data.loaders import DataPosition, MachineData
-from thinwire.script.joined.data.roles import WAY_OUT, is_first_rank
+from thinwire.script.joined.data.roles import OWN_DATA_HINT, is_first_rank
+from thinwire.script.joined.data.split import Split
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.hooked import innermost
 
-SKETCH, SAMPLES = 64, 8
-"""A round's sketch has up to so many bits: one for each of the first so many samples of a step."""
-ALIKE, IN_A_ROW = 0.75, 3
-"""Machines have the same samples if this part of the bits is equal, in so many sketches in a row.
-By chance that happens once in 1e13 times."""
-APART = 1.25
-"""Rates that change differ if one is so many times the other: a scaler may have delayed one."""
-TOTALS = ("T_max", "total_steps", "total_iters")
-"""The attributes in which torch's schedulers keep their number of steps."""
+MAX_SKETCH_BITS = 64
+"""The most bits in one round's sketch."""
+SKETCH_SAMPLES_PER_STEP = 8
+"""A sketch has one bit for each of this many samples at the start of a step's batch."""
+MIN_EQUAL_BIT_FRACTION = 0.75
+"""Two sketches match if at least this fraction of their bits is equal."""
+MIN_MATCHING_SKETCHES = 3
+"""Two machines have the same samples if this many consecutive sketches match.
+
+By chance that happens once in 1e13 times.
+"""
+MAX_CHANGING_LR_RATIO = 1.25
+"""Changing learning rates may differ by this factor, since a gradient scaler may delay one."""
+STARTUP_STEPS = 6
+"""In a script without a loader, what looks like an evaluation is ignored for this many steps."""
+TOTAL_STEPS_ATTRIBUTES = ("T_max", "total_steps", "total_iters")
+"""The attributes in which torch's schedulers keep their total number of steps."""
 
 
 @dataclass
 class Tally:
-    """Counts the samples of all machines.
+    """Counts the training samples of all machines together.
 
     Args:
-        trained: those that they have trained on.
-        expected: how many if no machine had missed a round.
-        repeated: those of steps that a machine had taken before, and took again after its return.
-        was_away: whether some machine has stopped meanwhile.
+        trained: the samples that the machines have trained on.
+        expected: how many that would be if no machine had missed a round.
+        repeated: the samples of steps that a machine took a second time after it rejoined.
+        had_absence: whether some machine has stopped during this count.
     """
 
     trained: float = 0
     expected: float = 0
     repeated: float = 0
-    was_away: bool = False
+    had_absence: bool = False
 
 
 class DataChecks:
-    """Compares this machine with the others, in the rounds of one optimizer.
+    """Compares this machine's data with that of the others, in the rounds of one optimizer.
 
     Args:
-        data: this process's.
-        tally: this process's, for all optimizers and phases.
-        rounds: the optimizer's.
+        data: this process's `MachineData`.
+        tally: this process's sample counts, which all optimizers and phases share.
+        rounds: the optimizer's rounds.
     """
 
     def __init__(self, data: MachineData, tally: Tally, rounds: ScriptRounds) -> None:
-        self._data, self._tally, self._rounds = data, tally, rounds
-        self._named: set[str] = set()
-        self._means: list[Tensor] = []
+        self._data = data
+        self._tally = tally
+        self._rounds = rounds
+        self._warned: set[str] = set()
+        self._sample_means: list[Tensor] = []
         self._position: list[int] = []
-        # For each other machine: the bits compared and the equal ones, of this sketch and of all.
-        self._bits: dict[int, tuple[int, int]] = {}
-        self._all_bits: dict[int, Counter[str]] = defaultdict(Counter)
-        self._alike: dict[int, list[bool]] = {}
-        self._earlier: Mapping[int, RoundMetadata] = {}
-        self._furthest: Counter[int] = Counter()
-        self._in_a_row: Counter[tuple[str, int]] = Counter()
-        # The round and the epoch of the last evaluation, and how many in a row have had that round.
-        self._scored, self._stale = (-1, 0), 0
-        self._rates: list[float] = []
-        self._watches_schedulers = self._in_step = False
-        rounds.on_score.append(self._model_is_scored)
+        # For each other machine: the compared and the equal bits of the sketch being collected, the
+        # same counts over the whole run, and whether the latest complete sketches have matched.
+        self._pending_bits: dict[int, tuple[int, int]] = {}
+        self._total_bits: dict[int, Counter[str]] = defaultdict(Counter)
+        self._recent_matches: dict[int, list[bool]] = {}
+        self._previous_metadata: Mapping[int, RoundMetadata] = {}
+        self._highest_step: Counter[int] = Counter()
+        self._streaks: Counter[tuple[str, int]] = Counter()
+        # The round and the epoch of the last evaluation, and how many in a row repeated that round.
+        self._last_eval_round = -1
+        self._last_eval_epoch = 0
+        self._stale_evaluations = 0
+        self._learning_rates: list[float] = []
+        self._watches_schedulers = False
+        self._step_has_forward = False
+        rounds.on_score.append(self._check_stale_evaluation)
 
     def _warn(self, name: WarningName, kind: str, text: str, *values: object) -> None:
-        if kind not in self._named and is_first_rank():
-            self._named.add(kind)
-            log_warning(name, f"{text}. {WAY_OUT}" if self._data.divides else text, *values)
+        """Logs a warning on the machine's first rank, once for each `kind`."""
+        if kind not in self._warned and is_first_rank():
+            self._warned.add(kind)
+            if self._data.sharding_enabled:
+                text = f"{text}. {OWN_DATA_HINT}"
+            log_warning(name, text, *values)
 
-    # This machine's note.
+    def _newest_shard(self) -> Split:
+        """Returns this machine's shard of the newest sharded loader, of which there must be one."""
+        return self._data.current_shard(list(self._data.lines.values())[-1])
+
+    # This machine's round metadata.
 
     def trains_on(self, inputs: Tensor) -> None:
-        """Notes the input of a training pass, if no loader is known to divide it."""
-        # Only a step's first pass: a second one may have the same input.
-        is_first, self._in_step = not self._in_step, True
+        """Adds the input of a training forward pass to the sketch, unless a loader shards it."""
+        # Only a step's first forward pass counts, since a second one may have the same input.
+        is_first = not self._step_has_forward
+        self._step_has_forward = True
         if is_first and self._data.compares_batches and not is_capturing():
-            rows = inputs[:SAMPLES]
-            if sum(map(len, self._means)) < SKETCH + SAMPLES:
-                # A sample's mean survives most augmentations, and costs no wait for the card.
+            rows = inputs[:SKETCH_SAMPLES_PER_STEP]
+            if sum(map(len, self._sample_means)) < MAX_SKETCH_BITS + SKETCH_SAMPLES_PER_STEP:
+                # A sample's mean survives most augmentations, and needs no sync with the GPU.
                 means = rows.reshape(len(rows), -1).mean(1, dtype=torch.float32)
-                self._means.append(means - means.mean() if len(means) >= 4 else means)
+                self._sample_means.append(means - means.mean() if len(means) >= 4 else means)
 
     def step_ends(self) -> None:
-        """Notes where the data is, while the pass that has given it is sure to exist."""
-        self._in_step = False
-        meets = self._rounds.runner.until_meeting <= self._rounds.worth
-        if meets and (latest := self._data.latest()) is not None:
-            self._position = [*latest.position()] if latest.is_divided else []
+        """Records the position in the data now, while the pass is certain to be alive."""
+        self._step_has_forward = False
+        is_round_due = self._rounds.runner.until_meeting <= self._rounds.worth
+        latest = self._data.latest() if is_round_due else None
+        if latest is not None:
+            self._position = list(latest.position()) if latest.is_divided else []
         if self._data.lines and not self._watches_schedulers and self._rounds.taken > 2:
             self._watches_schedulers = True
             for each in objects_of(LRScheduler, self._rounds.inner):
                 if innermost(getattr(each, "optimizer", None)) is self._rounds.inner:  # type: ignore[arg-type]
-                    # Not those of a LambdaLR, whose function may keep a whole model alive.
-                    held = vars(each) if vars(each).keys() & TOTALS else {}
-                    # When the function that trains returns, its schedule has ended.
-                    weakref.finalize(each, _schedule_ended, weakref.ref(self), held)
+                    # A LambdaLR's attributes are not kept: its function may keep a model alive.
+                    attributes = vars(each) if vars(each).keys() & TOTAL_STEPS_ATTRIBUTES else {}
+                    # The scheduler is freed when the training function returns, so it has ended.
+                    weakref.finalize(each, _on_scheduler_freed, weakref.ref(self), attributes)
 
-    def completed(self, note: RoundMetadata) -> RoundMetadata:
-        """Returns this machine's note with what it says of its data."""
-        means, self._means, bits = self._means, [], ""
-        if not self._rounds.evaluation.rollouts.is_first:  # That one is drawn before training.
-            # Against the step before, so that a fixed position in the batch says nothing.
-            pairs = [(a, b) for a, b in pairwise(means) if a.shape == b.shape]
-            above = torch.cat([a > b for a, b in pairs]).tolist() if pairs else []
-            bits = "".join(str(int(bit)) for bit in above[:SKETCH])
-        self._rates += [rate for rate in note.rates[:1] if rate is not None]
-        trained, self._data.trained, position, self._position = (
-            self._data.trained,
-            0,
-            self._position,
-            [],
-        )
-        sketch, hashes = int(f"1{bits}", 2) if bits else 0, hash("thinwire") % 997 + 1
-        return replace(note, data=position, trained=trained, sketch=sketch, hashes=hashes)
+    def completed(self, metadata: RoundMetadata) -> RoundMetadata:
+        """Returns this machine's round metadata with the fields about its data filled in."""
+        sketch = self._take_sketch()
+        self._learning_rates += [rate for rate in metadata.rates[:1] if rate is not None]
+        trained = self._data.samples_trained
+        self._data.samples_trained = 0
+        position = self._position
+        self._position = []
+        hashes = hash("thinwire") % 997 + 1  # It depends on PYTHONHASHSEED, and is never 0.
+        return replace(metadata, data=position, trained=trained, sketch=sketch, hashes=hashes)
 
-    # The notes of all machines.
+    def _take_sketch(self) -> int:
+        """Returns this round's sketch behind a leading 1 bit, or 0, and starts the next one."""
+        means = self._sample_means
+        self._sample_means = []
+        if self._rounds.evaluation.rollouts.is_first:
+            return 0  # The first rollout is sampled before training, so it is equal everywhere.
+        # Each bit compares two consecutive steps, so a fixed position in the batch has no effect.
+        pairs = [(a, b) for a, b in pairwise(means) if a.shape == b.shape]
+        is_greater = torch.cat([a > b for a, b in pairs]).tolist() if pairs else []
+        bits = "".join(str(int(bit)) for bit in is_greater[:MAX_SKETCH_BITS])
+        return int(f"1{bits}", 2) if bits else 0
 
-    def compare(self, notes: Mapping[int, RoundMetadata]) -> None:
-        """Warns of what differs, after a round in which this machine has taken part."""
-        machine, data = self._data.machine, self._data
-        if (own := notes.get(machine)) is None:
+    # The round metadata of all machines.
+
+    def compare(self, metadata: Mapping[int, RoundMetadata]) -> None:
+        """Warns of differences between the machines, if this one has taken part in the round."""
+        machine = self._data.machine
+        own = metadata.get(machine)
+        if own is None:
             return
-        for rank, note in notes.items():
-            self._tally.trained += note.trained
-            # A slower machine may have a round without a step.
-            is_again = note.step + bool(note.slower) <= self._furthest[rank]
-            self._tally.repeated += note.trained * is_again
-            self._furthest[rank] = max(self._furthest[rank], note.step)
-        if len(notes) == data.machines and all(n.trained or n.slower for n in notes.values()):
-            # Not by this machine's share, which may have changed within the round.
-            self._tally.expected += sum(note.trained for note in notes.values())
-        elif data.lines:
-            self._tally.expected += own.trained / data.split([*data.lines.values()][-1]).fraction
-        for rank, other in notes.items():
+        self._count_samples(own, metadata)
+        for rank, other in metadata.items():
             if rank == machine:
                 continue
-            if own.hashes != other.hashes != 0:
+            if other.hashes not in (0, own.hashes):
                 self._warn(
                     "machines-differ",
                     "hashes",
@@ -165,22 +188,47 @@ class DataChecks:
                 positions = DataPosition(*own.data), DataPosition(*other.data)
                 self._compare_positions(rank, *positions, own.step == other.step)
             self._compare_sketches(rank, own.sketch, other.sketch)
-            self._compare_rates(rank, own, other)
-        self._earlier = notes
+            self._compare_learning_rates(rank, own, other)
+        self._previous_metadata = metadata
 
-    def _lasts(self, kind: str, rank: int, holds: bool) -> bool:
-        """Returns whether something has held in this round and the one before."""
-        self._in_a_row[kind, rank] = (self._in_a_row[kind, rank] + 1) * holds
-        return self._in_a_row[kind, rank] > 1
+    def _count_samples(self, own: RoundMetadata, metadata: Mapping[int, RoundMetadata]) -> None:
+        """Adds a round's samples to the tally."""
+        for rank, each in metadata.items():
+            self._tally.trained += each.trained
+            if each.slower:  # A slower machine may have a round without a step.
+                is_repeat = each.step < self._highest_step[rank]
+            else:
+                is_repeat = each.step <= self._highest_step[rank]
+            if is_repeat:
+                self._tally.repeated += each.trained
+            self._highest_step[rank] = max(self._highest_step[rank], each.step)
+        all_present = len(metadata) == self._data.machines
+        if all_present and all(each.trained or each.slower for each in metadata.values()):
+            # This machine's fraction is not used here, since it may have changed within the round.
+            self._tally.expected += sum(each.trained for each in metadata.values())
+        elif self._data.lines:
+            self._tally.expected += own.trained / self._newest_shard().fraction
+
+    def _update_streak(self, kind: str, rank: int, holds: bool) -> bool:
+        """Records whether a condition holds, and returns whether it has held twice in a row."""
+        if holds:
+            self._streaks[kind, rank] += 1
+        else:
+            self._streaks[kind, rank] = 0
+        return self._streaks[kind, rank] > 1
 
     def _compare_positions(
-        self, rank: int, own: DataPosition, other: DataPosition, at_one_step: bool
+        self, rank: int, own: DataPosition, other: DataPosition, same_global_step: bool
     ) -> None:
-        machine, shapes = self._data.machine, self._data.shapes()
-        in_step = own.steps == other.steps >= 0
-        if own.began != other.began and not (in_step and at_one_step):
-            return  # One has resumed, and is in another epoch.
+        machine = self._data.machine
+        shapes = self._data.shapes()
+        same_epoch_step = own.steps >= 0 and own.steps == other.steps
+        if own.epoch != other.epoch and not (same_epoch_step and same_global_step):
+            return  # One machine has resumed, and is in another epoch.
         planned = [shapes[each].batch or 1 for each in (machine, rank)]
+        has_drifted = same_epoch_step and abs(own.group - other.group) > 1
+        heads_are_known = own.head_checksum != 0 and other.head_checksum != 0
+        heads_differ = heads_are_known and own.head_checksum != other.head_checksum
         if own.size != other.size:
             self._warn(
                 "machines-differ",
@@ -197,15 +245,15 @@ class DataChecks:
                 "%x on machine %d, and %x on machine %d. Copy the same data to both",
                 own.classes, machine, other.classes, rank,
             )  # fmt: skip
-        elif own.batch * planned[1] != other.batch * planned[0]:
+        elif own.batch_size * planned[1] != other.batch_size * planned[0]:
             self._warn(
                 "machines-differ",
                 "order",
                 "machine %d has batches of %d, and machine %d of %d, but the data was divided in "
                 "the ratio %d:%d. So their parts overlap: start a new run, with equal batches",
-                machine, own.batch, rank, other.batch, *planned,
+                machine, own.batch_size, rank, other.batch_size, *planned,
             )  # fmt: skip
-        elif self._lasts("position", rank, in_step and abs(own.group - other.group) > 1):
+        elif self._update_streak("position", rank, has_drifted):
             self._warn(
                 "machines-differ",
                 "order",
@@ -213,37 +261,41 @@ class DataChecks:
                 "machine %d. Let both accumulate equally many batches for a step",
                 own.steps, machine, (own.group + 1) / (other.group + 1), rank,
             )  # fmt: skip
-        elif own.group == other.group and 0 != own.head != other.head != 0:
+        elif own.group == other.group and heads_differ:
             self._warn(
                 "machines-differ",
                 "order",
                 "the machines read their data in different orders, so their parts overlap: at the "
                 "same step, machine %d has a sample with checksum %x, and machine %d one with %x. "
                 "Seed the sampler or the stream alike on both, and give both as many workers",
-                machine, own.head, rank, other.head,
+                machine, own.head_checksum, rank, other.head_checksum,
             )  # fmt: skip
 
     def _compare_sketches(self, rank: int, own: int, other: int) -> None:
-        bits = own.bit_length() - 1
-        # Inputs that are constant, or only grow, are alike on machines with different data, too.
-        if (
-            own.bit_length() != other.bit_length()
-            or not bits / 8 < own.bit_count() - 1 < 7 * bits / 8
-        ):
+        if own.bit_length() != other.bit_length():
             return
-        compared, equal = self._bits.get(rank, (0, 0))
-        differ = (own ^ other).bit_count()
-        compared, equal = compared + bits, equal + bits - differ
-        self._all_bits[rank].update(compared=bits, equal=bits - differ)
-        self._bits[rank] = compared, equal
-        if compared >= SKETCH - SAMPLES:
-            del self._bits[rank]
-            alike = self._alike[rank] = self._alike.get(rank, [])[1 - IN_A_ROW :]
-            alike.append(equal >= ALIKE * compared)
-            if alike == [True] * IN_A_ROW:
-                self._name_twins(rank)
+        # Neither count includes the leading 1 bit.
+        bits = own.bit_length() - 1
+        ones = own.bit_count() - 1
+        # Inputs that are constant, or only grow, give equal sketches even for different data.
+        if not bits / 8 < ones < 7 * bits / 8:
+            return
+        equal_bits = bits - (own ^ other).bit_count()
+        self._total_bits[rank].update(compared=bits, equal=equal_bits)
+        # Short rounds give few bits, so they are collected until they make a complete sketch.
+        compared, equal = self._pending_bits.get(rank, (0, 0))
+        compared += bits
+        equal += equal_bits
+        self._pending_bits[rank] = compared, equal
+        if compared >= MAX_SKETCH_BITS - SKETCH_SAMPLES_PER_STEP:
+            del self._pending_bits[rank]
+            is_match = equal >= MIN_EQUAL_BIT_FRACTION * compared
+            matches = [*self._recent_matches.get(rank, []), is_match][-MIN_MATCHING_SKETCHES:]
+            self._recent_matches[rank] = matches
+            if matches == [True] * MIN_MATCHING_SKETCHES:
+                self._warn_of_same_batches(rank)
 
-    def _name_twins(self, rank: int) -> None:
+    def _warn_of_same_batches(self, rank: int) -> None:
         self._warn(
             "same-batches",
             "twins",
@@ -253,29 +305,32 @@ class DataChecks:
             sorted([self._data.machine, rank]),
         )
 
-    def _compare_rates(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
-        before = [
-            self._earlier.get(each, RoundMetadata()).rates for each in (self._data.machine, rank)
-        ]
-        limit = 1 + 1e-6 if before == [own.rates, other.rates] else APART
-        in_step = own.step == other.step and not (own.slower or other.slower)
-        pairs = zip(own.rates, other.rates, strict=False) if in_step else ()
-        apart = [(a, b) for a, b in pairs if a and b and max(a / b, b / a) > limit]
-        if apart and (self._lasts("rates", rank, True) or limit < APART):
+    def _compare_learning_rates(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
+        machine = self._data.machine
+        previous = [self._previous_metadata.get(m, RoundMetadata()).rates for m in (machine, rank)]
+        are_constant = previous == [own.rates, other.rates]
+        max_ratio = 1 + 1e-6 if are_constant else MAX_CHANGING_LR_RATIO
+        same_step = own.step == other.step and not (own.slower or other.slower)
+        pairs = zip(own.rates, other.rates, strict=False) if same_step else ()
+        mismatches = [(a, b) for a, b in pairs if a and b and max(a / b, b / a) > max_ratio]
+        # Changing rates must differ in two consecutive rounds; constant ones are reported at once.
+        is_persistent = self._update_streak("rates", rank, bool(mismatches))
+        if mismatches and (is_persistent or are_constant):
+            own_rate, other_rate = mismatches[0]
             self._warn(
                 "machines-differ",
                 "rates",
                 "at step %d the learning rate is %.3g on machine %d, and %.3g on machine %d, so "
                 "they have decided differently. Give both the same rate, and draw or search for "
                 "it before the first step",
-                own.step, apart[0][0], self._data.machine, apart[0][1], rank,
+                own.step, own_rate, machine, other_rate, rank,
             )  # fmt: skip
-        elif not apart:
-            self._lasts("rates", rank, False)
 
     def name_finished(self, finished: Mapping[int, int]) -> None:
-        """Warns of machines whose scripts have ended at these steps, while this one goes on."""
-        for rank, step in finished.items() if self._data.divides else ():
+        """Warns of machines that finished while this one continues, given the last step of each."""
+        if not self._data.sharding_enabled:
+            return
+        for rank, step in finished.items():
             self._warn(
                 "uneven-end",
                 f"end of {rank}",
@@ -285,35 +340,50 @@ class DataChecks:
                 rank, step, self._rounds.taken,
             )  # fmt: skip
 
-    def note_away(self, away: list[int]) -> None:
-        """Takes the machines that have stopped, and says what becomes of their data."""
-        away = [machine for machine in away if self._data.plan.steps[machine]]
-        data, is_more = self._data, bool({*away} - {*self._data.away})
-        data.away = away
-        if is_more and data.lines and is_first_rank():
-            self._tally.was_away = True
-            shares = data.split([*data.lines.values()][-1]).shares
+    def note_away(self, absent: list[int]) -> None:
+        """Records which machines have stopped, and logs what happens to their shards."""
+        data = self._data
+        # A machine that takes no part in the plan has no shard that could be missed.
+        absent = [machine for machine in absent if data.plan.steps[machine]]
+        newly_absent = set(absent) - set(data.absent_machines)
+        data.absent_machines = absent
+        if newly_absent and data.lines and is_first_rank():
+            self._tally.had_absence = True
+            fractions = self._newest_shard().fractions
+            is_plural = len(absent) > 1
             log_warning(
                 "machine-away",
                 "step %d: while machine%s %s %s away, %.0f %% of each epoch's data is left out. "
                 "The other machines take those samples in later epochs, in place of their own",
-                self._rounds.taken, "s" * (len(away) > 1), ", ".join(map(str, away)),
-                "are" if away[1:] else "is", 100 * sum(shares[m] for m in away),
-            )  # fmt: skip
+                self._rounds.taken,
+                "s" if is_plural else "",
+                ", ".join(map(str, absent)),
+                "are" if is_plural else "is",
+                100 * sum(fractions[machine] for machine in absent),
+            )
 
-    # What this machine sees by itself.
+    # Checks that need no other machine.
 
-    def _model_is_scored(self) -> None:
-        rounds, data = self._rounds, self._data
-        # An evaluation waits for the rounds on their way, so those that have begun count.
-        before, self._scored = self._scored, (rounds.runner.begun, data.epochs)
-        is_stale = before[0] == self._scored[0] and rounds.worker.ahead
-        self._stale = (self._stale + 1) * is_stale
-        # Scripts decide by the score of an epoch; within one, a single repeat is harmless.
-        # Without a loader, the first rollouts of a script look like evaluations.
-        is_clear = rounds.taken > 2 * IN_A_ROW and not data.activity.has_rollouts
-        matters = data.activity.has_loader or (data.divides and is_clear)
-        if matters and self._stale >= (1 if before[1] != data.epochs else 2):
+    def _check_stale_evaluation(self) -> None:
+        """Warns if consecutive evaluations see the same global model, with no round in between."""
+        rounds = self._rounds
+        data = self._data
+        # An evaluation waits for the rounds in flight, so all rounds that have begun count.
+        is_same_round = rounds.runner.begun == self._last_eval_round
+        is_new_epoch = data.completed_epochs != self._last_eval_epoch
+        self._last_eval_round = rounds.runner.begun
+        self._last_eval_epoch = data.completed_epochs
+        if is_same_round and rounds.worker.ahead:
+            self._stale_evaluations += 1
+        else:
+            self._stale_evaluations = 0
+        # Without a loader, a script's first rollouts look like evaluations.
+        is_past_start = rounds.taken > STARTUP_STEPS
+        is_real_evaluation = is_past_start and not data.activity.has_rollouts
+        matters = data.activity.has_loader or (data.sharding_enabled and is_real_evaluation)
+        # Scripts make decisions from an epoch's score. Within an epoch, one repeat is harmless.
+        min_stale = 1 if is_new_epoch else 2
+        if matters and self._stale_evaluations >= min_stale:
             self._warn(
                 "local-score",
                 "stale",
@@ -324,23 +394,35 @@ class DataChecks:
             )
 
     def check_schedule(self, scheduler: Mapping[str, Any] | None) -> None:
-        """Warns if the rate was cut short; `scheduler` has the attributes of one that has ended."""
-        data, rates = self._data, self._rates
-        is_slower = data.plan.steps[data.machine] < max(data.plan.steps)  # It has the run's rate.
+        """Warns if sharding has ended training before the end of the learning rate schedule.
+
+        Args:
+            scheduler: the attributes of a scheduler that has ended. Without a total number of steps
+                in them, the check uses the learning rates of the past rounds.
+        """
+        data = self._data
+        rates = self._learning_rates
+        # A slower machine follows the run's learning rate, and not its own schedule.
+        is_slower = data.plan.steps[data.machine] < max(data.plan.steps)
         if not data.lines or self._rounds.state_keeper.run_has_ended or is_slower:
             return
-        fraction = data.split([*data.lines.values()][-1]).fraction
-        total = next((n for name in TOTALS if (n := (scheduler or {}).get(name))), 0)
+        fraction = self._newest_shard().fraction
+        attributes = scheduler or {}
+        totals = (attributes.get(name) for name in TOTAL_STEPS_ATTRIBUTES)
+        total = next((each for each in totals if each), 0)
         if total:
-            steps = (scheduler or {})["last_epoch"]
-            is_short = 2 * steps > self._rounds.taken and abs(steps / total / fraction - 1) < 0.1
+            steps = attributes["last_epoch"]
+            counts_steps = 2 * steps > self._rounds.taken
+            is_cut_short = counts_steps and abs(steps / total / fraction - 1) < 0.1
             where = f"at step {steps:,} of {total:,}"
         else:
-            # A rate that changes in every round goes by steps, and not by epochs.
-            moves = len(set(rates[-3:])) == 3 and len(rates) > 2 * data.epochs > 0
-            is_short = moves and rates[-1] > 0.2 * max(rates) and not data.roles.length_was_used
-            where = f"at {rates[-1] / max(rates):.0%} of its highest rate" if is_short else ""
-        if is_short:
+            # A rate that changes in every round depends on steps, and not on epochs.
+            changes_each_round = len(set(rates[-3:])) == 3
+            counts_steps = changes_each_round and len(rates) > 2 * data.completed_epochs > 0
+            is_still_high = counts_steps and rates[-1] > 0.2 * max(rates)
+            is_cut_short = is_still_high and not data.roles.length_was_used
+            where = f"at {rates[-1] / max(rates):.0%} of its highest rate" if is_cut_short else ""
+        if is_cut_short:
             self._warn(
                 "loader-guess",
                 "schedule",
@@ -351,31 +433,34 @@ class DataChecks:
             )  # fmt: skip
 
     def training_ends(self, is_last: bool) -> None:
-        """Names what only the end shows; `is_last` if no other optimizer has rounds."""
+        """Runs the final checks, and logs the sample count if no other optimizer has rounds."""
         self.check_schedule(None)
-        for rank, bits in self._all_bits.items():
+        for rank, bits in self._total_bits.items():
             # A run that was too short for three sketches needs a closer match.
             if bits["equal"] >= 0.9 * bits["compared"] >= 40:
-                self._name_twins(rank)
-        tally, roles = self._tally, [*self._data.lines.values()]
+                self._warn_of_same_batches(rank)
+        tally = self._tally
+        roles = list(self._data.lines.values())
         if not (is_last and tally.trained and is_first_rank()):
             return
         text = f"the machines together have trained on {tally.trained:,.0f} samples"
         if self._rounds.round > self._rounds.stats.rounds:
             text = f"in the rounds that this process took part in, {text}"
         if len(roles) == 1 and roles[0].size:
-            text += (
-                f", {tally.trained / roles[0].size:.3g} times the {roles[0].size:,} of the loader"
-            )
+            size = roles[0].size
+            text += f", {tally.trained / size:.3g} times the {size:,} of the loader"
         missed = 1 - (tally.trained - tally.repeated) / max(tally.expected, 1)
-        if warns := missed > (0.005 if tally.was_away or tally.repeated else 0.05):
+        tolerance = 0.005 if tally.had_absence or tally.repeated else 0.05
+        has_missed_data = missed > tolerance
+        if has_missed_data:
             text += f". Machines that were away have left out {missed:.0%} of these epochs' data"
             if tally.repeated:
                 text += f", and have repeated {tally.repeated:,.0f} samples after their return"
-        log_warning("machine-away", "%s", text, mild=not warns)
+        log_warning("machine-away", "%s", text, mild=not has_missed_data)
         tally.trained = tally.expected = tally.repeated = 0
 
 
-def _schedule_ended(checks: weakref.ref[DataChecks], scheduler: Mapping[str, Any]) -> None:
-    if (alive := checks()) is not None:
-        alive.check_schedule(scheduler)
+def _on_scheduler_freed(reference: weakref.ref[DataChecks], scheduler: Mapping[str, Any]) -> None:
+    checks = reference()
+    if checks is not None:
+        checks.check_schedule(scheduler)

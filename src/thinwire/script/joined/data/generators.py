@@ -1,7 +1,7 @@
-"""The global random generators: each machine's own while it trains, and else common to all.
+"""Switches the global RNGs between a per-machine state for training and a shared state otherwise.
 
-Common states are seeded from the script's seeds and its epoch. So they are equal whatever a machine
-has drawn before, and after any resume.
+The shared state is seeded from the script's seeds and its epoch. So it is equal on all machines,
+however many random numbers each has consumed before, and also after a resume.
 """
 
 from __future__ import annotations
@@ -18,147 +18,193 @@ import numpy as np
 import torch
 
 Seeds = list[int]
-"""One for each of `ON_HOST`; the cards follow the first."""
+"""One seed for each of `HOST_RNGS`. The seed of the GPUs is derived from the first."""
+
+MT19937_INIT_MULTIPLIER = 1812433253
+"""The constant with which the Mersenne Twister expands an integer seed into its state."""
 
 
-class GlobalGenerator(NamedTuple):
-    """One generator; `mark` returns a value that changes when somebody seeds it."""
+class GlobalRNG(NamedTuple):
+    """A uniform interface to one global random number generator.
+
+    `seed_marker` returns a value that changes when the generator is seeded, or None if the state
+    no longer shows its seed.
+    """
 
     name: str
-    get: Callable[[], Any]
-    set: Callable[[Any], object]
+    get_state: Callable[[], Any]
+    set_state: Callable[[Any], object]
     seed: Callable[[int], object]
-    mark: Callable[[], object]
+    seed_marker: Callable[[], object]
 
-    def content(self) -> bytes:
-        """Returns its state as bytes."""
-        state = self.get()
+    def state_bytes(self) -> bytes:
+        """Returns the state as bytes, which can be compared and hashed."""
+        state = self.get_state()
         return state.numpy().tobytes() if torch.is_tensor(state) else pickle.dumps(state)
 
 
-def _of_torch(name: str, held: torch.Generator) -> GlobalGenerator:
-    return GlobalGenerator(
-        name, held.get_state, held.set_state, held.manual_seed, held.initial_seed
+def _torch_rng(name: str, generator: torch.Generator) -> GlobalRNG:
+    return GlobalRNG(
+        name,
+        generator.get_state,
+        generator.set_state,
+        generator.manual_seed,
+        generator.initial_seed,
     )
 
 
-def _numpy_mark() -> object:
-    """NumPy and Python keep no seed, but until the first draw their state shows that it is new."""
+# NumPy and Python do not store their seed. But until the first random number is generated, the
+# first two words of the Mersenne Twister's state show that it was just seeded.
+
+
+def _numpy_seed_marker() -> object:
     state: Any = np.random.get_state(legacy=False)["state"]
     first, second = map(int, state.get("key", (0, 0))[:2])
-    return second if second == (1812433253 * (first ^ first >> 30) + 1) % 2**32 else None
+    second_after_seeding = (MT19937_INIT_MULTIPLIER * (first ^ first >> 30) + 1) % 2**32
+    return second if second == second_after_seeding else None
 
 
-def _python_mark() -> object:
+def _python_seed_marker() -> object:
     words = random.getstate()[1]
-    return words[1] if words[0] == 1 << 31 else None
+    is_just_seeded = words[0] == 1 << 31
+    return words[1] if is_just_seeded else None
 
 
-ON_HOST = (
-    _of_torch("torch", torch.default_generator),
-    GlobalGenerator(
-        "numpy", lambda: np.random.get_state(legacy=False), np.random.set_state, np.random.seed,
-        _numpy_mark,
+TORCH_CPU_RNG = _torch_rng("torch", torch.default_generator)
+HOST_RNGS = (
+    TORCH_CPU_RNG,
+    GlobalRNG(
+        "numpy",
+        lambda: np.random.get_state(legacy=False),
+        np.random.set_state,
+        np.random.seed,
+        _numpy_seed_marker,
     ),
-    GlobalGenerator("python", random.getstate, random.setstate, random.seed, _python_mark),
-)  # fmt: skip
+    GlobalRNG("python", random.getstate, random.setstate, random.seed, _python_seed_marker),
+)
 
 
-def _on_cards() -> list[GlobalGenerator]:
-    # There are none until the script uses a card.
-    cards = (*torch.cuda.default_generators, *getattr(torch.xpu, "default_generators", ()))
-    found = [_of_torch(f"card {number}", card) for number, card in enumerate(cards)]
+def _gpu_rngs() -> list[GlobalRNG]:
+    # torch has no default generators for GPUs until the script uses one.
+    generators = (*torch.cuda.default_generators, *getattr(torch.xpu, "default_generators", ()))
+    rngs = [_torch_rng(f"gpu {index}", generator) for index, generator in enumerate(generators)]
     if torch.backends.mps.is_available():
-        calls = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
-        found.append(GlobalGenerator("mps", *calls, torch.initial_seed))
-    return found
+        functions = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
+        rngs.append(GlobalRNG("mps", *functions, torch.initial_seed))
+    return rngs
 
 
-def mixed(*parts: object) -> int:
-    """Returns a seed of 32 bits that depends on all these values."""
+def derive_seed(*parts: object) -> int:
+    """Returns a 32-bit seed that depends on the `repr` of all these values."""
     return random.Random(repr(parts)).getrandbits(32)
 
 
 def seed_unseeded(seed_of_run: int) -> None:
-    """Seeds a new process alike on all machines, for a script that sets no seed."""
+    """Seeds a new process equally on all machines, in case the script sets no seed itself."""
     rank = os.environ.get("RANK") or multiprocessing.current_process().name
-    seed = mixed(seed_of_run, "0" if rank == "MainProcess" else rank)
-    torch.manual_seed(seed)  # Of the cards, too.
+    seed = derive_seed(seed_of_run, "0" if rank == "MainProcess" else rank)
+    torch.manual_seed(seed)  # This seeds the GPUs, too.
     np.random.seed(seed)
     random.seed(seed)
 
 
-class Generators:
-    """Switches all global generators between their common states and this machine's own.
+class _StashedState(NamedTuple):
+    """What is kept of one RNG while the shared state is active.
 
     Args:
-        machine: its number.
+        per_machine: the state that was replaced.
+        per_machine_bytes: that state as bytes.
+        shared_bytes: the shared state as bytes, right after the switch.
+    """
+
+    per_machine: Any = None
+    per_machine_bytes: bytes = b""
+    shared_bytes: bytes = b""
+
+
+class RNGSwitcher:
+    """Switches all global RNGs between the shared state and this machine's own.
+
+    Args:
+        machine: this machine's index.
 
     Attributes:
-        are_own: whether they now hold this machine's own states.
+        is_per_machine: whether the RNGs now hold this machine's own state.
     """
 
     def __init__(self, machine: int) -> None:
-        self._machine, self.are_own = machine, False
-        # By a generator's name, its mark after the last switch.
-        self._marks: dict[str, object] = {}
-        # During a pause: its own state, that state's content, and the content of its common one.
-        self._aside: dict[str, tuple[Any, bytes, bytes]] = {}
+        self._machine = machine
+        self.is_per_machine = False
+        # Both are keyed by an RNG's name. The markers are those after the last switch.
+        self._seed_markers: dict[str, object] = {}
+        self._stash: dict[str, _StashedState] = {}
 
-    def _was_seeded(self, generator: GlobalGenerator) -> bool:
-        return generator.mark() not in (None, self._marks.get(generator.name))
+    def _was_reseeded(self, rng: GlobalRNG) -> bool:
+        """Returns whether the script has seeded this RNG since the last switch."""
+        return rng.seed_marker() not in (None, self._seed_markers.get(rng.name))
 
-    def to_own(self) -> None:
-        """Gives them this machine's own states; anew if the script has set a seed since."""
-        # A script that seeds torch, as some do in each epoch, seeds the others with it.
-        all_seeded = self._was_seeded(ON_HOST[0])
-        for each in (*(ON_HOST if all_seeded or not self.are_own else ()), *_on_cards()):
-            seeded = all_seeded or self._was_seeded(each)
-            if self.are_own and not seeded:
+    def to_per_machine(self) -> None:
+        """Activates this machine's own state, and derives it again if the script has set a seed."""
+        # A script that seeds torch, as some do in each epoch, is assumed to seed the others, too.
+        all_reseeded = self._was_reseeded(TORCH_CPU_RNG)
+        host_rngs = HOST_RNGS if all_reseeded or not self.is_per_machine else ()
+        for rng in (*host_rngs, *_gpu_rngs()):
+            is_reseeded = all_reseeded or self._was_reseeded(rng)
+            if self.is_per_machine and not is_reseeded:
                 continue
-            own, content, common = self._aside.pop(each.name, (None, b"", b""))
-            if each.content() == common:
-                # Nobody has drawn from it. So ranks stay in step if one has evaluated alone.
-                each.set(own)
+            stashed = self._stash.pop(rng.name, _StashedState())
+            if rng.state_bytes() == stashed.shared_bytes:
+                # The shared state was not used, so the old state continues. That keeps the ranks of
+                # a machine in sync if only one of them has evaluated.
+                rng.set_state(stashed.per_machine)
             else:
-                # From its state, so that ranks which drew alike still do, and others do not. On
-                # machine 0, too: else it would not notice that the script sets the same seed again.
-                each.seed(mixed(self._machine, each.content(), b"" if seeded else content))
-        self._switched(own=True)
+                # The seed depends on the current state, so ranks with equal states stay equal, and
+                # others stay different. Machine 0 is reseeded, too: otherwise it could not detect
+                # that the script sets the same seed again.
+                previous = b"" if is_reseeded else stashed.per_machine_bytes
+                rng.seed(derive_seed(self._machine, rng.state_bytes(), previous))
+        self._record_switch(per_machine=True)
 
-    def to_common(self, seeds: Seeds) -> None:
-        """Seeds them alike on all machines, but for those that the script has just seeded."""
-        for each, seed in _with_seeds(seeds):
-            if not self._was_seeded(each):
-                own, content = each.get(), each.content()
-                each.seed(seed)
-                self._aside[each.name] = own, content, each.content()
-        self._switched(own=False)
+    def to_shared(self, seeds: Seeds) -> None:
+        """Seeds the RNGs equally on all machines, except those that the script has just seeded."""
+        for rng, seed in _rngs_with_seeds(seeds):
+            if not self._was_reseeded(rng):
+                state = rng.get_state()
+                state_bytes = rng.state_bytes()
+                rng.seed(seed)
+                self._stash[rng.name] = _StashedState(state, state_bytes, rng.state_bytes())
+        self._record_switch(per_machine=False)
 
-    def renew_common(self, seeds: Seeds) -> None:
-        """Seeds anew those that an evaluation has drawn from: machines may have drawn unequally."""
-        for each, seed in (
-            () if self.are_own or self._was_seeded(ON_HOST[0]) else _with_seeds(seeds)
-        ):
-            has_drawn = each.name in self._aside and each.content() != self._aside[each.name][2]
-            if has_drawn and not self._was_seeded(each):
-                each.seed(seed)
-                self._marks[each.name] = each.mark()
+    def reseed_shared(self, seeds: Seeds) -> None:
+        """Reseeds the RNGs that an evaluation has used.
 
-    def _switched(self, own: bool) -> None:
-        host = ON_HOST if own != self.are_own or self._was_seeded(ON_HOST[0]) else ()
-        self._marks |= {each.name: each.mark() for each in (*host, *_on_cards())}
-        self.are_own = own
+        The machines may have consumed different amounts of random numbers in it.
+        """
+        if self.is_per_machine or self._was_reseeded(TORCH_CPU_RNG):
+            return
+        for rng, seed in _rngs_with_seeds(seeds):
+            stashed = self._stash.get(rng.name)
+            was_used = stashed is not None and rng.state_bytes() != stashed.shared_bytes
+            if was_used and not self._was_reseeded(rng):
+                rng.seed(seed)
+                self._seed_markers[rng.name] = rng.seed_marker()
+
+    def _record_switch(self, per_machine: bool) -> None:
+        # Reading the host's states is skipped if they are unchanged, as in most training steps.
+        host_changed = per_machine != self.is_per_machine or self._was_reseeded(TORCH_CPU_RNG)
+        host_rngs = HOST_RNGS if host_changed else ()
+        self._seed_markers |= {rng.name: rng.seed_marker() for rng in (*host_rngs, *_gpu_rngs())}
+        self.is_per_machine = per_machine
 
 
-def _with_seeds(seeds: Seeds) -> list[tuple[GlobalGenerator, int]]:
-    # Not by a card's number: a rank's card may have another one on each machine.
-    on_cards = [(card, mixed(seeds[0], "card")) for card in _on_cards()]
-    return [*zip(ON_HOST, seeds, strict=True), *on_cards]
+def _rngs_with_seeds(seeds: Seeds) -> list[tuple[GlobalRNG, int]]:
+    # The seed ignores a GPU's index, since a rank's GPU may have another index on each machine.
+    gpu_pairs = [(rng, derive_seed(seeds[0], "card")) for rng in _gpu_rngs()]
+    return [*zip(HOST_RNGS, seeds, strict=True), *gpu_pairs]
 
 
-class PrivateDraws:
-    """States of the host's generators that only one sampler or stream draws from."""
+class IsolatedRNGState:
+    """A separate state of the host's RNGs, which only one sampler or stream uses."""
 
     def __init__(self, seeds: Seeds) -> None:
         self._seeds = seeds
@@ -166,13 +212,16 @@ class PrivateDraws:
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Puts these states into the global generators during a block."""
-        outside = [each.get() for each in ON_HOST]
-        for number, each in enumerate(ON_HOST):
-            each.set(self._states[number]) if self._states else each.seed(self._seeds[number])
+        """Swaps this state into the global RNGs for the duration of a block."""
+        outer_states = [rng.get_state() for rng in HOST_RNGS]
+        for index, rng in enumerate(HOST_RNGS):
+            if self._states:
+                rng.set_state(self._states[index])
+            else:
+                rng.seed(self._seeds[index])
         try:
             yield
         finally:
-            self._states = [each.get() for each in ON_HOST]
-            for each, state in zip(ON_HOST, outside, strict=True):
-                each.set(state)
+            self._states = [rng.get_state() for rng in HOST_RNGS]
+            for rng, state in zip(HOST_RNGS, outer_states, strict=True):
+                rng.set_state(state)

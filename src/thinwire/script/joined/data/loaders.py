@@ -1,4 +1,4 @@
-"""The loaders of this process: their lengths, and this machine's part of each."""
+"""Tracks this process's loaders, and computes this machine's shard and the length of each."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from torch.utils.data import get_worker_info
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.script.joined.data.activity import Activity, SavedPosition
-from thinwire.script.joined.data.generators import Generators
+from thinwire.script.joined.data.generators import RNGSwitcher
 from thinwire.script.joined.data.roles import (
-    WAY_OUT,
+    OWN_DATA_HINT,
     LoaderRole,
     LoaderRoles,
     is_first_rank,
-    samplers_of,
-    use_of_length,
+    purpose_of_length,
+    sampler_chain,
 )
 from thinwire.script.joined.data.split import Plan, Split, fits, lengths_in, splits_in
 from thinwire.script.joined.speeds.ratio import SLOWEST, Work
 
 
 class MachineShape(NamedTuple):
-    """A machine's ranks, the batch size of each (0 if unknown), and its batches in a step."""
+    """A machine's number of ranks, batch size per rank (0 if unknown), and batches per step."""
 
     ranks: int
     batch: int = 0
@@ -37,40 +37,42 @@ class MachineShape(NamedTuple):
 
     @property
     def samples(self) -> int:
-        """A number in proportion to the samples of one of its steps."""
+        """A number proportional to the machine's samples per step."""
         return self.ranks * (self.batch or 1) * self.accumulates
 
 
 class DataPosition(NamedTuple):
-    """Where a machine is in its training data, as the machines compare it.
+    """A machine's position in its training data. The machines compare it in each round.
+
+    It is sent as a list, so the order of the fields must stay.
 
     Args:
-        size: of the dataset.
-        classes: a checksum of the dataset's names of classes.
-        batch: the loader's batch size.
-        began: the passes that had trained before this one.
-        steps: those in this pass, as the fastest machine counts them; -1 if it was resumed.
-        group: the number of the group of batches that the last one belongs to.
-        head: a checksum of that group's first sample; 0 if there is none.
+        size: the length of the dataset.
+        classes: a checksum of the dataset's class names.
+        batch_size: the loader's batch size.
+        epoch: the number of training passes before this one.
+        steps: the steps in this pass, as the fastest machine counts them; -1 if it was resumed.
+        group: the index of the group of batches that the latest batch belongs to.
+        head_checksum: a checksum of that group's first sample; 0 if there is none.
     """
 
     size: int
     classes: int
-    batch: int
-    began: int
+    batch_size: int
+    epoch: int
     steps: int
     group: int
-    head: int
+    head_checksum: int
 
 
 class OpenPass(Protocol):
-    """What is asked of a `LoaderPass` from outside."""
+    """The interface of a `LoaderPass` for other modules; that class documents each member."""
 
     role: LoaderRole
     trains: bool
-    began: int
+    epoch: int
 
-    def verdict(self) -> bool | None: ...
+    def is_training_pass(self) -> bool | None: ...
 
     @property
     def batches_given(self) -> int: ...
@@ -90,101 +92,123 @@ class OpenPass(Protocol):
 
 
 class MachineData:
-    """Gives this machine its part of each loader that trains.
+    """Gives this machine its shard of each loader that feeds training.
 
     Args:
-        machine: its number.
-        machines: how many the run has.
-        divides: False leaves all data to each machine, in an order of its own.
-        shapes: given this machine's batch size and batches in a step, returns the shapes with which
-            all machines have begun. Its first call waits for them.
-        plans: returns the run's plans so far, given these shapes, and whether there is a loader.
+        machine: this machine's index.
+        machines: the number of machines in the run.
+        sharding_enabled: if False, each machine reads all its data, in an order of its own.
+        shapes: takes this machine's batch size and batches per step, and returns the shapes with
+            which all machines have started. Its first call waits for the other machines.
+        plans: takes this object, those shapes and whether there is a loader, and returns the run's
+            plans so far.
 
     Attributes:
-        trained: the samples that this machine has trained on, until somebody resets the count.
-        epochs: the passes that have trained and ended.
-        lines: by its line, the newest role of each loader that was divided.
-        latest: a weak reference to the pass that has last given a batch to train on.
-        open: a weak reference to the last pass of each loader.
-        compares_batches: whether nothing is known to give the machines different batches.
-        away: the machines that had stopped by the last round.
-        turns: by its line, the `Split.turn` of each loader's last pass that has trained.
-        plans: those of the run; none until `shapes` was called.
-        reached: the epoch of the last batch that has trained, and its place there; see `Plan`.
-        H: the steps of a round if the command has fixed them; else 0.
-        has_promised_length: whether the script may count on a divided length.
-        counts_epochs: whether the script is known to end with a loader; None before its first step.
-        has_named_speeds: whether the log has given the right values of `--speed`.
-        on_epoch_end: functions that get each divided pass which has trained to its end.
+        samples_trained: the samples that this machine has trained on since the count was reset.
+        completed_epochs: the number of training passes that have run to their end.
+        lines: the newest role of each sharded loader, keyed by the source line that created it.
+        latest: a weak reference to the pass that has most recently yielded a training batch.
+        last_passes: for each loader's role, a weak reference to its most recent pass.
+        compares_batches: whether the machines might train on identical batches, since nothing is
+            known to make them differ.
+        absent_machines: the machines that had stopped as of the last round.
+        shard_rotations: the `Split.turn` of each loader's last training pass, by source line.
+        plans: the run's plans; empty until `shapes` was called.
+        plan_position: the epoch of the last training batch and its position, as in a `Plan`.
+        H: the steps per round if the command has fixed them; otherwise 0.
+        has_promised_length: whether the script may rely on a sharded length that it was given.
+        counts_epochs: whether the script is known to end when a loader does; None before its first
+            step.
+        has_named_speeds: whether the log has already suggested the right values of `--speed`.
+        on_epoch_end: callbacks that get each sharded training pass that has run to its end.
     """
 
     def __init__(
         self,
         machine: int,
         machines: int,
-        divides: bool,
+        sharding_enabled: bool,
         shapes: Callable[[int, int], Sequence[MachineShape]],
         plans: Callable[[MachineData, Sequence[MachineShape], bool], list[Plan]],
     ) -> None:
-        self.machine, self.machines, self._shapes = machine, machines, shapes
-        self._plans, self.H, self._size = plans, 0, 0
+        self.machine = machine
+        self.machines = machines
+        self._gather_shapes = shapes
+        self._initial_plans = plans
+        self.H = 0
+        self._dataset_size = 0
         self.plans: list[Plan] = []
-        self.reached = 0, 0
-        self.has_promised_length = self.has_named_speeds = False
+        self.plan_position = (0, 0)
+        self.has_promised_length = False
+        self.has_named_speeds = False
         self.counts_epochs: bool | None = None
         self.on_epoch_end: list[Callable[[OpenPass], None]] = []
-        self.divides = divides and machines > 1
-        self.activity = Activity(Generators(machine) if machines > 1 else None)
+        self.sharding_enabled = sharding_enabled and machines > 1
+        self.activity = Activity(RNGSwitcher(machine) if machines > 1 else None)
         self.roles = LoaderRoles(self.activity)
-        self.trained = self.epochs = 0
-        self.compares_batches = self.divides
+        self.samples_trained = 0
+        self.completed_epochs = 0
+        self.compares_batches = self.sharding_enabled
         self.lines: dict[str, LoaderRole] = {}
-        self.away: Sequence[int] = ()
-        self.turns: dict[str, int] = {}
+        self.absent_machines: Sequence[int] = ()
+        self.shard_rotations: dict[str, int] = {}
         self.latest: Callable[[], OpenPass | None] = lambda: None
-        self.open: WeakKeyDictionary[LoaderRole, Callable[[], OpenPass | None]] = (
+        self.last_passes: WeakKeyDictionary[LoaderRole, Callable[[], OpenPass | None]] = (
             WeakKeyDictionary()
         )
-        self._thread = threading.local()
-        self._known: Sequence[MachineShape] = ()
+        self._thread_local = threading.local()
+        self._shapes: Sequence[MachineShape] = ()
 
     def shapes(self, role: LoaderRole | None = None) -> Sequence[MachineShape]:
-        """Returns the shapes by which the data is divided; the first call waits for the others."""
-        if not self._known:
-            role = (role or self.roles.largest()) if self.divides else None
-            shapes = self._shapes(*((role.batch, role.accumulates) if role else (0, 1)))
-            if not (all(s.batch for s in shapes) and fits([s.samples for s in shapes])):
-                shapes = [MachineShape(s.ranks) for s in shapes]
-            self._size = role.size if role and shapes[0].batch else 0
-            for plan in self._plans(self, shapes, self.roles.largest() is not None):
-                self.add_plan(plan)
-            # Machines of unequal speed end an epoch together only if each has whole steps in it.
-            if len({s.accumulates for s in shapes}) == 1 == len(set(self.plans[0].steps)):
-                shapes = [s._replace(accumulates=1) for s in shapes]
-            self._known = shapes
-        return self._known
+        """Returns the shapes that determine the shards. The first call waits for all machines."""
+        if self._shapes:
+            return self._shapes
+        if not self.sharding_enabled:
+            role = None
+        elif role is None:
+            role = self.roles.likeliest_training_loader()
+        if role is None:
+            shapes = self._gather_shapes(0, 1)
+        else:
+            shapes = self._gather_shapes(role.batch_size, role.accumulates)
+        # If a batch size is unknown, or the groups would be too large, only the ranks count.
+        if not (all(s.batch for s in shapes) and fits([s.samples for s in shapes])):
+            shapes = [MachineShape(s.ranks) for s in shapes]
+        self._dataset_size = role.size if role is not None and shapes[0].batch else 0
+        has_loader = self.roles.likeliest_training_loader() is not None
+        for plan in self._initial_plans(self, shapes, has_loader):
+            self.add_plan(plan)
+        # Equal accumulation can be ignored, but only at equal speeds. Machines of unequal speed end
+        # an epoch together only if each one's shard consists of whole steps.
+        has_equal_accumulation = len({s.accumulates for s in shapes}) == 1
+        if has_equal_accumulation and len(set(self.plans[0].steps)) == 1:
+            shapes = [s._replace(accumulates=1) for s in shapes]
+        self._shapes = shapes
+        return shapes
 
     def work(self, shapes: Sequence[MachineShape] = ()) -> Work:
-        """Returns what a plan must suit."""
-        return Work([s.samples for s in shapes or self.shapes()], self._size, self.H)
+        """Returns what a plan must fit: the samples per step, the dataset's size, and H."""
+        return Work([s.samples for s in shapes or self.shapes()], self._dataset_size, self.H)
 
     @property
     def plan(self) -> Plan:
-        """The plan of the last batch that has trained."""
-        return [plan for plan in self.plans if (plan.epoch, plan.at) <= self.reached][-1]
+        """The plan that applied to the last training batch."""
+        return [plan for plan in self.plans if (plan.epoch, plan.at) <= self.plan_position][-1]
 
     def add_plan(self, plan: Plan) -> None:
-        """Takes a further plan of the run, and logs it."""
-        before = self.plans[-1].steps if self.plans else (1,) * self.machines
+        """Appends a new plan of the run, and logs it."""
+        previous_steps = self.plans[-1].steps if self.plans else (1,) * self.machines
         self.plans.append(plan)
         if not is_first_rank():
             return
-        if set(filter(None, plan.steps)) != {1} or max(before) > 1:
+        is_unequal = {steps for steps in plan.steps if steps} != {1}
+        if is_unequal or max(previous_steps) > 1:
             LOG.info(
                 "by their %s speeds, the machines take steps in the ratio %s",
                 plan.how, ":".join(map(str, plan.steps)),
             )  # fmt: skip
-        for machine in (m for m, own in enumerate(plan.steps) if before[m] and not own):
+        newly_excluded = (m for m, n in enumerate(plan.steps) if previous_steps[m] and not n)
+        for machine in newly_excluded:
             log_warning(
                 "slow-machine",
                 "machine %d is slow: by its %s speed, a step takes over %d times as long as on the "
@@ -194,112 +218,122 @@ class MachineData:
 
     @property
     def divides_all(self) -> bool:
-        """Whether each loader that has trained is divided."""
-        return self.divides and not any(role.stays_whole for role in self.open)
+        """Whether every loader that has fed training is sharded."""
+        return self.sharding_enabled and not any(role.stays_unsharded for role in self.last_passes)
 
-    def split(self, role: LoaderRole) -> Split:
-        """Returns this machine's part of a loader, where it is now."""
-        return self._equal_split(role, 0).by(self.plan)
+    def current_shard(self, role: LoaderRole) -> Split:
+        """Returns this machine's shard of a loader under the current plan."""
+        return self._equal_speed_shard(role, 0).with_plan(self.plan)
 
-    def splits(self, role: LoaderRole, epoch: int, turn: int = 0) -> dict[int, Split]:
-        """Returns this machine's parts in an epoch, each by the batch with which it begins."""
-        return splits_in(self._equal_split(role, turn), tuple(self.plans), epoch)
+    def shards_in_epoch(self, role: LoaderRole, epoch: int, rotation: int = 0) -> dict[int, Split]:
+        """Returns this machine's shards in an epoch, keyed by the batch at which each starts."""
+        return splits_in(self._equal_speed_shard(role, rotation), tuple(self.plans), epoch)
 
-    def length_of(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
-        """Returns this machine's batches in an epoch that has so many alone."""
-        return sum(own for _, own in lengths_in(self.splits(role, epoch), batches, drop_last))
+    def sharded_length(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
+        """Returns this machine's number of batches in an epoch, given the unsharded number."""
+        shards = self.shards_in_epoch(role, epoch)
+        return sum(length for _, length in lengths_in(shards, batches, drop_last))
 
-    def _equal_split(self, role: LoaderRole, turn: int) -> Split:
+    def _equal_speed_shard(self, role: LoaderRole, rotation: int) -> Split:
         shapes = self.shapes(role)
-        if role.reading == "split":
-            return Split(self.machine, (1,) * len(shapes), turn=turn)
-        own = shapes[self.machine]
-        batches = own.accumulates * (own.ranks if role.reading == "dispatched" else 1)
-        return Split(
-            self.machine, tuple(s.samples for s in shapes), max(batches, role.repeats), turn
-        )
+        if role.reading == "split":  # A machine reads one batch, however many ranks it has.
+            return Split(self.machine, (1,) * len(shapes), turn=rotation)
+        own_shape = shapes[self.machine]
+        batches_per_step = own_shape.accumulates
+        if role.reading == "dispatched":
+            batches_per_step *= own_shape.ranks
+        samples = tuple(s.samples for s in shapes)
+        return Split(self.machine, samples, max(batches_per_step, role.repeats), rotation)
 
     @property
     def is_nested(self) -> bool:
-        """Whether a loader is used by another one's dataset; only the outermost is divided."""
-        return getattr(self._thread, "depth", 0) > 0 or get_worker_info() is not None
+        """Whether this call comes from inside another loader. Only the outermost one is sharded."""
+        return getattr(self._thread_local, "depth", 0) > 0 or get_worker_info() is not None
 
     @contextmanager
-    def outermost(self) -> Iterator[None]:
-        """Leaves the loaders that a block uses as they are."""
-        self._thread.depth = getattr(self._thread, "depth", 0) + 1
+    def inside_loader(self) -> Iterator[None]:
+        """Marks a block as running inside a loader, so any loader that it uses stays unsharded."""
+        self._thread_local.depth = getattr(self._thread_local, "depth", 0) + 1
         try:
             yield
         finally:
-            self._thread.depth -= 1
+            self._thread_local.depth -= 1
 
     def loader_made(self, loader: Any) -> None:
-        """Notes a new loader."""
+        """Registers a new loader."""
         if not self.is_nested:
             self.roles.of(loader)
             self.activity.note_seeds()
 
-    def length(self, loader: Any, whole: Callable[[], int], skips: int = 0) -> int:
-        """Returns the length that the script gets, given a function that returns the loader's own.
+    def length(self, loader: Any, full_length: Callable[[], int], skips: int = 0) -> int:
+        """Returns the `len(loader)` that the script sees.
 
         Args:
             loader: the loader.
-            whole: counts the batches that it would yield alone, with those that it skips.
+            full_length: returns its unsharded number of batches, including those that it skips.
             skips: how many batches it skips at its start.
         """
-        with self.outermost():
-            batches = whole()
-        if self.divides and not self.is_nested:
+        with self.inside_loader():
+            batches = full_length()
+        if self.sharding_enabled and not self.is_nested:
             role = self.roles.of(loader)
-            begun = self.open[role]() if role in self.open else None
-            trains = None if begun is None else begun.verdict()
-            if self.roles.divides_length(role, trains):
-                use = "count" if self.roles.declaring else use_of_length(role)
-                self.has_promised_length |= use == "count"
-                epoch = begun.began if begun and trains else self.activity.epochs - (use == "mean")
-                batches = self.length_of(role, max(0, epoch), batches, drops_last(loader))
+            open_pass = self.last_passes[role]() if role in self.last_passes else None
+            trains = None if open_pass is None else open_pass.is_training_pass()
+            if self.roles.should_shard_length(role, trains):
+                purpose = "count" if self.roles.declaring else purpose_of_length(role)
+                if purpose == "count":
+                    self.has_promised_length = True
+                if open_pass is not None and trains:
+                    epoch = open_pass.epoch
+                elif purpose == "mean":  # The mean is over the epoch that has just ended.
+                    epoch = self.activity.epochs - 1
+                else:
+                    epoch = self.activity.epochs
+                batches = self.sharded_length(role, max(0, epoch), batches, drops_last(loader))
         return max(0, batches - skips)
 
     def open_passes(self) -> list[OpenPass]:
-        """Returns the last pass of each loader, if the script still holds it."""
-        return [each for weak in self.open.values() if (each := weak()) is not None]
+        """Returns the most recent pass of each loader, if the script still holds its iterator."""
+        passes = (reference() for reference in self.last_passes.values())
+        return [each for each in passes if each is not None]
 
     def saved_position(self) -> SavedPosition:
-        """Returns what a checkpoint keeps of the data."""
+        """Returns the position in the data to store in a checkpoint."""
         positions = filter(None, (each.saved_position() for each in self.open_passes()))
         position = min(positions, default=SavedPosition(self.activity.epochs))
-        generators = self.activity.generators
-        return position._replace(
-            seed=torch.initial_seed() * bool(generators and generators.are_own)
-        )
+        rng = self.activity.rng
+        is_per_machine = rng is not None and rng.is_per_machine
+        return position._replace(seed=torch.initial_seed() if is_per_machine else 0)
 
-    def name_division(self, role: LoaderRole, whole: int, drop_last: bool) -> None:
-        """Logs that a loader of so many batches is divided, once for each line of the script."""
-        is_new, self.lines[role.line] = role.line not in self.lines, role
+    def record_sharded_loader(self, role: LoaderRole, full_length: int, drop_last: bool) -> None:
+        """Records that a loader is sharded, and logs that once for each source line."""
+        is_new = role.source_line not in self.lines
+        self.lines[role.source_line] = role
         if not (is_new and is_first_rank()):
             return
-        split = self.split(role)
-        text = f"this machine trains on {100 * split.fraction:.3g} % of its samples"
-        if whole:
-            text = (
-                f"an epoch has {split.length(whole, drop_last):,} batches here, and {whole:,} alone"
-            )
-        if role.batch and len(set(self.plan.steps)) == 1:
-            together = round(role.batch * readers_of(role) / split.fraction)
-            text += f"; a batch of all machines together has {together:,} samples"
-        LOG.info("the loader of %s trains, so it is divided: %s", role.line, text)
-        if 0 < whole * split.fraction < 1 and self.plan.steps[self.machine]:
-            text = f"has %d batches, too few to divide. Use a smaller batch size. {WAY_OUT}"
-            self.roles.warn(role, text, whole)
+        shard = self.current_shard(role)
+        if full_length:
+            length = shard.length(full_length, drop_last)
+            text = f"an epoch has {length:,} batches here, and {full_length:,} alone"
+        else:
+            text = f"this machine trains on {100 * shard.fraction:.3g} % of its samples"
+        if role.batch_size and len(set(self.plan.steps)) == 1:
+            global_batch_size = round(role.batch_size * reading_ranks(role) / shard.fraction)
+            text += f"; a batch of all machines together has {global_batch_size:,} samples"
+        LOG.info("the loader of %s trains, so it is divided: %s", role.source_line, text)
+        if 0 < full_length * shard.fraction < 1 and self.plan.steps[self.machine]:
+            text = f"has %d batches, too few to divide. Use a smaller batch size. {OWN_DATA_HINT}"
+            self.roles.warn(role, text, full_length)
 
 
-def readers_of(role: LoaderRole) -> int:
-    """Returns how many ranks of this machine read a batch of their own at a time."""
-    is_several = role.reading == "own" and dist.is_available() and dist.is_initialized()
-    return dist.get_world_size() if is_several else 1
+def reading_ranks(role: LoaderRole) -> int:
+    """Returns how many ranks of this machine each read their own batches from the loader."""
+    if role.reading == "own" and dist.is_available() and dist.is_initialized():
+        return dist.get_world_size()
+    return 1
 
 
 def drops_last(loader: Any) -> bool:
-    """Returns whether a loader leaves out its last batch if that is short."""
-    # Not its innermost sampler, which may have that attribute for the ranks of the machine.
-    return any(getattr(each, "drop_last", False) for each in samplers_of(loader)[:-1])
+    """Returns whether a loader drops its last batch if that is incomplete."""
+    # The innermost sampler is ignored: a `DistributedSampler`'s `drop_last` is about the ranks.
+    return any(getattr(each, "drop_last", False) for each in sampler_chain(loader)[:-1])

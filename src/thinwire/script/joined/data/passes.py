@@ -1,4 +1,4 @@
-"""One pass over a loader: what it is expected to be, what it turns out to be, and its position."""
+"""Follows one pass over a loader: guesses whether it trains, confirms that, and shards it."""
 
 from __future__ import annotations
 
@@ -17,459 +17,557 @@ import torch
 
 from thinwire.internals.torch import cloned, is_restoring_loader
 from thinwire.script.joined.data.activity import SavedPosition
-from thinwire.script.joined.data.generators import ON_HOST, PrivateDraws, Seeds, mixed
-from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, readers_of
-from thinwire.script.joined.data.roles import WAY_OUT, LoaderRole, stack_of_script
+from thinwire.script.joined.data.generators import HOST_RNGS, IsolatedRNGState, Seeds, derive_seed
+from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, reading_ranks
+from thinwire.script.joined.data.roles import OWN_DATA_HINT, LoaderRole, stack_of_script
 from thinwire.script.joined.data.split import Dealer, Split, lengths_in, rotated
 
-HEAD = 4
-"""A saved pass holds its first so many batches, from which a sampler's own state continues."""
-BETWEEN = 4
-"""If more batches of other loaders come between two of one, the steps are attributed to those."""
-HELD = 64
-"""After so many batches without training, a pass is no longer expected to train."""
+SAVED_HEAD_BATCHES = 4
+"""A saved pass stores this many of its first batches. The sampler's own state continues there."""
+MAX_INTERLEAVED_BATCHES = 4
+"""If other loaders yield more batches between two of this one's, the steps count as theirs."""
+MAX_BATCHES_WITHOUT_STEP = 64
+"""After this many batches without training, a pass is no longer expected to train."""
 
 
 class SourceReader:
-    """Reads a sampler of batches, or a stream, with generators that are equal on all machines.
+    """Reads a batch sampler or a stream under an RNG state that is equal on all machines.
 
     Args:
-        source: the sampler or the stream.
-        copies: whether to copy each batch before it reads the next.
+        source: the batch sampler or the stream.
+        clones_batches: whether to clone each batch before reading the next.
 
     Attributes:
-        draws: those generators; None leaves the global ones as they are.
-        saved: how the source began, from which a `StatefulDataLoader` repeats it.
+        rng_state: that RNG state; None leaves the global RNGs as they are.
+        start_state: how the source started, so that a `StatefulDataLoader` can replay it.
     """
 
-    def __init__(self, source: Any, copies: bool) -> None:
-        self._source, self._copies = source, copies
-        self.draws: PrivateDraws | None = None
-        self.saved: dict[str, Any] = {}
+    def __init__(self, source: Any, clones_batches: bool) -> None:
+        self._source = source
+        self._clones_batches = clones_batches
+        self.rng_state: IsolatedRNGState | None = None
+        self.start_state: dict[str, Any] = {}
         self._batches: Iterator[Any] | None = None
 
-    def drawing(self) -> AbstractContextManager[None]:
-        """Returns a context in which the global generators are the source's."""
-        return nullcontext() if self.draws is None else self.draws.active()
+    def rng_context(self) -> AbstractContextManager[None]:
+        """Returns a context in which the global RNGs hold the source's state."""
+        return nullcontext() if self.rng_state is None else self.rng_state.active()
 
     def __call__(self, batches: int) -> list[Any]:
-        """Returns so many further batches; fewer at the end."""
-        with self.drawing():
-            # A chain never asks a source again that has ended; some would start anew.
-            self._batches = self._batches or chain(self._source)
+        """Returns this many further batches, or fewer at the end of the source."""
+        with self.rng_context():
+            if self._batches is None:
+                # `chain` never polls an exhausted source again. Some sources would restart.
+                self._batches = chain(self._source)
             read = islice(self._batches, batches)
-            return list(map(cloned, read) if self._copies and batches > 1 else read)
+            return list(map(cloned, read) if self._clones_batches and batches > 1 else read)
 
-    def begin(self, seeds: Seeds | None, of_iterator: Any = None) -> None:
-        """Starts a sampler, and notes how; its iterator first loads a state, if one is given."""
-        with self.drawing():
+    def start(self, seeds: Seeds | None, iterator_state: Any = None) -> None:
+        """Starts a sampler, loads its iterator's state if one is given, and sets `start_state`."""
+        with self.rng_context():
             batches = iter(self._source)
-            if of_iterator is not None:
-                batches.load_state_dict(of_iterator)
-            head = list(islice(batches, HEAD))
-        # Not sooner: until its first batch, a sampler may have the state of the epoch before.
+            if iterator_state is not None:
+                batches.load_state_dict(iterator_state)
+            head = list(islice(batches, SAVED_HEAD_BATCHES))
+        # The states are read only now: until its first batch, a sampler may hold the last epoch's.
         states = [getattr(each, "state_dict", lambda: None)() for each in (self._source, batches)]
-        self.saved = {"seed": seeds, "head": head, "states": deepcopy(states)}
+        self.start_state = {"seed": seeds, "head": head, "states": deepcopy(states)}
         self._batches = chain(head, batches)
 
-    def repeat(self, saved: dict[str, Any]) -> None:
-        """Starts a sampler as `begin` once did."""
-        self.saved, (of_source, of_iterator) = saved, deepcopy(saved["states"])
-        # An earlier release has saved one seed for all generators.
-        seeds = [seed] * len(ON_HOST) if isinstance(seed := saved["seed"], int) else seed
-        self.draws = PrivateDraws(seeds) if seeds else None
-        with self.drawing():
-            if of_source is not None:
-                self._source.load_state_dict(of_source)
+    def replay(self, start_state: dict[str, Any]) -> None:
+        """Starts a sampler in the same way as the call of `start` that gave this state."""
+        source_state, iterator_state = deepcopy(start_state["states"])
+        self.start_state = start_state
+        seeds = start_state["seed"]
+        if isinstance(seeds, int):  # An earlier release saved one seed for all RNGs.
+            seeds = [seeds] * len(HOST_RNGS)
+        self.rng_state = IsolatedRNGState(seeds) if seeds else None
+        with self.rng_context():
+            if source_state is not None:
+                self._source.load_state_dict(source_state)
             batches = iter(self._source)
-            if of_iterator is not None:
-                batches.load_state_dict(of_iterator)
-            if saved["states"] == [None, None]:
-                list(islice(batches, HEAD))
-            self._batches = chain(saved["head"], list(islice(batches, 1)), batches)
+            if iterator_state is not None:
+                batches.load_state_dict(iterator_state)
+            if start_state["states"] == [None, None]:
+                # A stateless sampler starts over, so skip the batches that were saved.
+                list(islice(batches, SAVED_HEAD_BATCHES))
+            self._batches = chain(start_state["head"], list(islice(batches, 1)), batches)
 
     def rotate(self, length: int, fraction: float) -> None:
-        """Makes the rest of the source begin at a fraction of so many batches."""
-        self._batches = rotated(self._batches or chain(self._source), length, fraction)
+        """Rotates the remaining `length` batches, so that they start at this fraction."""
+        if self._batches is None:
+            self._batches = chain(self._source)
+        self._batches = rotated(self._batches, length, fraction)
 
 
 class LoaderPass(Iterator[Any]):
-    """One pass over a loader. Its iterator takes indices from here, and asks `fetch` for a batch.
+    """One pass over a loader, from `iter(loader)` to its end.
+
+    The loader's iterator uses it as its batch sampler, and calls `fetch` for each batch.
 
     Args:
-        data: this process's.
+        data: this process's `MachineData`.
         loader: the loader.
-        source: its sampler of batches; of a stream, an iterator over its batches.
-        skips: how many of this machine's batches it has trained on already.
+        source: its batch sampler; for a stream, an iterator over its batches.
+        skips: how many batches of this machine's shard were already trained on.
 
     Attributes:
-        trains: whether training has followed its batches.
-        began: the `Activity.epochs` before it.
+        trains: whether training was seen to follow its batches.
+        epoch: the value of `Activity.epochs` when it was created.
     """
 
     def __init__(self, data: MachineData, loader: Any, source: Any, skips: int) -> None:
-        self._data, self._activity, self.role = data, data.activity, data.roles.of(loader)
+        self._data = data
+        self._activity = data.activity
+        self.role = data.roles.of(loader)
+        # The grad mode is part of the key, since one source line may both train and evaluate.
         self._stack = (*stack_of_script(), ("", torch.is_grad_enabled()))
-        # Without collation or workers, a stream may fill the same buffer for each batch.
-        copies = self.role.is_stream and loader.batch_size is None and not loader.num_workers
-        self._reader, self._drop_last = SourceReader(source, copies), drops_last(loader)
+        # Without collation or workers, a stream may reuse one buffer for all its batches.
+        clones = self.role.is_stream and loader.batch_size is None and not loader.num_workers
+        self._reader = SourceReader(source, clones)
+        self._drop_last = drops_last(loader)
         self._is_stateful = hasattr(loader, "state_dict")
-        self._classes = checksum_of(repr(getattr(loader.dataset, "classes", "")))
-        with data.outermost(), suppress(TypeError, NotImplementedError):
-            self._whole = 0
-            self._whole = len(loader) if self.role.is_stream else length_hint(source)
-        self.trains = self._has_begun = self._has_ended = self._is_rotated = False
-        self._issued = self._fetches = self._samples = 0
-        self._counted = -1, 0  # The number of plans with which its length was counted, and that.
-        self._then, self._had_grad, self._skips = self._activity.counts, True, skips
-        # A script that resumes amid an epoch gets that epoch's order again.
-        self._resumed, self.began = self._activity.loaded(), self._activity.epochs
-        self._steps_before = self._activity.counts.steps
-        # The machines that are left learn of one that is away in the same round.
-        self._turn = data.turns.get(self.role.line, 0) + 1 if data.away else 0
-        self._guess()
-        if not self._sure:
+        self._classes_checksum = checksum_of(repr(getattr(loader.dataset, "classes", "")))
+        self._full_length = 0  # It stays 0 if the source has no length.
+        with data.inside_loader(), suppress(TypeError, NotImplementedError):
+            self._full_length = len(loader) if self.role.is_stream else length_hint(source)
+        self.trains = False
+        self._has_started = False
+        self._has_ended = False
+        self._is_rotated = False
+        # The batches that the loader was told to load, and those that the script has received.
+        self._issued = 0
+        self._fetches = 0
+        self._unconfirmed_samples = 0
+        # The sharded length is cached until the number of plans changes.
+        self._cached_length = 0
+        self._cached_plan_count = -1
+        self._counts_at_last_fetch = self._activity.counts
+        self._grad_at_last_fetch = True
+        self._skips = skips
+        # A script that resumes in the middle of an epoch gets that epoch's order again.
+        self._resumed_from = self._activity.loaded()
+        self.epoch = self._activity.epochs
+        self._steps_at_start = self._activity.counts.steps
+        # While a machine is absent, the shards rotate with each pass. The remaining machines stay
+        # consistent, since they all learn of the absence in the same round.
+        self._rotation = 0
+        if data.absent_machines:
+            self._rotation = data.shard_rotations.get(self.role.source_line, 0) + 1
+        self._guess_if_training()
+        if not self._is_certain:
             self._activity.evaluation_begins(ends_visibly=True)
 
-    def _guess(self) -> None:
-        self._expected, self._sure = self._data.roles.expects_training(self.role, self._stack)
-        self._dealer = self._new_dealer(self._expected)
+    def _guess_if_training(self) -> None:
+        roles = self._data.roles
+        self._is_expected, self._is_certain = roles.expects_training(self.role, self._stack)
+        self._sampler = self._new_sampler(self._is_expected)
 
-    def _new_dealer(self, expected: bool) -> Dealer:
-        # Not a method: the dealer would keep this pass alive, whose end `__del__` notes.
-        split = functools.partial(_split_at, self._data, self.role, self.began, self._turn)
-        patience = HELD if self.role.is_stream else math.inf
-        return Dealer(self._reader, split, self._drop_last, expected and self.is_divided, patience)
+    def _new_sampler(self, expected: bool) -> Dealer:
+        # A bound method would make the sampler keep this pass alive, but `__del__` detects its end.
+        shard_at = functools.partial(_shard_at, self._data, self.role, self.epoch, self._rotation)
+        # A stream's deferred batches hold data and not just indices, so their number is limited.
+        max_deferred = MAX_BATCHES_WITHOUT_STEP if self.role.is_stream else math.inf
+        is_sharded = expected and self.is_divided
+        return Dealer(self._reader, shard_at, self._drop_last, is_sharded, max_deferred)
 
     @property
     def is_divided(self) -> bool:
-        """Whether this pass is shortened if it trains."""
-        return self._data.divides and not self.role.stays_whole
+        """Whether this pass is sharded if it trains."""
+        return self._data.sharding_enabled and not self.role.stays_unsharded
 
-    def verdict(self) -> bool | None:
+    def is_training_pass(self) -> bool | None:
         """Returns whether this pass trains; None if it has ended, or if that is not known yet."""
         if self._has_ended:
             return None
-        if not self.trains and self._has_trained():
-            self._confirm()
-        if self.trains or self._sure:
+        if not self.trains and self._trained_on_last_batch():
+            self._confirm_training()
+        if self.trains or self._is_certain:
             return True
-        return False if self._fetches > 2 and not self._expected else None
+        if self._fetches > 2 and not self._is_expected:
+            return False
+        return None
 
     @functools.cached_property
     def _seeds(self) -> Seeds:
-        seeds, role = self._activity.new_seeds(self.role.size, self.began), self.role
+        """The seeds of the source, which are equal on all machines if the pass is sharded."""
+        role = self.role
+        seeds = self._activity.new_seeds(role.size, self.epoch)
         if not self.is_divided:
-            return [mixed(seed, self._data.machine) for seed in seeds]
-        restored = self._resumed is not None and self._resumed.seed == torch.initial_seed()
-        # A script that restores its generators amid a stream expects new draws, not the old ones.
-        anew = restored and role.is_stream and not role.declared
-        return (
-            [mixed(seed, self._resumed and self._resumed.fetches) for seed in seeds]
-            if anew
-            else seeds
-        )
+            return [derive_seed(seed, self._data.machine) for seed in seeds]
+        resumed = self._resumed_from
+        if resumed is None:
+            return seeds
+        # A script that restores its RNG state in the middle of a stream expects new random numbers,
+        # and not those from the start of the stream again.
+        has_restored_rng = resumed.seed == torch.initial_seed()
+        if has_restored_rng and role.is_stream and not role.declared:
+            return [derive_seed(seed, resumed.fetches) for seed in seeds]
+        return seeds
 
-    def seed_of_workers(self, drawn: int, is_own: bool) -> int:
-        """Returns the seed of the loader's workers, given the one that torch has drawn.
+    def seed_of_workers(self, base_seed: int, has_own_generator: bool) -> int:
+        """Returns the base seed for the loader's workers.
 
         Args:
-            drawn: that seed.
-            is_own: whether it comes from a generator of the loader, and not from the global one.
+            base_seed: the base seed that torch has chosen.
+            has_own_generator: whether it comes from the loader's `generator`, not the global RNG.
         """
         if self.role.is_stream and self.is_divided:  # All machines must read the same stream.
-            return drawn if is_own or not self._expected else self._seeds[0]
-        return (drawn + (self._data.machine << 16) * self._expected) % (1 << 63)
+            return base_seed if has_own_generator or not self._is_expected else self._seeds[0]
+        # In training, each machine's workers need their own random numbers for augmentation.
+        offset = self._data.machine << 16 if self._is_expected else 0
+        return (base_seed + offset) % (1 << 63)
 
     @contextmanager
     def starting_stream(self) -> Iterator[None]:
-        """Surrounds the `__iter__` of a stream, which may shuffle, or start other loaders."""
-        if self._expected:
-            self._begin()
-        with self._data.outermost(), self._reader.drawing():
+        """Wraps the `__iter__` of a stream, which may shuffle or start other loaders."""
+        if self._is_expected:
+            self._start()
+        with self._data.inside_loader(), self._reader.rng_context():
             yield
 
-    def _begin(self, of_iterator: Any = None) -> None:
-        """Starts the source, unless it has been started."""
-        if self._has_begun:
+    def _start(self, iterator_state: Any = None) -> None:
+        """Starts the source, unless it has already been started."""
+        if self._has_started:
             return
-        self._has_begun, reader, role = True, self._reader, self.role
-        reader.draws = PrivateDraws(self._seeds) if self._expected else None
-        if not role.is_stream and (self._expected or self._is_stateful):
-            reader.begin(self._seeds if self._expected else None, of_iterator)
-        if self._expected and not self._sure and role.shuffles and _ascends(reader.saved["head"]):
-            # Predictions must keep their order, also those of a sampler that is not known.
-            self._dealer = self._new_dealer(expected=False)
-        elif self._expected:
-            # A script that resumes passes over batches without training, and counts its own.
-            self._divide(at_once=(self._resumed is not None and self._sure) or self._skips > 0)
-        self._pass_over(self._skips)
+        self._has_started = True
+        reader = self._reader
+        role = self.role
+        reader.rng_state = IsolatedRNGState(self._seeds) if self._is_expected else None
+        if not role.is_stream and (self._is_expected or self._is_stateful):
+            reader.start(self._seeds if self._is_expected else None, iterator_state)
+        is_guess = self._is_expected and not self._is_certain
+        if is_guess and role.shuffles and _is_ascending(reader.start_state["head"]):
+            # An unknown sampler was assumed to shuffle, but does not. Predictions need its order.
+            self._sampler = self._new_sampler(expected=False)
+        elif self._is_expected:
+            # A resuming script skips batches without training, and counts those of its own shard.
+            is_resuming = self._resumed_from is not None and self._is_certain
+            self._shard_or_rotate(confirm=is_resuming or self._skips > 0)
+        self._skip_batches(self._skips)
 
-    def _divide(self, at_once: bool) -> None:
-        if self.is_divided and at_once and not self._dealer.trains:
-            self._dealer.confirm()
+    def _shard_or_rotate(self, confirm: bool) -> None:
+        """Confirms the sharding if asked to. An unsharded pass gets a per-machine order instead."""
+        if self.is_divided and confirm and not self._sampler.trains:
+            self._sampler.confirm()
         elif not (self.is_divided or self._is_rotated or self.role.is_stream):
             self._is_rotated = True
-            # A sampler that repeats itself for ever may have no length.
-            batches = self._whole or math.ceil(self.role.size / (self.role.batch or 1))
+            # A sampler that repeats itself forever may have no length.
+            batches = self._full_length or math.ceil(self.role.size / (self.role.batch_size or 1))
             self._reader.rotate(batches - self._issued, self._data.machine / self._data.machines)
 
-    def _pass_over(self, batches: int) -> None:
-        for _ in islice(self._dealer, batches):
-            self._dealer.keeps()
+    def _skip_batches(self, batches: int) -> None:
+        for _ in islice(self._sampler, batches):
+            self._sampler.keeps()
             self._issued += 1
 
     def __next__(self) -> Any:
-        self._begin()
-        batch = next(self._dealer)
+        self._start()
+        batch = next(self._sampler)
         self._issued += 1
         return batch
 
-    def fetch(self, take: Callable[[], Any]) -> Any:
-        """Returns the script's next batch; `take` returns the next one that the loader has made."""
-        data, activity = self._data, self._activity
-        if not (self._has_begun or self._sure):
-            self._guess()  # Its iterator may have been made ahead of the loop.
+    def fetch(self, load_next: Callable[[], Any]) -> Any:
+        """Returns the script's next batch; `load_next` is the loader's original `__next__`."""
+        data = self._data
+        if not (self._has_started or self._is_certain):
+            self._guess_if_training()  # The iterator may have been created before the loop.
         if self.role.is_stream and not self._fetches and is_restoring_loader():
-            self._begin()
-            with self._reader.drawing():  # It reads up to its saved position, the end of a group.
-                return take()
-        if data.is_nested:  # Its iterator was made outside, but another loader's dataset reads it.
-            self._dealer.expect_none()
-        elif not self.trains and self._has_trained():
-            self._confirm()
-        elif not (self.trains or self._sure) and self._seems_to_score():
-            # A sampler without an end would else never come to the batches of the others.
-            self._expected = False
-            self._dealer.expect_none()
-        if (self.trains or self._sure) and not data.is_nested:
-            activity.batch_trains()
+            self._start()
+            # torchdata fast-forwards to its saved position, which is the end of a group.
+            with self._reader.rng_context():
+                return load_next()
+        if data.is_nested:  # The script created the iterator, but another loader's dataset uses it.
+            self._sampler.stop_sharding()
+        elif not self.trains and self._trained_on_last_batch():
+            self._confirm_training()
+        elif not (self.trains or self._is_certain) and self._looks_like_evaluation():
+            # Otherwise an infinite sampler would never reach the batches of the other shards.
+            self._is_expected = False
+            self._sampler.stop_sharding()
+        if (self.trains or self._is_certain) and not data.is_nested:
+            self._activity.on_training_batch()
         try:
-            with data.outermost():
-                batch = self._next_kept(
-                    functools.partial(next, self) if self.role.is_stream else take
+            with data.inside_loader():
+                batch = self._next_delivered(
+                    functools.partial(next, self) if self.role.is_stream else load_next
                 )
         except StopIteration:
             self._end(is_complete=True)
             raise
         if not data.is_nested:
-            self._fetched()
+            self._record_fetch()
         return batch
 
-    def _seems_to_score(self) -> bool:
-        return self._fetches > HELD or not torch.is_grad_enabled()
+    def _looks_like_evaluation(self) -> bool:
+        return self._fetches > MAX_BATCHES_WITHOUT_STEP or not torch.is_grad_enabled()
 
-    def _next_kept(self, take: Callable[[], Any]) -> Any:
+    def _next_delivered(self, load_next: Callable[[], Any]) -> Any:
+        """Returns the next loaded batch that the sampler does not drop."""
         while True:
             try:
-                batch = take()
+                batch = load_next()
             except StopIteration:
                 raise
             except Exception:
-                self._dealer.keeps()  # The script may catch the error of one batch, and go on.
+                self._sampler.keeps()  # The script may catch one batch's error, and continue.
                 raise
-            if self._dealer.keeps():
+            if self._sampler.keeps():
                 return batch
 
-    def _has_trained(self) -> bool:
-        """Returns whether the script has trained on the last batch."""
-        then, now, role = self._then, self._activity.counts, self.role
+    def _trained_on_last_batch(self) -> bool:
+        """Returns whether the script has trained on the last batch of this loader."""
+        role = self.role
+        before = self._counts_at_last_fetch
+        now = self._activity.counts
         if not self._fetches:
-            # Each pass of a script with `next(iter(loader))` in its step has one batch.
-            if role.single is None or role.single[0] != self._stack:
+            # A script that calls `next(iter(loader))` in each step has passes of one batch. There
+            # the last batch is that of the previous pass from the same call stack.
+            if role.single_batch_pass is None:
                 return False
-            then = role.single[1]
-            if now.steps - then.steps > BETWEEN:
+            stack, before = role.single_batch_pass
+            if stack != self._stack or now.steps - before.steps > MAX_INTERLEAVED_BATCHES:
                 return False
-        others = now.fetches - then.fetches
-        # Backward passes alone may be an attack on test data, and an evaluation may keep its pass.
-        is_sign = now.steps > then.steps or (
-            now.backward > then.backward and (self._expected or role is self._data.roles.largest())
-        )
-        may_score = now.scores > then.scores or (others > 0 and not self._had_grad)
-        # Several loaders may take turns.
-        is_near = others <= max(BETWEEN, len(self._data.open_passes()))
-        return is_sign and (self._sure or (is_near and (self._expected or not may_score)))
 
-    def _confirm(self) -> None:
-        data, role = self._data, self.role
-        if role.passes.get(self._stack) is False and self._resumed and self.is_divided:
+        # A backward pass without a step is weaker evidence: it may be an attack on test data.
+        has_stepped = now.steps > before.steps
+        has_trusted_backward = now.backward > before.backward and (
+            self._is_expected or role is self._data.roles.likeliest_training_loader()
+        )
+        if not (has_stepped or has_trusted_backward):
+            return False
+        if self._is_certain:
+            return True
+
+        # The training may belong to another loader, though several loaders may take turns.
+        other_batches = now.fetches - before.fetches
+        if other_batches > max(MAX_INTERLEAVED_BATCHES, len(self._data.open_passes())):
+            return False
+        # An evaluation may keep its iterator open while the script trains on other data.
+        has_evaluated = now.scores > before.scores
+        may_be_evaluation = has_evaluated or (other_batches > 0 and not self._grad_at_last_fetch)
+        return self._is_expected or not may_be_evaluation
+
+    def _confirm_training(self) -> None:
+        data = self._data
+        role = self.role
+        was_read_without_training = role.pass_trained.get(self._stack) is False
+        if was_read_without_training and self._resumed_from is not None and self.is_divided:
             data.roles.warn(
                 role,
                 "has yielded all its batches to a pass that did not train. If that was to skip "
                 f"batches after a resume, the script has skipped too few of this machine's "
-                f"batches. {WAY_OUT}",
+                f"batches. {OWN_DATA_HINT}",
             )
-        data.roles.pass_trains(role, self._stack)
-        self.trains, data.turns[role.line] = True, self._turn
-        self._activity.epoch_begins()
-        self._begin()
-        # What a sampler draws from now on must be equal on all machines, too.
-        self._reader.draws = self._reader.draws or PrivateDraws(self._seeds)
-        with data.outermost():
-            self._divide(at_once=True)
+        data.roles.record_training_pass(role, self._stack)
+        self.trains = True
+        data.shard_rotations[role.source_line] = self._rotation
+        self._activity.on_epoch_begin()
+        self._start()
+        if self._reader.rng_state is None:
+            # From now on, the sampler's random numbers must be equal on all machines, too.
+            self._reader.rng_state = IsolatedRNGState(self._seeds)
+        with data.inside_loader():
+            self._shard_or_rotate(confirm=True)
         if self.is_divided:
-            data.name_division(role, self._whole, self._drop_last)
-            data.trained += self._samples
-        # An undivided stream cannot be rotated, so it may be equal on all machines.
+            data.record_sharded_loader(role, self._full_length, self._drop_last)
+            data.samples_trained += self._unconfirmed_samples
+        # An unsharded stream cannot be rotated, so it may be identical on all machines.
         data.compares_batches = role.is_stream and not self.is_divided
 
-    def _fetched(self) -> None:
-        data, role, activity = self._data, self.role, self._activity
+    def _record_fetch(self) -> None:
+        data = self._data
+        role = self.role
+        activity = self._activity
         activity.count("fetches")
-        self._then, self._had_grad = activity.counts, torch.is_grad_enabled()
+        self._counts_at_last_fetch = activity.counts
+        self._grad_at_last_fetch = torch.is_grad_enabled()
         self._fetches += 1
-        data.open[role], role.single = ref(self), None
-        if self._fetches == 1:
-            role.single = self._stack, activity.counts
-        # The batches before a pass is seen to train count when it is.
-        samples = role.batch * readers_of(role)
-        self._samples = (self._samples + samples) * (self._resumed is None) or samples
-        last = self._dealer.last
+        data.last_passes[role] = ref(self)
+        role.single_batch_pass = (self._stack, activity.counts) if self._fetches == 1 else None
+        # Batches before the pass is confirmed are counted at its confirmation. After a resume only
+        # the last of them counts, since the script has skipped the others.
+        samples = role.batch_size * reading_ranks(role)
+        if self._resumed_from is None:
+            self._unconfirmed_samples += samples
+        else:
+            self._unconfirmed_samples = samples
+        last = self._sampler.last_arrived
         if len(data.plans) > 1 and last.is_own and last.number >= 0:
-            data.reached = self.began, int(last.number / data.split(role).unit)
+            position = int(last.number / data.current_shard(role).batches_per_unit)
+            data.plan_position = (self.epoch, position)
         if not self.trains:
             return
         data.latest = ref(self)
         if self.is_divided:
-            data.trained += samples
-            self._look_for_repeat()
+            data.samples_trained += samples
+            self._warn_if_stream_repeats()
         if self._fetches + self._skips == self._length:
-            activity.epoch_ends(at_once=False)
+            activity.on_epoch_end(immediately=False)
 
     @property
     def _length(self) -> int:
+        """This machine's number of batches in the pass; 0 if the source has no length."""
         data = self._data
         if not self.is_divided:
-            return self._whole
-        if self._counted[0] != len(data.plans):
-            length = data.length_of(self.role, self.began, self._whole, self._drop_last)
-            self._counted = len(data.plans), length
-        return self._counted[1]
+            return self._full_length
+        if self._cached_plan_count != len(data.plans):
+            self._cached_length = data.sharded_length(
+                self.role, self.epoch, self._full_length, self._drop_last
+            )
+            self._cached_plan_count = len(data.plans)
+        return self._cached_length
 
-    def _look_for_repeat(self) -> None:
-        """Warns if a stream that was resumed comes to batches that have trained already."""
-        head, fetches = (self._resumed or SavedPosition())[1:3]
-        if head and self._fetches <= fetches and checksum_of(self._dealer.last.head) == head:
+    def _warn_if_stream_repeats(self) -> None:
+        """Warns if a resumed stream reaches batches that were already trained on."""
+        saved = self._resumed_from
+        if saved is None or not saved.head or self._fetches > saved.fetches:
+            return
+        if checksum_of(self._sampler.last_arrived.group_head) == saved.head:
             self._data.roles.warn(
                 self.role,
                 "has resumed its stream at an earlier position than before, so samples train "
                 "twice. All machines read the whole stream: count the samples of all of them, or "
-                f"save the stream's own state. {WAY_OUT}",
+                f"save the stream's own state. {OWN_DATA_HINT}",
             )
 
     def _end(self, is_complete: bool) -> None:
+        """Records the end of the pass; `is_complete` is False if its iterator was abandoned."""
         if self._has_ended or self._data.is_nested:
             return
-        data, role = self._data, self.role
-        if self._sure and not (self.trains or is_complete) and self._has_trained():
-            self._confirm()  # A trainer has fetched all batches of the epoch for one step.
+        data = self._data
+        role = self.role
+        if self._is_certain and not (self.trains or is_complete) and self._trained_on_last_batch():
+            self._confirm_training()  # A trainer has fetched all batches of the epoch for one step.
         self._has_ended = True
         if self.trains:
-            data.epochs += is_complete
+            if is_complete:
+                data.completed_epochs += 1
             if is_complete or self._fetches > 1:
-                self._activity.epoch_ends(at_once=True)
-            for call in tuple(data.on_epoch_end) if is_complete and self.is_divided else ():
-                call(self)
-        elif self._dealer.trains:  # It was skipped, and the next may be the one to resume.
-            self._activity.reuse_seeds(role.size, self.began)
-        elif is_complete or self._fetches > BETWEEN:
-            self._activity.evaluation_ends()
-            data.roles.pass_was_whole(role, self._stack)
-            if (self._dealer.is_reordered or self._is_rotated) and not role.shuffles:
-                text = "was expected to train, and has yielded its batches in another order. To"
-                data.roles.warn(role, f"{text} predict, read it under torch.no_grad(). {WAY_OUT}")
+                self._activity.on_epoch_end(immediately=True)
+            if is_complete and self.is_divided:
+                for callback in tuple(data.on_epoch_end):
+                    callback(self)
+        elif self._sampler.trains:  # The script skipped this pass, and may resume in the next one.
+            self._activity.reuse_seeds(role.size, self.epoch)
+        elif is_complete or self._fetches > MAX_INTERLEAVED_BATCHES:
+            self._activity.on_evaluation_end()
+            data.roles.record_eval_pass(role, self._stack)
+            if (self._sampler.is_reordered or self._is_rotated) and not role.shuffles:
+                data.roles.warn(
+                    role,
+                    "was expected to train, and has yielded its batches in another order. To "
+                    f"predict, read it under torch.no_grad(). {OWN_DATA_HINT}",
+                )
 
     def __del__(self) -> None:
         with suppress(Exception):  # Python may be shutting down.
             if self._fetches:
                 self._end(is_complete=False)
 
-    # Its position in the data.
+    # The position in the data.
 
     def position(self) -> DataPosition:
-        """Returns where the script is in this pass."""
-        role, last, split = self.role, self._dealer.last, self._data.split(self.role)
-        # Batches of a stream look different if they have other sizes.
-        is_alike = not role.is_stream or len(set(self._data.shapes())) == 1
-        steps = self._activity.counts.steps - self._steps_before
+        """Returns the script's position in this pass, for comparison with the other machines."""
+        role = self.role
+        last = self._sampler.last_arrived
+        shard = self._data.current_shard(role)
+        # The batches of a stream cannot be compared between machines of different shapes.
+        is_comparable = not role.is_stream or len(set(self._data.shapes())) == 1
+        if self._resumed_from is None:
+            own_steps = self._activity.counts.steps - self._steps_at_start
+            steps = own_steps * max(shard.steps) // shard.steps[shard.machine]
+        else:
+            steps = -1
+        head_checksum = checksum_of(last.group_head, 64 if role.is_stream else 1)
         return DataPosition(
-            role.size * is_alike,
-            self._classes,
-            role.batch,
-            self.began,
-            -1 if self._resumed else steps * max(split.steps) // split.steps[split.machine],
-            last.number // split.period,
-            checksum_of(last.head, 64 if role.is_stream else 1) * (is_alike and last.number >= 0),
+            size=role.size if is_comparable else 0,
+            classes=self._classes_checksum,
+            batch_size=role.batch_size,
+            epoch=self.epoch,
+            steps=steps,
+            group=last.number // shard.period,
+            head_checksum=head_checksum if is_comparable and last.number >= 0 else 0,
         )
 
     @property
     def batches_given(self) -> int:
-        """How many batches the script has had of it."""
+        """The number of batches that the script has received from this pass."""
         return self._fetches
 
     def batches_of_fastest(self) -> int:
-        """Returns how many batches the fastest machine has had, once this pass has ended."""
-        splits = self._data.splits(self.role, self.began)
-        each = lengths_in(splits, self._dealer.read, self._drop_last)
-        return sum(n * max(s.steps) // s.steps[s.machine] for s, n in each)
+        """Returns how many batches the fastest machine has had. Call it once the pass has ended."""
+        shards = self._data.shards_in_epoch(self.role, self.epoch)
+        lengths = lengths_in(shards, self._sampler.batches_read, self._drop_last)
+        return sum(n * max(shard.steps) // shard.steps[shard.machine] for shard, n in lengths)
 
     def unread(self, ahead: float) -> list[int]:
-        """Returns the epoch and the place of the first batch that so many further ones leave."""
-        split = self._data.split(self.role)
-        read = self._dealer.read + ahead / split.fraction
-        epochs, read = divmod(read, self._whole) if self._whole else (0, read)
-        return [self.began + int(epochs), math.ceil(read / split.unit)]
+        """Returns the epoch and position of the first unread batch after `ahead` more fetches."""
+        shard = self._data.current_shard(self.role)
+        read = self._sampler.batches_read + ahead / shard.fraction
+        epochs = 0.0
+        if self._full_length:
+            epochs, read = divmod(read, self._full_length)
+        return [self.epoch + int(epochs), math.ceil(read / shard.batches_per_unit)]
 
     def batches(self) -> tuple[int, int]:
-        """Returns the batches that this pass has left, and those that it has in all; or zeros."""
+        """Returns the remaining and the total number of batches; zeros if there is no length."""
         return max(0, self._length - self._fetches - self._skips), self._length
 
     def saved_position(self) -> SavedPosition | None:
-        """Returns what a checkpoint keeps of this pass; None unless it trains, and has more."""
-        is_over = self._has_ended or self._fetches + self._skips == self._length
-        if is_over or not self.trains:
+        """Returns the position for a checkpoint; None unless the pass trains and is unfinished."""
+        is_finished = self._has_ended or self._fetches + self._skips == self._length
+        if is_finished or not self.trains:
             return None
-        head = checksum_of(self._dealer.last.head) if self.role.is_stream else 0
-        return SavedPosition(self.began, head, self._fetches)
+        head = checksum_of(self._sampler.last_arrived.group_head) if self.role.is_stream else 0
+        return SavedPosition(self.epoch, head, self._fetches)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns its position, for a `StatefulDataLoader`."""
-        self._begin()
-        trains = self.trains or self._dealer.trains or self._sure
-        turn = {"turn": self._turn} if self._turn else {}
-        return {"began": self._reader.saved, "yielded": self._issued, "trains": trains, **turn}
+        """Returns the position in this pass, for a `StatefulDataLoader`."""
+        self._start()
+        state: dict[str, Any] = {
+            "began": self._reader.start_state,
+            "yielded": self._issued,
+            "trains": self.trains or self._sampler.trains or self._is_certain,
+        }
+        if self._rotation:
+            state["turn"] = self._rotation
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continues from a saved position, also from one that was saved without thinwire."""
+        """Continues from a saved position, even from one that was saved without thinwire."""
         if "began" not in state:
-            self._begin(state)
+            self._start(state)
             return
-        self._has_begun, self._expected, self._sure = True, state["trains"], state["trains"]
-        self._turn = state.get("turn", 0)
+        self._is_expected = self._is_certain = state["trains"]
+        self._has_started = True
+        self._rotation = state.get("turn", 0)
         if state["began"]:
-            self._reader.repeat(state["began"])
-        self._dealer = self._new_dealer(self._expected)
-        if self._expected:
-            self._data.roles.pass_trains(self.role, self._stack)
-            self._divide(at_once=True)
+            self._reader.replay(state["began"])
+        self._sampler = self._new_sampler(self._is_expected)
+        if self._is_expected:
+            self._data.roles.record_training_pass(self.role, self._stack)
+            self._shard_or_rotate(confirm=True)
         self._skips = state["yielded"]
-        self._pass_over(self._skips)
+        self._skip_batches(self._skips)
 
 
-def _split_at(data: MachineData, role: LoaderRole, epoch: int, turn: int, read: int) -> Split:
-    return [split for first, split in data.splits(role, epoch, turn).items() if first <= read][-1]
+def _shard_at(data: MachineData, role: LoaderRole, epoch: int, rotation: int, index: int) -> Split:
+    """Returns the shard that applies at a batch index of an epoch."""
+    shards = data.shards_in_epoch(role, epoch, rotation)
+    return [shard for start, shard in shards.items() if start <= index][-1]
 
 
-def _ascends(batches: list[Any]) -> bool:
+def _is_ascending(batches: list[Any]) -> bool:
+    """Returns whether a sampler's first batches hold enough sorted indices to rule out chance."""
     indices = [i for batch in batches for i in (batch if isinstance(batch, list) else [batch])]
-    return (
-        len(indices) > HEAD and all(type(i) is int for i in indices) and indices == sorted(indices)
-    )
+    if len(indices) <= SAVED_HEAD_BATCHES:
+        return False
+    return all(type(i) is int for i in indices) and indices == sorted(indices)
 
 
-def checksum_of(batch: Any, most: int = 1024) -> int:
-    """Returns a checksum of the first integers or texts in a batch; 0 if it has none.
+def checksum_of(batch: Any, max_values: int = 1024) -> int:
+    """Returns a checksum of the first integers or strings in a batch; 0 if it has none.
 
     Floats are left out, since two processors may compute them differently.
 
@@ -478,20 +576,23 @@ def checksum_of(batch: Any, most: int = 1024) -> int:
         True
     """
 
-    def values(held: Any) -> Iterator[Any]:
-        if isinstance(held, Mapping | list | tuple):
-            for each in held.values() if isinstance(held, Mapping) else held:
-                yield from values(each)
-        elif hasattr(held, "tolist") and hasattr(held, "reshape"):
-            with suppress(RuntimeError):  # Sparse and nested tensors have no flat form.
-                yield from values(cast(Any, held).reshape(-1)[:most].tolist())
-        elif isinstance(held, int | str):
-            yield held
+    def leaves(node: Any) -> Iterator[Any]:
+        if isinstance(node, Mapping | list | tuple):
+            children = node.values() if isinstance(node, Mapping) else node
+            for child in children:
+                yield from leaves(child)
+        elif hasattr(node, "tolist") and hasattr(node, "reshape"):
+            with suppress(RuntimeError):  # Sparse and nested tensors cannot be flattened.
+                yield from leaves(cast(Any, node).reshape(-1)[:max_values].tolist())
+        elif isinstance(node, int | str):
+            yield node
 
-    found = list(islice(values(batch), most))
-    return zlib.crc32(repr(found).encode(errors="replace")) | 1 if found else 0
+    values = list(islice(leaves(batch), max_values))
+    if not values:
+        return 0
+    return zlib.crc32(repr(values).encode(errors="replace")) | 1  # Never 0, which means "none".
 
 
 def begin_pass(data: MachineData, loader: Any, source: Any, skips: int = 0) -> LoaderPass | None:
-    """Returns a pass over a loader; None if another loader's dataset reads it."""
+    """Returns a new pass over a loader; None if another loader's dataset reads it."""
     return None if data.is_nested else LoaderPass(data, loader, source, skips)

@@ -1,13 +1,14 @@
-"""Decides whether a loader trains, and checks that against what the script then does with it.
+"""Decides whether a loader feeds training, and checks that against what the script does next.
 
-A script asks for a loader's length, and fetches a first batch, before either can be known. Only a
-trainer can tell. Otherwise there are two guesses:
+A script asks for a loader's length, and fetches a first batch, before its purpose can be observed.
+Only a trainer declares which loader trains. In any other script there are two heuristics:
 
-    length   divided if the loader has trained, or is the likely one; see `LoaderRoles._is_likely`
-    a pass   expected to train if its line has trained before, or its loop calls `backward`
+    length   sharded if the loader has fed training, or is likely to; see `_is_likely_to_train`
+    a pass   expected to train if the same source line has fed training before, or if its loop
+             calls `backward`
 
-A pass is divided only once training is seen to follow its batches. So a wrong guess costs no batch
-of an evaluation. A wrong length cannot be taken back, and the log warns of it.
+A pass is sharded only once training is seen to follow its batches. So an evaluation loses no batch
+to a wrong guess. A wrong length cannot be taken back, so the log warns of it.
 """
 
 from __future__ import annotations
@@ -30,276 +31,350 @@ from torch.utils.data import IterableDataset, SequentialSampler
 
 from thinwire.base.warning import log_warning
 from thinwire.internals.python import divides_by_result, has_loop_ahead, loop_calls
-from thinwire.script.joined.data.activity import Activity, Counts
+from thinwire.script.joined.data.activity import Activity, EventCounts
 
-Stack = tuple[tuple[str, int], ...]
-"""The files and lines that lead to a call, from the inside out."""
-Reading = Literal["own", "dispatched", "split"]
-"""What a machine reads for a step: each rank a batch, the first one for each rank, or one batch."""
+CallStack = tuple[tuple[str, int], ...]
+"""The file names and line numbers that lead to a call, innermost first."""
+ReadMode = Literal["own", "dispatched", "split"]
+"""How the ranks of a machine read a loader.
+
+With "own", each rank reads its own batch. With "dispatched", the first rank reads a batch for each
+rank. With "split", one batch is split among the ranks.
+"""
 PASS_ON = ("torch", "thinwire", "accelerate", "torchdata", "contextlib")
-"""Packages that use a loader only because their caller does."""
-BARS = ("tqdm", "rich", "fastprogress", "alive_progress", "progressbar")
-"""Packages that ask for a length only to draw it."""
-PRINTS = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")
-"""The start of a line that only shows a length."""
-WAY_OUT = "With --own-data nothing is divided: each machine reads all data, in an order of its own"
+"""Packages that use a loader only on behalf of their caller. Their frames are not the script's."""
+PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "progressbar")
+"""Packages that ask for a length only to draw a progress bar."""
+PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")
+"""Matches the start of a source line that only prints or logs a length."""
+OWN_DATA_HINT = (
+    "With --own-data nothing is divided: each machine reads all data, in an order of its own"
+)
 
 
 @dataclass(eq=False)
 class LoaderRole:
-    """What is known of a loader.
+    """What is known about a loader, and about how the script uses it.
 
     Args:
-        line: the script's file and line that has made it.
-        size: of its dataset, or of the subset that its sampler reads; 0 if that has none.
-        batch: its batch size; 0 if it has none.
+        source_line: the script's file and line that created the loader.
+        size: the length of its dataset, or of the subset that its sampler reads; 0 if unknown.
+        batch_size: its batch size; 0 if it has none.
         repeats: how often its sampler repeats each batch.
         shuffles: whether its sampler may yield the data in any order.
         is_stream: whether its dataset is an `IterableDataset`.
-        made_at: the steps that the script had taken by then.
-        trains: whether it has trained; None until it was read.
-        declared: what a trainer has said of that, if anything.
-        accumulates: the batches of a step, if a trainer has said so.
+        created_at_step: the script's step count when it was created.
+        trains: whether it has fed training; None until it was read.
+        declared: whether a trainer has declared it as its training loader; None if none has said.
+        accumulates: the batches per optimizer step, if a trainer has declared them.
         reading: how the ranks of this machine read it.
-        reads_ahead: whether it ends before the script has had its last batch, as Accelerate's does.
-        stays_whole: whether it trains undivided, since the script has had its whole length.
-        last_whole: if its last pass has not trained: the steps before its end, and its callers.
-        trained_in: the script's functions that were running when it trained.
-        passes: for each `Stack` that has read it, whether that has trained.
-        lengths: for each `Stack` that has asked for its length, whether training followed.
-        unchecked: the answers that no pass has followed yet, and the steps before each.
-        single: where and when a pass has last ended after one batch, as `next(iter(...))` does.
+        reads_ahead: whether it is exhausted before the script gets its last batch, as Accelerate's
+            loaders are.
+        stays_unsharded: whether it trains unsharded, because the script has seen its full length.
+        last_eval_pass: if its last pass did not train, the step count at the end of that pass, and
+            the callers of the function that read it.
+        training_functions: the script's functions that were on the stack when it fed training.
+        pass_trained: for each call stack that has read it, whether that pass trained.
+        length_is_sharded: for each call stack that has asked for its length, whether to shard that
+            length. This is learned from the pass that followed.
+        unverified_lengths: the lengths that no pass has followed yet. For each call stack, whether
+            the length was sharded, and the step count at that time.
+        single_batch_pass: if its last pass has yielded one batch only, as in `next(iter(loader))`,
+            the call stack of that pass and the event counts at that batch.
     """
 
-    line: str
+    source_line: str
     size: int
-    batch: int
+    batch_size: int
     repeats: int
     shuffles: bool
     is_stream: bool
-    made_at: int
+    created_at_step: int
     trains: bool | None = None
     declared: bool | None = None
     accumulates: int = 1
-    reading: Reading = "own"
+    reading: ReadMode = "own"
     reads_ahead: bool = False
-    stays_whole: bool = False
-    last_whole: tuple[int, Stack] | None = None
-    trained_in: set[CodeType] = field(default_factory=set)
-    passes: dict[Stack, bool] = field(default_factory=dict)
-    lengths: dict[Stack, bool] = field(default_factory=dict)
-    unchecked: dict[Stack, tuple[bool, int]] = field(default_factory=dict)
-    single: tuple[Stack, Counts] | None = None
+    stays_unsharded: bool = False
+    last_eval_pass: tuple[int, CallStack] | None = None
+    training_functions: set[CodeType] = field(default_factory=set)
+    pass_trained: dict[CallStack, bool] = field(default_factory=dict)
+    length_is_sharded: dict[CallStack, bool] = field(default_factory=dict)
+    unverified_lengths: dict[CallStack, tuple[bool, int]] = field(default_factory=dict)
+    single_batch_pass: tuple[CallStack, EventCounts] | None = None
 
 
 class LoaderRoles:
-    """The roles of this process's loaders.
+    """Keeps the roles of this process's loaders, and guesses which of them feed training.
 
     Attributes:
-        declaring: while a trainer sets up its training loader, the batches of its steps; else 0.
-        length_was_used: whether the script has had a divided length in time for a schedule.
+        declaring: while a trainer sets up its training loader, its batches per step; otherwise 0.
+        length_was_used: whether the script got a sharded length early enough to build a learning
+            rate schedule from it.
     """
 
     def __init__(self, activity: Activity) -> None:
-        self._activity, self.declaring, self.length_was_used = activity, 0, False
+        self._activity = activity
+        self.declaring = 0
+        self.length_was_used = False
         self._roles: WeakKeyDictionary[Any, LoaderRole] = WeakKeyDictionary()
-        # The last few loaders of each `Stack`, for scripts that make theirs anew in each epoch.
-        self._made: dict[tuple[Stack, bool], list[LoaderRole]] = {}
+        # The last few loaders from each call stack, for scripts that recreate theirs in each epoch.
+        self._recent_roles: dict[tuple[CallStack, bool], list[LoaderRole]] = {}
         self._warned: set[tuple[str, str]] = set()
 
     def of(self, loader: Any) -> LoaderRole:
-        """Returns a loader's role; a new loader takes that of one like it."""
-        if (role := self._roles.get(loader)) is None:
-            role = self._roles[loader] = self._new_role(loader)
+        """Returns a loader's role. A new loader inherits what is known about a similar one."""
+        role = self._roles.get(loader)
+        if role is None:
+            role = self._new_role(loader)
+            self._roles[loader] = role
         return role
 
     def _new_role(self, loader: Any) -> LoaderRole:
-        stack, is_stream = stack_of_script(), isinstance(loader.dataset, IterableDataset)
-        samplers = samplers_of(loader)
-        sizes = (getattr(each, "batch_size", None) for each in samplers)
-        in_order = isinstance(samplers[-1], SequentialSampler | range | list)
+        stack = stack_of_script()
+        is_stream = isinstance(loader.dataset, IterableDataset)
+        samplers = sampler_chain(loader)
+        innermost = samplers[-1]
+        batch_sizes = (getattr(each, "batch_size", None) for each in samplers)
+        is_sequential = isinstance(innermost, SequentialSampler | range | list)
         role = LoaderRole(
-            line=line_of(stack),
-            size=length_hint(getattr(samplers[-1], "indices", ())) or length_hint(loader.dataset),
-            batch=next((size for size in sizes if type(size) is int), 0),
-            repeats=int(getattr(samplers[-1], "repeat_count", 1)),  # TRL's, for rollouts.
-            shuffles=not is_stream and bool(getattr(samplers[-1], "shuffle", not in_order)),
+            source_line=format_source_line(stack),
+            size=length_hint(getattr(innermost, "indices", ())) or length_hint(loader.dataset),
+            batch_size=next((size for size in batch_sizes if type(size) is int), 0),
+            repeats=int(getattr(innermost, "repeat_count", 1)),  # TRL repeats batches for rollouts.
+            shuffles=not is_stream and bool(getattr(innermost, "shuffle", not is_sequential)),
             is_stream=is_stream,
-            made_at=self._activity.counts.steps,
+            created_at_step=self._activity.counts.steps,
         )
-        made, kind = self._made.setdefault((stack, role.shuffles), []), _kind_of(role)
-        read = [each for each in made if each.trains is not None]
-        twins = [r for other, r in self._roles.items() if other.dataset is loader.dataset]
-        if twins := [
-            each for each in twins if _kind_of(each) == kind and (each in made or not read)
-        ]:
-            # Accelerate makes a new loader of the same data, to prepare it or to skip batches.
-            role = replace(twins[-1], passes={**twins[-1].passes}, lengths={}, unchecked={})
-        elif read:
-            nearest = min(read[::-1], key=lambda each: abs(each.size - role.size))
-            role.trains, role.passes = nearest.trains, {**nearest.passes}
-        made[:] = [*made[-3:], role]
+        recent = self._recent_roles.setdefault((stack, role.shuffles), [])
+        already_read = [each for each in recent if each.trains is not None]
+        same_dataset = [r for other, r in self._roles.items() if other.dataset is loader.dataset]
+        equivalent = [
+            each
+            for each in same_dataset
+            if _signature(each) == _signature(role) and (each in recent or not already_read)
+        ]
+        if equivalent:
+            # Accelerate creates a new loader of the same dataset, to prepare it or to skip batches.
+            original = equivalent[-1]
+            role = replace(
+                original,
+                pass_trained=dict(original.pass_trained),
+                length_is_sharded={},
+                unverified_lengths={},
+            )
+        elif already_read:
+            # Of the loaders from this call stack, take the closest in size; in a tie, the newest.
+            closest = min(reversed(already_read), key=lambda each: abs(each.size - role.size))
+            role.trains = closest.trains
+            role.pass_trained = dict(closest.pass_trained)
+        recent[:] = [*recent[-3:], role]
         return role
 
     def declare(self, role: LoaderRole, accumulates: int) -> None:
-        """Notes a trainer's word: so many batches of a loader make a step; 0 if it only scores."""
+        """Records a loader's batches per step as a trainer declares them; 0 for an evaluation."""
         role.declared = role.trains = accumulates > 0
         role.accumulates = max(1, accumulates)
 
     def forget_declared(self) -> None:
-        """Notes that a trainer has finished; the script may now use its loaders for anything."""
+        """Clears the declarations when a trainer ends, since the script may reuse its loaders."""
         for role in self._roles.values():
             role.declared = None
 
-    def largest(self) -> LoaderRole | None:
-        """Returns the loader that is most likely to train, if there is one."""
+    def likeliest_training_loader(self) -> LoaderRole | None:
+        """Returns the role of the loader that is most likely to feed training, if there is one."""
         roles = [role for role in self._roles.values() if role.trains is not False]
         return max(roles, key=lambda r: (bool(r.trains), r.shuffles, r.size), default=None)
 
-    def _is_likely(self, role: LoaderRole) -> bool:
-        """Returns whether a loader is expected to train."""
-        activity, steps = self._activity, self._activity.counts.steps
-        # One that was read without training may yet train, as after a pass for the data's mean.
+    def _is_likely_to_train(self, role: LoaderRole) -> bool:
+        """Returns whether a loader is expected to feed training."""
+        activity = self._activity
+        if role.trains:
+            return True
+        # A loader that was read without training may still train if the optimizer has not stepped
+        # yet. For example, a script may first compute the mean of its training data.
         is_settled = role.declared is False or not activity.has_new_optimizer
-        if role.trains or (role.trains is False and is_settled):
-            return bool(role.trains)
+        if role.trains is False and is_settled:
+            return False
         rivals = [r for r in self._roles.values() if r.trains is not False and r is not role]
         if not role.shuffles and any(rival.shuffles for rival in rivals):
             return False
-        # A further fold may be a little smaller than the one before.
-        sizes = (
-            (r.size or (math.inf if r.trains else 0)) / (2 if r.made_at < role.made_at else 1)
-            for r in rivals
-            if r.shuffles == role.shuffles
-        )
-        is_largest = (role.size or math.inf) >= max(sizes, default=0)
+        rival_sizes = (_size_as_rival(r, role) for r in rivals if r.shuffles == role.shuffles)
+        is_largest = (role.size or math.inf) >= max(rival_sizes, default=0)
         if not role.shuffles or role.trains is False:
             return is_largest and activity.has_new_optimizer
-        is_new = activity.has_new_optimizer or role.made_at == steps
-        return is_largest + is_new + (not activity.is_evaluating) >= 2
+
+        # A shuffling loader that was never read needs any two of three signs.
+        is_new = activity.has_new_optimizer or role.created_at_step == activity.counts.steps
+        is_in_train_mode = not activity.is_evaluating
+        if is_largest:
+            # It may be new in eval mode: a script loads a pretrained model, or evaluates first.
+            # It may be old in train mode: a script creates the loader of a later phase up front.
+            return is_new or is_in_train_mode
+        # A smaller loader needs both other signs, as when a script fine-tunes on less data.
+        return is_new and is_in_train_mode
 
     # Lengths.
 
-    def divides_length(self, role: LoaderRole, open_trains: bool | None) -> bool:
-        """Returns whether the script is to get a divided length, and notes that for the check.
+    def should_shard_length(self, role: LoaderRole, open_pass_trains: bool | None) -> bool:
+        """Returns whether the script gets a sharded length, and records the guess to verify later.
 
         Args:
-            role: the loader's.
-            open_trains: whether a pass over it that is under way trains; None if that is not known.
+            role: the loader's role.
+            open_pass_trains: whether a running pass over the loader trains; None if unknown.
         """
         if self.declaring:
             self.declare(role, self.declaring)
-        if role.stays_whole or open_trains is not None or self.declaring:
-            return not role.stays_whole and open_trains is not False
-        frame, stack, activity = frame_of_script(), stack_of_script(), self._activity
+        if role.stays_unsharded:
+            return False
+        if open_pass_trains is not None or self.declaring:
+            return open_pass_trains is not False
+        activity = self._activity
+        frame = frame_of_script()
+        stack = stack_of_script()
         if frame is None or role.declared is False:
             return bool(role.trains)
-        after_whole = _is_beside_whole(role, activity.counts.steps, stack)
-        # As in `total / len(loader)`, right after a pass.
-        if (after_whole or role.trains) and divides_by_result(frame):
-            return not after_whole
+        follows_eval_pass = _is_next_to_eval_pass(role, activity.counts.steps, stack)
+        # A mean such as `total / len(loader)` needs the length of the pass that has just ended.
+        if (follows_eval_pass or role.trains) and divides_by_result(frame):
+            return not follows_eval_pass
         if not torch.is_grad_enabled():
             return False
-        if (divides := role.lengths.get(stack)) is None:
-            # A function that scores the training data asks before its loop.
-            scores = activity.is_evaluating and not (activity.has_new_optimizer or role.declared)
-            others = (each for each in _frames() if each.f_code not in role.trained_in)
-            scores = scores and any(map(has_loop_ahead, others))
-            divides = self._is_likely(role) and not (scores and role.trained_in)
+        is_sharded = role.length_is_sharded.get(stack)
+        if is_sharded is None:
+            is_sharded = self._is_likely_to_train(role) and not self._is_about_to_evaluate(role)
             if _uses_length(frame) and not role.declared:
-                role.unchecked[stack] = divides, activity.counts.steps
-                if divides and after_whole and not role.trains:
-                    self._warn_of_length(role, stack)
-        self.length_was_used |= divides and activity.has_new_optimizer and _uses_length(frame)
-        return divides
+                role.unverified_lengths[stack] = is_sharded, activity.counts.steps
+                if is_sharded and follows_eval_pass and not role.trains:
+                    self._warn_of_sharded_length(role, stack)
+        if is_sharded and activity.has_new_optimizer and _uses_length(frame):
+            self.length_was_used = True
+        return is_sharded
 
-    def _warn_of_length(self, role: LoaderRole, stack: Stack) -> None:
+    def _is_about_to_evaluate(self, role: LoaderRole) -> bool:
+        """Returns whether a function that evaluates on a training loader asks before its loop."""
+        activity = self._activity
+        if not activity.is_evaluating or activity.has_new_optimizer or role.declared:
+            return False
+        if not role.training_functions:
+            return False
+        frames = (each for each in _script_frames() if each.f_code not in role.training_functions)
+        return any(map(has_loop_ahead, frames))
+
+    def _warn_of_sharded_length(self, role: LoaderRole, stack: CallStack) -> None:
         self.warn(
             role,
             "has yielded all its batches to a pass that does not train, but %s got the length of "
             "this machine's part. A mean over that length is too large: count the batches, or ask "
-            f"for the length under torch.no_grad(). {WAY_OUT}",
-            line_of(stack),
+            f"for the length under torch.no_grad(). {OWN_DATA_HINT}",
+            format_source_line(stack),
         )
 
     # Passes.
 
-    def expects_training(self, role: LoaderRole, stack: Stack) -> tuple[bool, bool]:
-        """Returns whether a pass that begins now is expected to train, and whether that is sure."""
+    def expects_training(self, role: LoaderRole, stack: CallStack) -> tuple[bool, bool]:
+        """Returns whether a pass that starts now is expected to train, and if that is certain."""
         if self.declaring:
             self.declare(role, self.declaring)
-        with_grad, known = torch.is_grad_enabled(), role.passes.get(stack)
+        grad_enabled = torch.is_grad_enabled()
+        known = role.pass_trained.get(stack)
         if known is None and role.declared is not None:
-            known = role.declared and with_grad
+            known = role.declared and grad_enabled
         if known is not None:
             return known, known
-        is_likely, calls = self._is_likely(role), loop_calls(sys._getframe(1), "backward")
-        may_train = with_grad and not self._activity.is_evaluating
-        sure = calls and (may_train and (is_likely or role.trains is None))
-        if role.shuffles:  # Its order means little, so one sign is enough.
-            return calls or (is_likely and may_train), calls and is_likely
-        return sure, sure
+        is_likely = self._is_likely_to_train(role)
+        calls_backward = loop_calls(sys._getframe(1), "backward")
+        may_train = grad_enabled and not self._activity.is_evaluating
+        if role.shuffles:
+            # A wrong guess only changes an order that is random anyway, so one sign is enough.
+            is_expected = calls_backward or (is_likely and may_train)
+            is_certain = calls_backward and is_likely
+            return is_expected, is_certain
+        is_certain = calls_backward and may_train and (is_likely or role.trains is None)
+        return is_certain, is_certain
 
-    def pass_trains(self, role: LoaderRole, stack: Stack) -> None:
-        """Notes that training has followed a pass's batches, and checks the lengths before it."""
-        for asked, (divided, _) in role.unchecked.items():
-            role.lengths[asked] = True
-            if not divided:
-                role.stays_whole |= not role.trains  # The script may count on so many batches.
+    def record_training_pass(self, role: LoaderRole, stack: CallStack) -> None:
+        """Records that a pass feeds training, and verifies the lengths that were given earlier."""
+        for length_stack, (was_sharded, _) in role.unverified_lengths.items():
+            role.length_is_sharded[length_stack] = True
+            if not was_sharded:
+                if not role.trains:
+                    role.stays_unsharded = True  # The script may rely on getting that many batches.
+                if role.stays_unsharded:
+                    consequence = "So it is not divided, and each machine trains on all of it."
+                else:
+                    consequence = "A schedule that was made from that length is too long."
                 self.warn(
                     role,
                     "trains, but %s got its undivided length. %s Create the loader with "
-                    f"shuffle=True, and call len() before the first step. {WAY_OUT}",
-                    line_of(asked),
-                    "So it is not divided, and each machine trains on all of it."
-                    if role.stays_whole
-                    else "A schedule that was made from that length is too long.",
+                    f"shuffle=True, and call len() before the first step. {OWN_DATA_HINT}",
+                    format_source_line(length_stack),
+                    consequence,
                 )
-        role.unchecked.clear()
-        role.trains, role.passes[stack], role.last_whole = True, True, None
-        role.trained_in.update(frame.f_code for frame in _frames())
+        role.unverified_lengths.clear()
+        role.trains = True
+        role.pass_trained[stack] = True
+        role.last_eval_pass = None
+        role.training_functions.update(frame.f_code for frame in _script_frames())
 
-    def pass_was_whole(self, role: LoaderRole, stack: Stack) -> None:
-        """Notes that a pass has ended without training, and checks the lengths before it."""
+    def record_eval_pass(self, role: LoaderRole, stack: CallStack) -> None:
+        """Records that a pass ended without training, and verifies the lengths given earlier."""
         steps = self._activity.counts.steps
-        role.trains, role.passes[stack] = bool(role.trains), False
-        # A generator or a bar may lie between the loader and the function that reads it.
-        readers = (frame for frame in _frames() if not _is_passing_on(frame))
-        role.last_whole = steps, _stack_of(list(readers))[1:]
-        for asked, (divided, when) in list(role.unchecked.items()):
-            is_near = _is_beside_whole(role, when, asked)
-            if divided and (is_near or not (role.trains or self._is_likely(role))):
-                self._warn_of_length(role, asked)
-            if is_near or not (role.trains and divided):
-                # One that is still likely may have been asked for a schedule.
-                role.lengths[asked] = not role.trains and self._is_likely(role)
-                del role.unchecked[asked]
+        role.trains = bool(role.trains)
+        role.pass_trained[stack] = False
+        # A generator or a progress bar may lie between the loader and the function that reads it.
+        readers = [frame for frame in _script_frames() if not _is_iterator_wrapper(frame)]
+        role.last_eval_pass = steps, _stack_of(readers)[1:]
+        for length_stack, (was_sharded, asked_at_step) in list(role.unverified_lengths.items()):
+            was_for_this_pass = _is_next_to_eval_pass(role, asked_at_step, length_stack)
+            may_train = role.trains or self._is_likely_to_train(role)
+            if was_sharded and (was_for_this_pass or not may_train):
+                self._warn_of_sharded_length(role, length_stack)
+            if was_for_this_pass or not (role.trains and was_sharded):
+                # If the loader is still likely to train, its length may have been for a schedule.
+                role.length_is_sharded[length_stack] = may_train and not role.trains
+                del role.unverified_lengths[length_stack]
 
     def warn(self, role: LoaderRole, text: str, *values: object) -> None:
-        """Logs a warning about a loader, once for its line."""
-        if (role.line, text) not in self._warned and is_first_rank():
-            self._warned.add((role.line, text))
-            log_warning("loader-guess", f"the loader of %s {text}", role.line, *values)
+        """Logs a warning about a loader, once for each source line that creates loaders."""
+        if (role.source_line, text) not in self._warned and is_first_rank():
+            self._warned.add((role.source_line, text))
+            log_warning("loader-guess", f"the loader of %s {text}", role.source_line, *values)
 
 
-def _is_beside_whole(role: LoaderRole, steps: int, stack: Stack) -> bool:
-    """Returns whether a call is of the same function and step as a pass that has not trained."""
-    if role.last_whole is None or role.last_whole[0] != steps:
+def _size_as_rival(rival: LoaderRole, role: LoaderRole) -> float:
+    """Returns the size that `role` must reach to count as at least as large as `rival`."""
+    size: float = rival.size
+    if not size and rival.trains:
+        size = math.inf
+    # An older loader counts half: a cross-validation fold may be a little smaller than the last.
+    is_older = rival.created_at_step < role.created_at_step
+    return size / (2 if is_older else 1)
+
+
+def _is_next_to_eval_pass(role: LoaderRole, steps: int, stack: CallStack) -> bool:
+    """Returns whether a call is in the same function and step as the loader's last evaluation."""
+    if role.last_eval_pass is None:
         return False
-    callers = role.last_whole[1]
+    eval_step, callers = role.last_eval_pass
+    if eval_step != steps:
+        return False
     return len(stack) > len(callers) and stack[len(stack) - len(callers) :] == callers
 
 
-def _kind_of(role: LoaderRole) -> tuple[object, ...]:
-    return role.shuffles, role.batch, role.size
+def _signature(role: LoaderRole) -> tuple[object, ...]:
+    return role.shuffles, role.batch_size, role.size
 
 
 def is_first_rank() -> bool:
-    """Returns whether this process speaks for its machine."""
-    return not (dist.is_available() and dist.is_initialized() and dist.get_rank())
+    """Returns whether this process is its machine's rank 0, or has no process group."""
+    if dist.is_available() and dist.is_initialized():
+        return dist.get_rank() == 0
+    return True
 
 
-def _frames() -> list[FrameType]:
+def _script_frames() -> list[FrameType]:
+    """Returns the calling frames outside the packages in `PASS_ON`, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     found = []
     while frame is not None:
@@ -314,47 +389,60 @@ def _package_of(frame: FrameType) -> str:
 
 
 def frame_of_script() -> FrameType | None:
-    """Returns the innermost frame of the script that has led here."""
-    return next(iter(_frames()), None)
+    """Returns the script's innermost frame on the current call stack."""
+    return next(iter(_script_frames()), None)
 
 
-def stack_of_script() -> Stack:
-    """Returns the script's lines that have led here."""
-    return _stack_of(_frames())
+def stack_of_script() -> CallStack:
+    """Returns the script's source lines on the current call stack."""
+    return _stack_of(_script_frames())
 
 
-def _stack_of(frames: list[FrameType]) -> Stack:
+def _stack_of(frames: list[FrameType]) -> CallStack:
     return tuple((frame.f_code.co_filename, frame.f_lineno) for frame in frames)
 
 
-def _is_passing_on(frame: FrameType) -> bool:
-    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR) or _package_of(frame) in BARS
+def _is_iterator_wrapper(frame: FrameType) -> bool:
+    is_generator = bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+    return is_generator or _package_of(frame) in PROGRESS_BAR_PACKAGES
 
 
-def line_of(stack: Stack) -> str:
-    """Returns the innermost line for the log, such as `train.py:12`."""
-    return f"{Path(stack[0][0]).name}:{stack[0][1]}" if stack else "the script"
+def format_source_line(stack: CallStack) -> str:
+    """Returns the innermost source line as the log shows it, such as `train.py:12`."""
+    if not stack:
+        return "the script"
+    filename, line_number = stack[0]
+    return f"{Path(filename).name}:{line_number}"
 
 
 def _uses_length(frame: FrameType) -> bool:
-    """Returns False for a progress bar, a `print`, and `list(loader)`, which reserves memory."""
+    """Returns whether the frame's result may depend on the length that it asks for.
+
+    That is not so for a progress bar, a `print`, or `list(loader)`, which only reserves memory.
+    """
     source = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
-    asks = "len" in source if source else "len" in frame.f_code.co_names
-    return asks and _package_of(frame) not in BARS and not PRINTS.match(source)
+    calls_len = "len" in source if source else "len" in frame.f_code.co_names
+    if not calls_len or _package_of(frame) in PROGRESS_BAR_PACKAGES:
+        return False
+    return not PRINT_STATEMENT.match(source)
 
 
-def use_of_length(role: LoaderRole) -> Literal["bar", "mean", "count"]:
-    """Returns why the script asks for a length: to draw it, to divide by it, or for anything."""
+def purpose_of_length(role: LoaderRole) -> Literal["bar", "mean", "count"]:
+    """Returns what a length is for: a progress bar, a mean over the last epoch, or anything."""
     frame = frame_of_script()
-    if frame is not None and _package_of(frame) in BARS:
+    if frame is None:
+        return "count"
+    if _package_of(frame) in PROGRESS_BAR_PACKAGES:
         return "bar"
-    is_after = frame is not None and role.trains and role.trained_in and divides_by_result(frame)
-    return "mean" if is_after else "count"
+    if role.trains and role.training_functions and divides_by_result(frame):
+        return "mean"
+    return "count"
 
 
-def samplers_of(holder: Any) -> list[Any]:
-    """Returns a loader, and its samplers from the outside in."""
+def sampler_chain(holder: Any) -> list[Any]:
+    """Returns a loader followed by its nested samplers, outermost first."""
     for name in ("batch_sampler", "sampler"):
-        if (inner := getattr(holder, name, None)) is not None:
-            return [holder, *samplers_of(inner)]
+        inner = getattr(holder, name, None)
+        if inner is not None:
+            return [holder, *sampler_chain(inner)]
     return [holder]

@@ -1,7 +1,8 @@
-"""Which batches of a pass are one machine's, so that all machines end it together.
+"""Shards the batches of a pass over a loader, so that all machines finish the pass together.
 
-A pass is read in groups. Each machine takes its part of each group, and the last group is padded.
-So every machine reads the source to the same point, and needs no length for it.
+A pass is read in groups of consecutive batches. Each machine takes its shard of each group, and the
+last group is padded. So every machine reads the source up to the same point, and the source needs
+no length.
 """
 
 from __future__ import annotations
@@ -14,22 +15,22 @@ from functools import cached_property, lru_cache
 from itertools import count, islice
 from typing import Any, NamedTuple
 
-LONGEST = 1024
-"""The most batches in a group: a machine holds that many of a stream at a time."""
-WINDOW = 1 << 16
-"""The most batches that `rotated` reads ahead; a sampler without an end may claim any length."""
-LEFT_OUT = 64
-"""The script of a machine that takes no part gets one step for about so many of the others."""
+MAX_BATCHES_PER_GROUP = 1024
+"""The limit on a group's size, since a machine holds a whole group of a stream in memory."""
+MAX_ROTATION_WINDOW = 1 << 16
+"""The most batches that `rotated` reads ahead, since an infinite sampler may claim any length."""
+EXCLUDED_MACHINE_STEP_RATIO = 64
+"""The script of a machine that takes no part gets one step for about this many of the others."""
 
 
 class Plan(NamedTuple):
-    """How many steps the machines take in the same time, from some place in the data on.
+    """The ratio of the machines' steps, which applies from some position in the data on.
 
     Args:
-        steps: for each machine; 0 if it takes no part.
-        how: where its speeds are from, for the log.
-        epoch: the passes that have trained before it begins.
-        at: where in the next one it does, in the units of `group_size`.
+        steps: how many steps each machine takes in the same time; 0 if it takes no part.
+        how: the source of the speeds, for the log.
+        epoch: the epoch in which the plan takes effect, counted from 0.
+        at: the position in that epoch at which it does, in the units of `group_size`.
     """
 
     steps: tuple[int, ...]
@@ -39,7 +40,7 @@ class Plan(NamedTuple):
 
 
 def group_size(samples: Sequence[int], steps: Sequence[int]) -> int:
-    """Returns the samples of a group, in units of the largest number that divides all `samples`.
+    """Returns the samples in a group, in units of the greatest common divisor of `samples`.
 
     Example:
         >>> group_size([8, 8], [4, 1]), group_size([8, 16], [1, 1])
@@ -51,18 +52,18 @@ def group_size(samples: Sequence[int], steps: Sequence[int]) -> int:
 
 @dataclass(frozen=True)
 class Split:
-    """One machine's part of a loader.
+    """One machine's shard of a loader.
 
     Args:
-        machine: its number.
-        samples: for each machine, a number in proportion to the samples of one of its steps.
-        batches: how many batches this machine reads for a step.
-        turn: moves the parts of all machines through each whole group, so that over some epochs
-            each machine gets the batches of one that is away.
-        steps: those of a `Plan`; by default equal ones.
+        machine: this machine's index.
+        samples: for each machine, a number proportional to its samples per step.
+        batches: this machine's batches per step.
+        turn: rotates the shards of all machines within each complete group. So over several epochs,
+            each machine also gets the batches of a machine that has stopped.
+        steps: the step ratio of a `Plan`; by default all machines take equally many steps.
 
     Example:
-        A step of the second machine covers twice the samples, so these do not overlap:
+        The second machine's batches are twice as large, so these shards do not overlap:
 
         >>> Split(0, (1, 2)).numbers(6), Split(1, (1, 2)).numbers(3)
         ([0, 1], [1, 2])
@@ -83,244 +84,300 @@ class Split:
         return self.steps or [1] * len(self.samples)
 
     @property
-    def unit(self) -> float:
-        """This machine's batches in a unit of `group_size`."""
+    def batches_per_unit(self) -> float:
+        """How many batches of this machine's size make one unit of `group_size`."""
         return self.batches / self._weights[self.machine]
 
     @cached_property
     def _weights(self) -> list[int]:
+        """Each machine's samples per step, in the units of `group_size`."""
         return [each // math.gcd(*self.samples) for each in self.samples]
 
     @cached_property
     def period(self) -> int:
-        """This machine's batches in a group, which covers the same samples on all machines."""
+        """A group's length in this machine's batches. It has the same samples on all machines."""
         return self.batches * group_size(self.samples, self._steps) // self._weights[self.machine]
 
     @property
-    def shares(self) -> list[float]:
-        """The part of all samples that each machine trains on."""
-        each = [samples * n for samples, n in zip(self.samples, self._steps, strict=True)]
-        return [own / sum(each) for own in each]
+    def fractions(self) -> list[float]:
+        """For each machine, the fraction of all samples that it trains on."""
+        amounts = [samples * n for samples, n in zip(self.samples, self._steps, strict=True)]
+        return [amount / sum(amounts) for amount in amounts]
 
     @property
     def fraction(self) -> float:
-        """The part of all samples that this machine trains on."""
-        return self.shares[self.machine]
+        """The fraction of all samples that this machine trains on."""
+        return self.fractions[self.machine]
 
-    def own(self, batches: int, may_drop: bool = False) -> list[int]:
-        """Returns the numbers of this machine's batches in a group of so many.
+    def indices_in_group(self, batches: int, may_drop: bool = False) -> list[int]:
+        """Returns the indices of this machine's batches within one group.
 
         Args:
-            batches: fewer than `period` in the last group, whose batches may repeat as padding.
-            may_drop: whether to leave out what fills no step of all machines, as `drop_last` does.
+            batches: the group's length. It is less than `period` in the last group, where indices
+                may repeat as padding.
+            may_drop: whether to drop the batches that do not fill a step of all machines, as
+                `drop_last` does.
         """
-        weights, block = self._weights, math.lcm(*self._weights)
-        # Machines count batches of different sizes, and agree on the end only in whole blocks.
+        weights = self._weights
+        # Machines count batches of different sizes, so they agree on the end only in whole blocks.
+        block = math.lcm(*weights)
         blocks = batches * weights[self.machine] / (self.batches * block)
         samples = block * (math.floor(blocks) if may_drop else math.ceil(blocks))
-        for times in count(samples * block // group_size(self.samples, self._steps)):
-            starts, covered = [], 0
+        # Lay the shards end to end, and repeat the step ratio until they cover the samples.
+        for repeats in count(samples * block // group_size(self.samples, self._steps)):
+            starts = []
+            covered = 0
             for weight, steps in zip(weights, self._steps, strict=True):
                 starts.append(covered // weight)
-                covered = (starts[-1] + times * steps) * weight if steps else covered
+                if steps:
+                    covered = (starts[-1] + repeats * steps) * weight
             if may_drop or covered >= samples:
                 break
         first = starts[self.machine] * self.batches
         if batches == self.period:
             first += self.turn * self.batches * block // weights[self.machine]
-        return [
-            (first + n) % batches for n in range(times * self._steps[self.machine] * self.batches)
-        ]
+        shard_length = repeats * self._steps[self.machine] * self.batches
+        return [(first + n) % batches for n in range(shard_length)]
 
-    def own_of_last(self, batches: int, drop_last: bool, is_only: bool) -> list[int]:
-        """Like `own`, but a loader with a single short group still takes a step."""
-        return self.own(batches, drop_last) or (self.own(batches) if is_only else [])
+    def indices_in_last_group(self, batches: int, drop_last: bool, is_only: bool) -> list[int]:
+        """Like `indices_in_group`, but a loader whose only group is short still yields one step."""
+        indices = self.indices_in_group(batches, drop_last)
+        if not indices and is_only:
+            return self.indices_in_group(batches)
+        return indices
 
     def numbers(self, batches: int, drop_last: bool = False) -> list[int]:
-        """Returns the numbers of this machine's batches in a pass of so many."""
-        full, rest = divmod(batches, period := self.period)
-        own, last = self.own(period), self.own_of_last(rest, drop_last, not full)
-        return [g * period + n for g in range(full) for n in own] + [
-            full * period + n for n in last
-        ]
+        """Returns the indices of this machine's batches in a pass of this unsharded length."""
+        period = self.period
+        full_groups, rest = divmod(batches, period)
+        in_full_group = self.indices_in_group(period)
+        in_last_group = self.indices_in_last_group(rest, drop_last, is_only=not full_groups)
+        indices = [group * period + n for group in range(full_groups) for n in in_full_group]
+        return indices + [full_groups * period + n for n in in_last_group]
 
-    def length(self, batches: int, drop_last: bool = False, is_whole: bool = True) -> int:
-        """Returns `len(self.numbers(...))`, also for a length that is too large to list.
+    def length(self, batches: int, drop_last: bool = False, starts_pass: bool = True) -> int:
+        """Returns `len(self.numbers(...))` without building the list, which may be too large.
 
-        Unless `is_whole`, other batches of the pass have come before these.
+        `starts_pass` is False if other batches of the same pass have come before these.
         """
-        full, rest = divmod(batches, self.period)
-        last = self.own_of_last(rest, drop_last, is_whole and not full)
-        return full * len(self.own(self.period)) + len(last)
+        full_groups, rest = divmod(batches, self.period)
+        is_only = starts_pass and not full_groups
+        in_last_group = self.indices_in_last_group(rest, drop_last, is_only)
+        return full_groups * len(self.indices_in_group(self.period)) + len(in_last_group)
 
-    def by(self, plan: Plan) -> Split:
-        """Returns it with the steps of a plan; a machine without any gets a few of the others'."""
+    def with_plan(self, plan: Plan) -> Split:
+        """Returns this shard under a plan's step ratio.
+
+        A machine that takes no part in the plan gets a few of the other machines' batches.
+        """
         if plan.steps[self.machine]:
             return replace(self, steps=plan.steps)
-        for times in range(LEFT_OUT // max(plan.steps), 0, -1):
-            steps = [own * times or int(m == self.machine) for m, own in enumerate(plan.steps)]
+        for scale in range(EXCLUDED_MACHINE_STEP_RATIO // max(plan.steps), 0, -1):
+            steps = [n * scale for n in plan.steps]
+            steps[self.machine] = 1
             if fits(self.samples, steps):
                 break
         return replace(self, steps=steps)
 
 
 def fits(samples: Sequence[int], steps: Sequence[int] = ()) -> bool:
-    """Returns whether machines with so many samples in a step have groups of a sensible size."""
-    return Split(samples.index(min(samples)), samples, steps=steps).period <= LONGEST
+    """Returns whether these samples per step, and this step ratio, give small enough groups."""
+    smallest = samples.index(min(samples))  # This machine has the most batches in a group.
+    return Split(smallest, samples, steps=steps).period <= MAX_BATCHES_PER_GROUP
 
 
-@lru_cache(64)  # Each group of batches asks.
+@lru_cache(64)  # It is called for each group of batches.
 def splits_in(split: Split, plans: tuple[Plan, ...], epoch: int) -> dict[int, Split]:
-    """Returns the splits of an epoch, each by the number of the batch with which it begins."""
-    begun = (plan for plan in plans if plan.epoch <= epoch)
-    return {round(p.at * split.unit) * (p.epoch == epoch): split.by(p) for p in begun}
+    """Returns the shards that apply in an epoch, keyed by the batch index at which each starts."""
+    shards: dict[int, Split] = {}
+    for plan in plans:
+        if plan.epoch <= epoch:
+            # The newest plan of an earlier epoch applies from the start of this one.
+            start = round(plan.at * split.batches_per_unit) if plan.epoch == epoch else 0
+            shards[start] = split.with_plan(plan)
+    return shards
 
 
 def lengths_in(
     splits: dict[int, Split], batches: int, drop_last: bool
 ) -> Iterator[tuple[Split, int]]:
-    """Yields each of the `splits_in` a pass of so many batches, with this machine's batches in it.
+    """Yields each shard from `splits_in` with its length, given the unsharded length of the pass.
 
     Example:
         >>> plans = Plan((1, 1)), Plan((4, 1), epoch=0, at=10)
         >>> [n for _, n in lengths_in(splits_in(Split(0, (8, 8)), plans, 0), 100, False)]
         [5, 72]
     """
-    for (first, split), end in zip(splits.items(), [*splits, batches][1:], strict=True):
-        yield split, split.length(max(0, min(end, batches) - first), drop_last, not first)
+    ends = [*splits, batches][1:]
+    for (start, shard), end in zip(splits.items(), ends, strict=True):
+        unsharded = max(0, min(end, batches) - start)
+        yield shard, shard.length(unsharded, drop_last, starts_pass=start == 0)
 
 
-class Dealt(NamedTuple):
-    """A batch's number in its pass, whether it is this machine's, and its group's first batch."""
+class BatchInfo(NamedTuple):
+    """Where a batch belongs in its pass.
+
+    Args:
+        number: its index in the unsharded pass; -1 for padding.
+        is_own: whether it is in this machine's shard.
+        group_head: the first batch of its group, which the machines compare.
+    """
 
     number: int
     is_own: bool
-    head: Any = None
+    group_head: Any = None
 
 
 class Dealer(Iterator[Any]):
-    """Hands out the batches of one pass, which may or may not turn out to train.
+    """A batch sampler for one pass, which may or may not turn out to feed training.
 
-    A pass that trains gets this machine's batches, and any other gets all. Until `confirm` is
-    called, a pass that is expected to train gets this machine's first, and any other gets all in
-    their order.
+    A training pass gets this machine's shard, and any other pass gets all batches. Until `confirm`
+    is called, a pass that is expected to train gets the shard first and the other batches after it.
+    Any other pass gets all batches in their original order.
 
-    Workers ask for batches ahead of the script. So the dealer is asked twice for each: `next` when
-    it is to be loaded, and `keeps` when it arrives.
+    A loader's workers prefetch batches ahead of the script. So the sampler is asked twice for each
+    batch: `next` when it is to be loaded, and `keeps` when it arrives.
 
     Args:
-        read: returns so many further batches of the source; fewer at its end.
-        split: returns this machine's part from a batch on; it may wait for the other machines.
-        drop_last: as the loader has it.
+        read: returns the next n batches of the source, or fewer at its end.
+        shard_at: returns the shard that applies at a batch index. It may wait for other machines.
+        drop_last: the loader's setting.
         expected: whether the pass is expected to train.
-        patience: how many batches of others to hold, before it is no longer expected to.
+        max_deferred: how many batches of other shards to buffer. Beyond that, the pass is no longer
+            expected to train.
 
     Attributes:
         trains: whether `confirm` was called.
-        last: the batch that `keeps` was last asked about.
-        is_reordered: whether it has handed out a batch ahead of an earlier one.
+        last_arrived: the batch that `keeps` was last asked about.
+        is_reordered: whether the script has received a batch out of its original order.
     """
 
     def __init__(
         self,
         read: Callable[[int], list[Any]],
-        split: Callable[[int], Split],
+        shard_at: Callable[[int], Split],
         drop_last: bool,
         expected: bool,
-        patience: float = math.inf,
+        max_deferred: float = math.inf,
     ) -> None:
-        self._source, self._split, self._drop_last = read, split, drop_last
-        self._divides, self._patience = expected, patience
-        self.trains = self.is_reordered = False
-        self.last = Dealt(-1, False)
-        self._read = self._delivered = self._debt = 0
-        self._ready: deque[tuple[Dealt, Any]] = deque()
-        self._others: deque[tuple[Dealt, Any]] = deque()
-        self._loading: deque[Dealt] = deque()
+        self._read_source = read
+        self._shard_at = shard_at
+        self._drop_last = drop_last
+        self._is_sharding = expected
+        self._max_deferred = max_deferred
+        self.trains = False
+        self.is_reordered = False
+        self.last_arrived = BatchInfo(-1, False)
+        self._batches_read = 0
+        self._batches_delivered = 0
+        # Batches of the shard to drop, to make up for those that were delivered before `confirm`.
+        self._batches_to_drop = 0
+        self._ready: deque[tuple[BatchInfo, Any]] = deque()
+        # Batches of other shards, which the script gets at the end if the pass does not train.
+        self._deferred: deque[tuple[BatchInfo, Any]] = deque()
+        # Batches that `next` has returned, and that `keeps` has not been asked about yet.
+        self._in_flight: deque[BatchInfo] = deque()
 
     @property
-    def read(self) -> int:
-        """How many batches of the source it has read."""
-        return self._read
+    def batches_read(self) -> int:
+        """The number of batches that were read from the source."""
+        return self._batches_read
 
     def __next__(self) -> Any:
         while not self._ready:
-            if len(self._others) > self._patience:
-                self.expect_none()
-            elif not self._read_on():
-                if not self._others:
+            if len(self._deferred) > self._max_deferred:
+                self.stop_sharding()
+            elif not self._read_group():
+                if not self._deferred:
                     raise StopIteration
-                self._ready.append(self._others.popleft())
-        dealt, batch = self._ready.popleft()
-        self._loading.append(dealt)
+                self._ready.append(self._deferred.popleft())
+        info, batch = self._ready.popleft()
+        self._in_flight.append(info)
         return batch
 
-    def _read_on(self) -> bool:
-        first, size = self._read, self._split(self._read).period if self._divides else 1
-        group = self._source(size)
-        self._read += len(group)
-        if not self._divides:
-            self._ready += ((Dealt(first, False), batch) for batch in group)
+    def _read_group(self) -> bool:
+        """Queues the next group, or one batch if unsharded. Returns False at the source's end."""
+        first = self._batches_read
+        size = self._shard_at(first).period if self._is_sharding else 1
+        group = self._read_source(size)
+        self._batches_read += len(group)
+        if not self._is_sharding:
+            self._ready += ((BatchInfo(first, False), batch) for batch in group)
             return bool(group)
-        own = self._split(first).own_of_last(len(group), self._drop_last, not first)
-        if not self.trains:  # If it never does, each batch must have come once.
-            others = sorted({*range(len(group))} - {*own})
-            self._others += ((Dealt(first + n, False), group[n]) for n in others)
-        for index, n in enumerate(own):
-            is_padding = n in own[:index]
-            dealt = Dealt(-1 if is_padding else first + n, True, group[0])
-            self._ready.append((dealt, group[n]))
+        shard = self._shard_at(first)
+        own = shard.indices_in_last_group(len(group), self._drop_last, is_only=first == 0)
+        if not self.trains:  # If the pass never trains, it must still yield each batch once.
+            others = sorted(set(range(len(group))) - set(own))
+            self._deferred += ((BatchInfo(first + n, False), group[n]) for n in others)
+        for position, n in enumerate(own):
+            is_padding = n in own[:position]
+            info = BatchInfo(-1 if is_padding else first + n, True, group[0])
+            self._ready.append((info, group[n]))
         return bool(group)
 
     def keeps(self) -> bool:
-        """Returns whether the script gets the oldest batch that `next` has returned."""
-        if not self._loading:
-            return True  # A stateful loader has restored a batch that it had loaded before.
-        self.last = dealt = self._loading.popleft()
-        if self.trains and dealt.is_own and self._debt:
-            self._debt -= 1
+        """Returns whether the oldest batch in flight is delivered to the script, or dropped."""
+        if not self._in_flight:
+            return True  # A stateful loader has restored a batch that it had prefetched.
+        info = self._in_flight.popleft()
+        self.last_arrived = info
+        if self.trains:
+            if not info.is_own:
+                return False
+            if self._batches_to_drop:
+                self._batches_to_drop -= 1
+                return False
+        elif info.number < 0:  # Only a training pass is padded.
             return False
-        if not (dealt.is_own if self.trains else dealt.number >= 0):
-            return False
-        self.is_reordered |= dealt.number != self._delivered
-        self._delivered += 1
+        if info.number != self._batches_delivered:
+            self.is_reordered = True
+        self._batches_delivered += 1
         return True
 
-    def expect_none(self) -> None:
-        """Hands out all further batches in their order, unless the pass is known to train."""
+    def stop_sharding(self) -> None:
+        """Yields all remaining batches in their original order, unless the pass is confirmed."""
         if not self.trains:
-            waiting = (each for each in (*self._ready, *self._others) if each[0].number >= 0)
-            self._ready = deque(sorted(waiting, key=lambda each: each[0].number))
-            self._divides = False
-            self._others.clear()
+            queued = (*self._ready, *self._deferred)
+            without_padding = [(info, batch) for info, batch in queued if info.number >= 0]
+            self._ready = deque(sorted(without_padding, key=lambda pair: pair[0].number))
+            self._is_sharding = False
+            self._deferred.clear()
 
     def confirm(self) -> None:
-        """Hands out only this machine's batches from now on.
+        """Marks the pass as training, and yields only this machine's shard from now on.
 
-        Batches that were delivered already count towards its part, so that all end together.
+        Batches that were already delivered count towards the shard, so all machines end together.
         """
         self.trains = True
-        self._others.clear()
-        if self._divides:
+        self._deferred.clear()
+        if self._is_sharding:
             return
-        split, self._divides, first = self._split(0), True, self._read
-        rest = self._source(-first % split.period)
-        self._read += len(rest)
-        own = split.numbers(self._read, self._drop_last)
-        self._loading = deque(Dealt(d.number, d.number in own) for d in self._loading)
-        unread = {d.number: batch for d, batch in self._ready} | dict(enumerate(rest, first))
-        self._ready = deque((Dealt(n, True), unread[n]) for n in own if n in unread)
-        coming = len(self._ready) + sum(dealt.is_own for dealt in self._loading)
-        self._debt = max(0, self._delivered + coming - len(own))
+        shard = self._shard_at(0)
+        self._is_sharding = True
+        # Read up to the end of the current group, and shard all that was read so far.
+        first = self._batches_read
+        rest = self._read_source(-first % shard.period)
+        self._batches_read += len(rest)
+        own = shard.numbers(self._batches_read, self._drop_last)
+        self._in_flight = deque(
+            BatchInfo(info.number, info.number in own) for info in self._in_flight
+        )
+        queued = {info.number: batch for info, batch in self._ready} | dict(enumerate(rest, first))
+        self._ready = deque((BatchInfo(n, True), queued[n]) for n in own if n in queued)
+        upcoming = len(self._ready) + sum(1 for info in self._in_flight if info.is_own)
+        self._batches_to_drop = max(0, self._batches_delivered + upcoming - len(own))
 
 
 def rotated(source: Iterator[Any], length: int, fraction: float) -> Iterator[Any]:
-    """Yields all of a source, from a fraction of its length on; a short last batch stays last.
+    """Yields all of a source, starting at a fraction of its length and wrapping around.
+
+    The last batch stays last, since it may be short.
 
     Example:
         >>> list(rotated(iter(range(7)), 7, 0.5))
         [3, 4, 5, 0, 1, 2, 6]
     """
-    while window := list(islice(source, min(max(length, 1), WINDOW))):
+    window_size = min(max(length, 1), MAX_ROTATION_WINDOW)
+    while window := list(islice(source, window_size)):
         first = int(fraction * (len(window) - 1))
         yield from (*window[first:-1], *window[:first], window[-1])
