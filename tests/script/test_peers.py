@@ -50,7 +50,7 @@ def test_a_new_run_waits_for_a_machine_whose_failure_is_old() -> None:
 
 
 @pytest.mark.parametrize(
-    ("first", "own", "now", "founder"),
+    ("first", "own", "now", "seed_machine"),
     [
         (Peer("training", first_step=0), 0, False, 0),
         (Peer("training", first_step=0), 800, False, 1),
