@@ -160,10 +160,13 @@ def _range_progress(loop: Loop, variables: Mapping[str, Any]) -> tuple[int, int]
     calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
     call = next((c for c in calls if getattr(c.func, "id", "") in ("range", "trange")), None)
     bounds = [_evaluate_int(each, variables) for each in call.args] if call else []
+    current = _evaluate_int(loop.target, variables)
+    if current is None:
+        return None  # `range.index` would scan the whole range for anything but an int.
     with suppress(TypeError, ValueError, OverflowError):
         values = range(*bounds)  # type: ignore[arg-type]
         total = len(values)
-        index = values.index(_evaluate_int(loop.target, variables))  # type: ignore[arg-type]
+        index = values.index(current)
         return total - 1 - index, total
     return None
 

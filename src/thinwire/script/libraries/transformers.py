@@ -90,11 +90,11 @@ class JoinedCallback:
             return original_step(model, inputs, *args, **kwargs)
 
         @wraps(original_log)
-        def patched_log(metrics: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        def patched_log(logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
             rounds = newest_rounds()
             if rounds is not None:
-                metrics |= logged_figures(rounds)
-            return original_log(metrics, *args, **kwargs)
+                logs |= logged_figures(rounds)
+            return original_log(logs, *args, **kwargs)
 
         self._undo.enter_context(replaced(self._trainer, "training_step", patched_step))
         self._undo.enter_context(replaced(self._trainer, "log", patched_log))
