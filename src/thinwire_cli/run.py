@@ -150,9 +150,9 @@ def run(
         chosen["log"] = str(log.absolute())
     joining = None
     if own_data or (join, listen, machine, speed) != (None,) * 4:
-        from thinwire_cli.join.options import check, joining_of
+        from thinwire_cli.join.options import check, parse_join_options
 
-        joining = joining_of(join, listen, machine, own_data, command, key is not None)
+        joining = parse_join_options(join, listen, machine, own_data, command, key is not None)
         joining = replace(joining, speed=speed)
         check(joining, command, chosen)
     elif file:

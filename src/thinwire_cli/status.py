@@ -112,7 +112,7 @@ def stop(place: Place, key: Key = None) -> None:
 
 
 def open_run(place: str, key: Path | None) -> Registry:
-    """Returns the records of the run of joined machines at a place that a user has typed.
+    """Returns the registry of the join-mode run at a place that the user has given.
 
     Raises:
         ConfigError: there is none, or it needs another key.
@@ -142,8 +142,8 @@ class Overview:
     Args:
         place: where it is kept.
         machines: how many it has.
-        records: of those that were started.
-        ages: for each of these, the seconds since its last sign of life.
+        heartbeats: those of the machines that were started.
+        ages: for each of these, the seconds since its last heartbeat.
         is_done: whether a machine has finished it.
     """
 
@@ -164,13 +164,13 @@ class Overview:
 
     @property
     def front(self) -> Heartbeat | None:
-        """The record of the furthest machine, of those that train if any does."""
+        """The heartbeat of the most advanced machine, among those that train if any does."""
         heartbeats = self.heartbeats.values()
         return max(heartbeats, key=lambda r: (r.state == "training", r.step), default=None)
 
     @property
     def seconds_left(self) -> float | None:
-        """Until the furthest script ends; None if that is not known."""
+        """The seconds until the most advanced machine ends; None if that is not known."""
         front = self.front
         if front is None or front.state != "training" or not (front.steps and front.speed):
             return None
@@ -288,7 +288,7 @@ def overview(registry: Registry, is_first: bool = True) -> Overview:
     registry.call(registry.poll, 0)
     if is_first:
         alive = registry.alive(registry.seen, 1.5 * HEARTBEAT_INTERVAL, every=True)
-        # A slow store may hold back a record that is recent by the clock.
+        # A slow store may delay a heartbeat that is recent by the clock.
         recent = (
             m
             for m, seen in registry.seen.items()

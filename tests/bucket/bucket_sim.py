@@ -18,7 +18,7 @@ import torch
 import thinwire as tw
 from thinwire.base.rng import Key
 from thinwire.bucket.calls import Bind, Create, Get, Names, Pause, Probe, Remove
-from thinwire.bucket.layout import frame_sum
+from thinwire.bucket.layout import frame_checksum
 from thinwire.bucket.protocol import BucketProtocol
 from thinwire.bucket.site import WholeWorker
 from thinwire.exchange import RoundContext
@@ -285,7 +285,7 @@ class World:
         found, listed = {}, self.list_of(round)
         for rank, checksum in zip(listed["ranks"], listed["sums"], strict=True):
             written = (frame for _, frame in self.ever[f"rounds/{round}/{rank}"])
-            frame = next(frame for frame in written if frame_sum(frame) == checksum)
+            frame = next(frame for frame in written if frame_checksum(frame) == checksum)
             found[rank] = frame, self.decoded(frame, round, rank, like)
         return found
 

@@ -25,7 +25,7 @@ from thinwire.port import open_place
 from thinwire_cli import main
 from thinwire_cli.join import registry, slurm
 from thinwire_cli.join.heartbeat import Heartbeat
-from thinwire_cli.join.options import Joining, check, joining_of
+from thinwire_cli.join.options import JoinOptions, check, parse_join_options
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
 QUICK = (
@@ -409,10 +409,10 @@ def test_slurm_numbers_the_machines_and_the_command_sees_one(
     for name, value in SLURM.items():
         monkeypatch.setenv(name, value)
     command = ["torchrun", "--nnodes", "1", "graphs.py", "--nnodes", "500"]
-    joining = joining_of(None, "n0:7077", None, False, command)
+    joining = parse_join_options(None, "n0:7077", None, False, command)
     check(joining, command, {"key": "key", "settings": {}})
-    assert joining == Joining("thinwire://n0:7077", None, 1, 3, False)
-    assert slurm.alone(SLURM) == {
+    assert joining == JoinOptions("thinwire://n0:7077", None, 1, 3, False)
+    assert slurm.single_node_environment(SLURM) == {
         "SLURM_NODEID": "0", "SLURM_NNODES": "1", "SLURM_NODELIST": "n1", "SLURMD_NODENAME": "n1",
         "SLURM_JOB_ID": "7",
     }  # fmt: skip

@@ -11,7 +11,7 @@ import typer
 
 from tests.docs.test_two_machines import ADDRESSES, ended, joined, machines  # noqa: F401
 from thinwire_cli import app
-from thinwire_cli.join.options import check, joining_of
+from thinwire_cli.join.options import check, parse_join_options
 
 PAGE = (Path(__file__).parents[2] / "docs" / "start.md").read_text(encoding="utf-8")
 
@@ -65,7 +65,7 @@ def test_the_commands_for_a_cluster_are_taken_and_slurm_numbers_the_machines(mon
     for name, value in (("STEP_NUM_NODES", "4"), ("STEP_NUM_TASKS", "4"), ("NODEID", "2")):
         monkeypatch.setenv(f"SLURM_{name}", value)
     command = list(under_slurm["command"])
-    joining = joining_of(under_slurm["join"], None, under_slurm["machine"], False, command)
+    joining = parse_join_options(under_slurm["join"], None, under_slurm["machine"], False, command)
     check(joining, command, {"key": None, "arguments": {}, "settings": {}})
     assert (joining.machine, joining.machines) == (2, 4)
     assert (prefix["join"], prefix["command"][0]) == (None, "torchrun")

@@ -95,7 +95,7 @@ def patch_as_the_prefix_does() -> None:
     thinwire_startup.install()
     for name in thinwire_startup.AWAITED:
         if name in sys.modules:
-            thinwire_startup._act(name, sys.modules[name])
+            thinwire_startup._patch_imported(name, sys.modules[name])
 
 
 def run(first: str, *rest: str) -> None:

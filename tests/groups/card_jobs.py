@@ -186,7 +186,7 @@ def skips_alone_when_joined(me: Me) -> dict[str, Any]:
         model(batch).square().mean().backward()
         if step not in ((3, 5, 11), (7, 14, 15), ())[me.rank]:
             optimizer.step()
-    taken = follower().rounds[0].taken
+    taken = follower().rounds[0].script_steps
     follower().end(60.0)
     return {"end": join_jobs.saved(model), "taken": taken}
 
@@ -235,6 +235,6 @@ def scores_alone(me: Me, late: int) -> dict[str, Any]:
         optimizer.zero_grad()
         batch = machine_jobs.rows(step, slice(me.process, me.process + 1))
         machine_jobs.loss_of(model, batch).backward()
-        model.rounds[0]._looks_at_step = False  # As on a device.
+        model.rounds[0]._checks_at_step = False  # As on a device.
         optimizer.step()
     return both_models(model)

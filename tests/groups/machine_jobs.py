@@ -187,7 +187,7 @@ def some_load(me: Me, loads: tuple[int, ...]) -> dict[str, Any]:
         model.load_state_dict(held[0])
         optimizer.load_state_dict(held[1])
     dist.barrier()
-    with mock.patch.object(world, "LOADING", 3.0):
+    with mock.patch.object(world, "SITE_LOAD_TIMEOUT", 3.0):
         train(model, optimizer, range(H))
     return {"saved": values(model.state_dict().values()), "round": model.rounds[0].round}
 

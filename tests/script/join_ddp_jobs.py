@@ -24,7 +24,7 @@ def loss_of(me, model, number):
 
 def ended(model):
     own = torch.cat([p.detach().flatten() for p in model.parameters()]).tolist()
-    taken = [rounds.taken for rounds in follower().rounds]
+    taken = [rounds.script_steps for rounds in follower().rounds]
     last = saved(model)
     follower().end(60.0)
     return {"end": saved(model), "last": last, "own": own, "taken": taken}
@@ -89,7 +89,7 @@ def after_a_block(me):
     with model.join(divide_by_initial_world_size=False):
         train(1 + 4 * me.rank)
     train(1)
-    return float(model.module.bias.grad), follower().rounds[0].taken
+    return float(model.module.bias.grad), follower().rounds[0].script_steps
 
 
 def cannot_follow(me, wrappers, batches):
@@ -143,7 +143,7 @@ def all_score(me, centred):
         with torch.no_grad():
             scored = model.module if joins else model
             scores.append(float(scored.eval()(X).sum()))
-    return scores, follower().rounds[0].taken
+    return scores, follower().rounds[0].script_steps
 
 
 def drifts(me):
@@ -164,7 +164,7 @@ def shards_skip(me):
             loss_of(me, model, 2 * number + half).backward()
         if not (dist.is_initialized() and number in (3, 9, 10)):
             optimizer.step()
-    return {"end": saved(model), "taken": follower().rounds[0].taken}
+    return {"end": saved(model), "taken": follower().rounds[0].script_steps}
 
 
 def resumes(me, place, files, steps):

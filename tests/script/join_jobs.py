@@ -291,7 +291,7 @@ def ends_behind(me):
     for number, rows in enumerate(islice(batches("sampler"), 10 if machine else 8)):
         step(model, optimizer, rows)
         if (machine, number) == (0, 0):
-            follower().rounds[0].taken += 2  # As if it had resumed from a newer checkpoint.
+            follower().rounds[0].script_steps += 2  # As if it had resumed from a newer checkpoint.
     with torch.no_grad():
         model.eval()(X)
     end, unsent = saved(model), follower().rounds[0].worker.unsent
@@ -332,7 +332,7 @@ def checkpoints(me, sizes, resumes):
     for rows in islice(batches("sampler"), 10 * resumes, 10 + 10 * resumes):
         step(model, optimizer, rows)
     dcp.save(state(), checkpoint_id=folder)
-    return {"first": first, "end": saved(model), "taken": follower().rounds[0].taken}
+    return {"first": first, "end": saved(model), "taken": follower().rounds[0].script_steps}
 
 
 def site_of_a_bucket(me, steps):

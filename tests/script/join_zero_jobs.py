@@ -143,7 +143,11 @@ def resumed(me, sizes, stages, start):
     first = saved(engine, folder)
     for rows in islice(batches("sampler"), start, start + 10):
         step(rows)
-    return {"first": first, "end": saved(engine, folder), "taken": follower().rounds[0].taken}
+    return {
+        "first": first,
+        "end": saved(engine, folder),
+        "taken": follower().rounds[0].script_steps,
+    }
 
 
 def returns(me, sizes, stage):

@@ -34,7 +34,8 @@ def run(me, size, left_out):
     from tests.script import idioms  # One of its imports warns, which would fail in pytest.
 
     machine, _ = enter(me, (size, size), H=8, own_data=True)
-    review.WARNS = math.inf  # The idioms compare warnings, and this one depends on the clock.
+    # The idioms compare warnings, and this one depends on the clock.
+    review.MIN_SPEEDUP_TO_WARN = math.inf
     idioms.MACHINE, idioms.MACHINES, sys.argv[1:] = machine, 2, [me.folder]
     if size == 1:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)

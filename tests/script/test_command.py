@@ -180,7 +180,7 @@ def test_a_launcher_that_may_drop_the_environment_is_named(words, way_out, typed
     assert [way_out in line and "plain DDP" in line for line in lines] == [True] * bool(way_out)
 
 
-@pytest.mark.parametrize("rank", ["pass", "takeover.found_something()", "exit(1)"])
+@pytest.mark.parametrize("rank", ["pass", "takeover.cancel_warnings()", "exit(1)"])
 def test_a_launcher_says_at_its_end_that_no_rank_has_trained(rank: str, tmp_path: Path) -> None:
     start = (
         "import sys, subprocess\nfrom thinwire.script.shared import takeover; takeover.watch()\n"

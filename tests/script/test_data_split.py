@@ -10,7 +10,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from thinwire.script.joined.data.split import Dealer, Split, fits, rotated
+from thinwire.script.joined.data.split import Shard, ShardingSampler, groups_fit, rotated
 
 MACHINES = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 2)), min_size=2, max_size=4)
 """For each, the size of its batches and how many it reads for a step."""
@@ -18,8 +18,8 @@ MACHINES = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 2)), min_size=2,
 
 def splits(machines):
     samples = [size * batches for size, batches in machines]
-    assume(fits(samples))
-    return [Split(m, samples, batches) for m, (_, batches) in enumerate(machines)]
+    assume(groups_fit(samples))
+    return [Shard(m, samples, batches) for m, (_, batches) in enumerate(machines)]
 
 
 @given(MACHINES, st.integers(1, 400), st.booleans())
@@ -27,8 +27,8 @@ def test_machines_take_equal_steps_and_leave_out_only_what_drop_last_does(machin
     counts, steps = Counter(), set()
     for split, (batch, each) in zip(splits(machines), machines, strict=True):
         batches = size // batch if drop else math.ceil(size / batch)
-        assume(not drop or batches >= split.period)
-        numbers = split.numbers(batches, drop)
+        assume(not drop or batches >= split.batches_per_group)
+        numbers = split.batch_indices(batches, drop)
         assert len(numbers) == split.length(batches, drop)
         steps.add(len(numbers) / each)
         counts.update(s for n in numbers for s in range(n * batch, min(size, (n + 1) * batch)))
@@ -42,14 +42,14 @@ def test_machines_take_equal_steps_and_leave_out_only_what_drop_last_does(machin
 
 @given(st.integers(2, 5), st.integers(1, 60))
 def test_equal_machines_are_padded_as_by_a_distributed_sampler(N, batches):
-    numbers = [Split(m, [3] * N).numbers(batches) for m in range(N)]
+    numbers = [Shard(m, [3] * N).batch_indices(batches) for m in range(N)]
     assert {len(own) for own in numbers} == {math.ceil(batches / N)}
     assert sorted({n for own in numbers for n in own}) == list(range(batches))
 
 
 def read(split, source, expected, ahead, trains_after):
     """Returns what a script gets from a loader whose workers are so many batches ahead."""
-    dealer = Dealer(lambda n: list(islice(source, n)), lambda _: split, False, expected)
+    dealer = ShardingSampler(lambda n: list(islice(source, n)), lambda _: split, False, expected)
     loading, found = deque(), []
     while len(found) < 1000:
         if len(found) == trains_after and not dealer.trains:
@@ -58,7 +58,7 @@ def read(split, source, expected, ahead, trains_after):
         if not loading:
             break
         batch = loading.popleft()
-        found += [batch] * dealer.keeps()
+        found += [batch] * dealer.delivers_next()
     return found
 
 
@@ -73,14 +73,17 @@ def test_a_pass_that_does_not_train_gets_each_batch_once(machines, batches, expe
 def test_a_pass_that_trains_has_its_length_however_far_workers_are_ahead(
     N, batches, expected, ahead
 ):
-    for split in (Split(m, [1] * N) for m in range(N)):
-        found, own = read(split, iter(range(batches)), expected, ahead, 1), split.numbers(batches)
+    for split in (Shard(m, [1] * N) for m in range(N)):
+        found, own = (
+            read(split, iter(range(batches)), expected, ahead, 1),
+            split.batch_indices(batches),
+        )
         assert found == (own if expected else [0, *own[1:]])
 
 
 @pytest.mark.parametrize("expected", [False, True])
 def test_a_source_without_an_end_is_divided_without_a_hang(expected) -> None:
-    assert read(Split(1, (1, 1)), count(), expected, 2, 1)[1:4] == [3, 5, 7]
+    assert read(Shard(1, (1, 1)), count(), expected, 2, 1)[1:4] == [3, 5, 7]
     assert list(islice(rotated(count(), 1 << 60, 0.5), 2)) == [32767, 32768]
 
 
@@ -89,8 +92,8 @@ def test_in_turn_each_machine_gets_all_batches_and_all_still_cover_each_once(sam
     """A batch of a machine has as many samples as its number in `samples`."""
 
     def rows(machine: int, turn: int) -> list[int]:
-        split, size = Split(machine, samples, reads, turn), samples[machine]
-        return [size * n + i for n in split.numbers(total // size) for i in range(size)]
+        split, size = Shard(machine, samples, reads, turn), samples[machine]
+        return [size * n + i for n in split.batch_indices(total // size) for i in range(size)]
 
     total, machines, turns = 12 * reads * sum(samples), range(len(samples)), range(sum(samples))
     for turn in turns:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.script.joined.loops import ExpectedEnd
+from thinwire.script.joined.loops import TotalStepsEstimator
 from thinwire.script.joined.reporter import LossSum
 
 ARGS, CONFIG = SimpleNamespace(epochs=3), {"steps": 70}
@@ -16,9 +16,11 @@ ARGS, CONFIG = SimpleNamespace(epochs=3), {"steps": 70}
 class Script:
     def __init__(self) -> None:
         self.steps, self.left, self.estimates = 0, None, []
-        self._end = ExpectedEnd(SimpleNamespace(latest=lambda: self.left and self))
+        self._end = TotalStepsEstimator(
+            SimpleNamespace(latest_training_pass=lambda: self.left and self)
+        )
 
-    def batches(self):
+    def remaining_and_total(self):
         return self.left
 
     def loader(self):
@@ -65,7 +67,7 @@ def without_the_loops_of_pytest(monkeypatch) -> None:
     from thinwire.script.joined import loops
 
     others = "_pytest", "pytest", "pluggy", "xdist", "execnet", "__main__", "__channelexec__"
-    monkeypatch.setattr(loops, "PASS_ON", (*loops.PASS_ON, *others))
+    monkeypatch.setattr(loops, "LIBRARY_PACKAGES", (*loops.LIBRARY_PACKAGES, *others))
 
 
 @pytest.mark.parametrize("loop", [by_steps, by_epochs, until_a_break, while_it_is_early])

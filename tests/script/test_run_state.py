@@ -4,7 +4,7 @@ import json
 from dataclasses import fields
 
 from thinwire.bucket.metadata import RoundMetadata, read_metadata
-from thinwire.script.joined.data.split import Plan
+from thinwire.script.joined.data.split import StepRatioPlan
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.run_state import MostAdvanced, RunState
 from thinwire_cli.join.heartbeat import Heartbeat
@@ -12,7 +12,8 @@ from thinwire_cli.join.heartbeat import Heartbeat
 
 def test_the_other_ranks_get_every_field_of_the_run_state_with_its_type() -> None:
     state = RunState(
-        "name", True, MostAdvanced(1, 80, [0.1, None]), [[3, 8, 4, 0]], [Plan((4, 1), "typed")], 9,
+        "name", True, MostAdvanced(1, 80, [0.1, None]), [[3, 8, 4, 0]],
+        [StepRatioPlan((4, 1), "typed")], 9,
         True, Phase(1, 2, 3, 1, [0]), True, [2], {2: 40}, [1], True,
     )  # fmt: skip
     assert all(getattr(state, f.name) != getattr(RunState(), f.name) for f in fields(state))

@@ -15,10 +15,21 @@ from tests.groups.ways import Job, Run
 from tests.script import speed_jobs as jobs
 from tests.script.join_jobs import BATCH, ROWS
 from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.data.split import Dealer, Plan, Split, lengths_in, splits_in
+from thinwire.script.joined.data.split import (
+    Shard,
+    ShardingSampler,
+    StepRatioPlan,
+    shard_lengths,
+    shards_by_start,
+)
 from thinwire.script.joined.speeds import probe
-from thinwire.script.joined.speeds.first import Known, plan_of
-from thinwire.script.joined.speeds.ratio import SLOWEST, Work, lag, steps_for
+from thinwire.script.joined.speeds.first import SpeedInfo, parse_plan
+from thinwire.script.joined.speeds.ratio import (
+    MAX_SLOWDOWN,
+    Workload,
+    relative_times,
+    step_ratio_for,
+)
 from thinwire.script.joined.speeds.review import next_plan, verdict_of
 
 network, rare = pytest.mark.network, pytest.mark.exhaustive
@@ -53,37 +64,37 @@ def each_once(ends, padding=0):
 @given(st.lists(st.floats(0.001, 1), min_size=1, max_size=5))
 def test_the_fastest_machine_hardly_waits_and_few_steps_are_lost(others) -> None:
     speeds = [1.0, *others]
-    steps = steps_for(speeds, Work([8] * len(speeds)))
-    assert max(lag(steps, speeds)) <= 1.031
-    assert steps[0] == max(steps) <= SLOWEST
-    assert sum(steps) / steps[0] >= 0.93 * sum(speeds) - len(others) / SLOWEST
+    steps = step_ratio_for(speeds, Workload([8] * len(speeds)))
+    assert max(relative_times(steps, speeds)) <= 1.031
+    assert steps[0] == max(steps) <= MAX_SLOWDOWN
+    assert sum(steps) / steps[0] >= 0.93 * sum(speeds) - len(others) / MAX_SLOWDOWN
 
 
 def test_a_ratio_fits_a_fixed_H_and_pads_a_short_epoch_little() -> None:
-    assert steps_for([1, 0.34], Work([8, 8])) == (3, 1)
-    assert steps_for([1, 0.34], Work([8, 8], H=8)) == (4, 1)
-    assert steps_for([1, 0.1], Work([8, 8], size=8 * 12)) == (11, 1)
+    assert step_ratio_for([1, 0.34], Workload([8, 8])) == (3, 1)
+    assert step_ratio_for([1, 0.34], Workload([8, 8], H=8)) == (4, 1)
+    assert step_ratio_for([1, 0.1], Workload([8, 8], size=8 * 12)) == (11, 1)
 
 
 @given(st.lists(st.integers(1, 3), min_size=2, max_size=4), st.integers(1, 90), st.integers(0, 99))
 def test_plans_that_change_amid_an_epoch_cover_it_and_keep_machines_level(sizes, blocks, seed):
-    draw, work, total = random.Random(seed), Work(sizes), 6 * blocks
+    draw, work, total = random.Random(seed), Workload(sizes), 6 * blocks
     ratios = [tuple(draw.randint(1, 4) for _ in sizes) for _ in range(3)]
-    plans, rows, times = [Plan(ratios[0])], Counter(), set()
+    plans, rows, times = [StepRatioPlan(ratios[0])], Counter(), set()
     for steps in ratios[1:]:
         plans.append(next_plan(plans[-1], steps, [0, draw.randint(1, total)], work))
     for machine, size in enumerate(sizes):
         splits, source = (
-            splits_in(Split(machine, (*sizes,)), (*plans,), 0),
+            shards_by_start(Shard(machine, (*sizes,)), (*plans,), 0),
             iter(range(total // size)),
         )
-        dealer = Dealer(
+        dealer = ShardingSampler(
             lambda n, source=source: list(islice(source, n)),
             lambda read, splits=splits: [s for first, s in splits.items() if first <= read][-1],
             False, True,
         )  # fmt: skip
         dealer.confirm()
-        own, lengths = list(dealer), list(lengths_in(splits, total // size, False))
+        own, lengths = list(dealer), list(shard_lengths(splits, total // size, False))
         assert len(own) == sum(n for _, n in lengths)
         times.add(sum(n * max(s.steps) / s.steps[machine] for s, n in lengths))
         rows.update(size * batch + n for batch in own for n in range(size))
@@ -93,13 +104,13 @@ def test_plans_that_change_amid_an_epoch_cover_it_and_keep_machines_level(sizes,
 
 def test_a_verdict_needs_lasting_evidence_of_time_that_matters() -> None:
     def rounds_until(*seconds):
-        strain = []
+        streak = []
         for number in range(1, 200):
-            notes = {m: RoundMetadata(seconds=own, strain=strain) for m, own in enumerate(seconds)}
-            verdict = verdict_of(notes, (1, 1), Work([8, 8]), 8)
+            notes = {m: RoundMetadata(seconds=own, strain=streak) for m, own in enumerate(seconds)}
+            verdict = verdict_of(notes, (1, 1), Workload([8, 8]), 8)
             if verdict.steps:
                 return number, verdict.steps
-            strain = [*verdict.strain]
+            streak = [*verdict.streak]
         return None
 
     assert rounds_until(0.1, 0.4) == (1, (4, 1))
@@ -110,13 +121,13 @@ def test_a_verdict_needs_lasting_evidence_of_time_that_matters() -> None:
 
 @given(st.binary(max_size=40) | st.sampled_from([b"[-1]", b"[NaN]", b'["x"]', b"{}", b"7"]))
 def test_damaged_objects_say_nothing_of_a_speed(data) -> None:
-    assert all(0 <= number < math.inf for number in Known.read(data)[:2])
+    assert all(0 <= number < math.inf for number in SpeedInfo.read(data)[:2])
 
 
 @pytest.mark.parametrize("steps", [[0, 0], [1], [1, -1], [1, 0.5], [1, 1000], "ab", None])
 def test_a_damaged_plan_is_refused(steps) -> None:
     with pytest.raises((ValueError, TypeError)):
-        plan_of([steps, "typed", 0, 0], Work([8, 8]))
+        parse_plan([steps, "typed", 0, 0], Workload([8, 8]))
 
 
 @pytest.mark.slow

@@ -73,7 +73,7 @@ class Bind:
 
 @dataclass(frozen=True)
 class Pause:
-    """Asks to wait so many seconds; the answer is the time now, in seconds."""
+    """Asks to sleep for `seconds`; the answer is the current time, in seconds."""
 
     seconds: float
 

@@ -33,7 +33,7 @@ Checksums = dict[int, str]
 """The checksum of each worker's weights, by rank."""
 
 
-class Ending:
+class FinalAveraging:
     """One worker's side of the final averaging of loaded weights.
 
     Args:
@@ -55,7 +55,7 @@ class Ending:
         # The round after which this worker last finished, and the checksum of its weights then.
         self._last_finish: tuple[int, str] | None = None
 
-    def with_loaded(
+    def average_loaded_weights(
         self, whole: WholeModel, last: RoundManifest | None, N: int, select_awaited: Expected
     ) -> StoreCoroutine[None]:
         """Writes the mean of the workers that finish now into the model, or warns if it cannot."""
@@ -89,7 +89,7 @@ class Ending:
                 self._rank, round, sorted(may_differ), self._wait,
             )  # fmt: skip
 
-    def without_loaded(self, round: int) -> StoreCoroutine[None]:
+    def warn_if_others_loaded(self, round: int) -> StoreCoroutine[None]:
         """Warns if other workers finished with loaded weights, after this round or the previous."""
         if self._last_finish is not None:
             return

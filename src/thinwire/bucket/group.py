@@ -25,8 +25,8 @@ class Bucket(BucketProtocol):
     """A group whose workers meet in a bucket or a shared folder: `LocalSGD(group=...)`.
 
     Each worker writes its update there as one object a round and reads those of the others. No
-    worker needs an address, an open port or a server. Workers may be late, die, return and join at
-    any time. Leave out `exchange=`, or give `Auto()` or `Gather()`: in a bucket both gather.
+    worker needs an address, an open port or a server. Workers may lag, die, return and join at any
+    time. Leave out `exchange=`, or give `Auto()` or `Gather()`: in a bucket both gather.
 
     Args:
         where: a folder that all workers see, or a URL of fsspec such as "s3://bucket/run";
@@ -34,16 +34,16 @@ class Bucket(BucketProtocol):
             "thinwire://HOST:PORT" is the port of `thinwire run --listen`, and needs `key`.
         rank: this worker's number, from 0 to N - 1; the same when it returns.
         N: the most workers that the run can have. Not all of them need to be there.
-        wait: seconds after which a round goes on without workers that have written nothing. Their
+        wait: seconds after which a round proceeds without workers that have written nothing. Their
             updates count in the next round. None always waits for all N.
-        every: rounds from one stored state of the model to the next. A worker that joins reads the
-            newest one and the updates since.
+        every: rounds from one model checkpoint in the store to the next. A worker that joins reads
+            the newest checkpoint and the updates since.
         options: for fsspec, such as {"key": ..., "secret": ..., "endpoint_url": ...}. Without them
             it finds credentials as usual. They are never stored or logged.
         key: a key file, which `thinwire key` makes and all workers need: then nobody without it can
             read what is in the bucket, nor change the model.
-        patience: seconds for which a store that fails or is gone is waited for; then the worker
-            ends with a `TransportError`.
+        patience: the timeout, in seconds, for a store that fails or is unreachable. After it, the
+            worker raises a `TransportError`.
 
     Raises:
         ConfigError: the store cannot be opened, or the file holds no key.
@@ -95,7 +95,7 @@ class Bucket(BucketProtocol):
         self._driver.has_joined = True
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:
-        """Runs a worker's round, and notes whether the store was away meanwhile."""
+        """Runs a worker's round, and records whether the store had an outage meanwhile."""
         outages = self._driver.outages
         yield from super().rounds(round)
         if self._driver.outages > outages:

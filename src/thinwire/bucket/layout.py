@@ -80,11 +80,11 @@ def incarnations_in(names: Iterable[str]) -> list[tuple[int, str]]:
     return sorted((int(match[1]), match[2] or "") for match in matches)
 
 
-def marks_in(names: Iterable[str]) -> dict[int, tuple[int, bool]]:
+def markers_in(names: Iterable[str]) -> dict[int, tuple[int, bool]]:
     """Returns for each rank the number of its last marker in a round, and whether it has left.
 
     Example:
-        >>> marks_in(["0", "1.left", "2.2.here", "2.1.left"])
+        >>> markers_in(["0", "1.left", "2.2.here", "2.1.left"])
         {1: (0, True), 2: (2, False)}
     """
     matches = (found for name in names if (found := _MARKER_NAME.fullmatch(name)))
@@ -98,7 +98,7 @@ def frame_name(round: int, rank: int) -> str:
     return f"rounds/{round}/{rank}"
 
 
-def frame_sum(frame: bytes) -> int:
+def frame_checksum(frame: bytes) -> int:
     """Returns the checksum by which a round manifest identifies a frame."""
     return crc32(memoryview(frame)[HEADER:])
 
@@ -174,7 +174,7 @@ class RoundManifest:
         """Returns whether exactly this frame of that rank counts in the round."""
         if not frame or rank not in self.ranks:
             return False
-        return self.sums is None or self.sums[self.ranks.index(rank)] == frame_sum(frame)
+        return self.sums is None or self.sums[self.ranks.index(rank)] == frame_checksum(frame)
 
 
 def inside_place(where: str, folder: str) -> str:

@@ -33,7 +33,7 @@ from thinwire.bucket.calls import (
     now,
 )
 from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint
-from thinwire.bucket.layout import RoundManifest, frame_name, frame_sum, numbers
+from thinwire.bucket.layout import RoundManifest, frame_checksum, frame_name, numbers
 from thinwire.bucket.membership import Incarnation, RoundMembership, read_membership
 from thinwire.bucket.metadata import frames_in, read_metadata
 from thinwire.bucket.site import WholeWorker
@@ -269,7 +269,7 @@ class Manifests:
         manifest = RoundManifest(
             ranks=ranks,
             left=sorted(members.left - frames.keys()),
-            sums=[frame_sum(frames[rank]) for rank in ranks],
+            sums=[frame_checksum(frames[rank]) for rank in ranks],
             of=[self._config.run, round],
             after=self.last.digest if self.last else None,
             took=float(f"{took:.3g}"),

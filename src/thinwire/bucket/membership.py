@@ -19,7 +19,7 @@ from thinwire.bucket.calls import (
     get,
     now,
 )
-from thinwire.bucket.layout import RoundManifest, fingerprint, incarnations_in, marks_in, numbers
+from thinwire.bucket.layout import RoundManifest, fingerprint, incarnations_in, markers_in, numbers
 from thinwire.bucket.opening import Run, find_run, write_settings
 from thinwire.errors import ConfigError, TransportError
 
@@ -173,7 +173,7 @@ class RoundMembership:
     @staticmethod
     def of(names: list[str], last: RoundManifest | None) -> RoundMembership:
         """Returns it from the names in the round's folder, and the manifest of the round before."""
-        marks = marks_in(names)
+        marks = markers_in(names)
         posted = set(numbers(names))
         arrived = {rank for rank, (_, has_left) in marks.items() if not has_left}
         left_before = last.left if last else []

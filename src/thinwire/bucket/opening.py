@@ -104,12 +104,12 @@ def bucket_format(worker: Worker) -> Run:
     """Returns the keys that name the format of a new run of `tw.Bucket`."""
     if worker.site.size > 1:
         return {"format": WITH_PARTS, "notes": False}
-    # The earliest format that serves, so that earlier releases can take part.
+    # The oldest format that suffices, so that earlier releases can take part.
     return {"format": WITHOUT_NOTES if statistics_in(worker.shared) else WITHOUT_STATISTICS}
 
 
 def join_format() -> Run:
-    """Returns the same for a run of `thinwire run --join`, whose updates have round metadata."""
+    """Returns the format keys of a new run in join mode, whose updates carry round metadata."""
     return {"format": FORMAT, "notes": True}
 
 
@@ -165,7 +165,7 @@ def compare(run: Run, own: Run, place: str) -> None:
             f"this worker differs from the run in {place} {found}. For a run with other settings, "
             "give another folder"
         )
-    # A run of machines has the origin of the checkpoint from which it began, or else its own name.
+    # In join mode, a run's origin is that of the checkpoint it began from, or else its own name.
     if run.get("origin") and own.get("origin", "") not in ("", own["name"], run["origin"]):
         raise ConfigError(
             f"this machine has loaded a checkpoint of another run than the one in {place}. Start "
@@ -180,7 +180,7 @@ def _is_of_join_mode(run: Run) -> bool:
 
 
 def await_run(place: str, timeout: float) -> StoreCoroutine[Run | None]:
-    """Returns the run that some worker creates; None if there is none after so many seconds."""
+    """Returns the run that some worker creates; None if there is none after `timeout` seconds."""
     began = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     while (run := (yield from find_run(place))) is None:

@@ -43,7 +43,7 @@ from thinwire.bucket.calls import (
     unless_stopped,
 )
 from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint, clean_up
-from thinwire.bucket.ending import Ending
+from thinwire.bucket.ending import FinalAveraging
 from thinwire.bucket.layout import RoundManifest, fingerprint, frame_name, numbers
 from thinwire.bucket.manifests import (
     DEFAULT_WAIT,
@@ -117,7 +117,7 @@ class StoreRounds(Group):
         self._checkpoints: Checkpoints
         self._statistics: PostedStatistics
         self._manifests: Manifests
-        self._ending: Ending
+        self._ending: FinalAveraging
         self._steps_began = 0.0
         self._step_times: deque[float] = deque(maxlen=3)
         self._rounds_alone = 0
@@ -239,12 +239,14 @@ class StoreRounds(Group):
                 self._on_first_rank(lambda: unless_stopped(self._end_with_loaded()))
             site.whole.broadcast_model()
         elif self.N > 1:
-            self._on_first_rank(lambda: unless_stopped(self._ending.without_loaded(worker.round)))
+            self._on_first_rank(
+                lambda: unless_stopped(self._ending.warn_if_others_loaded(worker.round))
+            )
         return super().keep_written(worker, written)
 
     def _end_with_loaded(self) -> StoreCoroutine[None]:
         last = self._manifests.last
-        return self._ending.with_loaded(self._site.whole, last, self.N, self.expected)
+        return self._ending.average_loaded_weights(self._site.whole, last, self.N, self.expected)
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
@@ -333,7 +335,9 @@ class StoreRounds(Group):
         self._checkpoints = Checkpoints(self._site.whole, opened.settings, self._statistics)
         self._manifests = Manifests(config, incarnation, self._checkpoints, self._site)
         wait = config.wait or DEFAULT_WAIT
-        self._ending = Ending(self.rank, config.run, wait, config.timeout, config.may_decide)
+        self._ending = FinalAveraging(
+            self.rank, config.run, wait, config.timeout, config.may_decide
+        )
         yield from self._load_newest_checkpoint(worker, None if opened.is_created else delay)
         if (yield from self._catch_up(self._site.begin_empty_round(), may_be_lost=True)):
             self._site.end_empty_round()
@@ -633,7 +637,7 @@ class StoreRounds(Group):
         members = yield from read_membership(worker.round, None)
         yield members.mark(worker.round, self.rank, "left")
         if self.N > 1:
-            yield from self._ending.without_loaded(worker.round)
+            yield from self._ending.warn_if_others_loaded(worker.round)
 
     def _has_sent(self, worker: Worker, since: int, saved: dict[str, Any]) -> StoreCoroutine[bool]:
         """Returns whether an update of this worker counts, or may, from the round of a snapshot on.

@@ -34,7 +34,7 @@ PATCHES = {
         Patch(
             "`DistributedDataParallel`'s methods",
             "run rounds",
-            "script.libraries.torch:take_over_ddp script.wrapper:replace_torchs",
+            "script.libraries.torch:take_over_ddp script.wrapper:patch_torch_ddp",
         ),
         Patch(
             "`Trainer.__init__`, the class of Lightning's strategy",
@@ -63,20 +63,20 @@ PATCHES = {
         Patch(
             "`sys.excepthook`",
             "reports a lost rank, and our errors, in one line",
-            "script.lost:shorten_losses",
+            "script.lost:install_excepthook",
         ),
     ],
     "`--join`, `--listen`": [
         Patch(
             "`DataLoader`, its iterator and its fetcher; Accelerate's `prepare_data_loader`",
             "divide the data",
-            "internals.torch:watch_loaders script.libraries.torch:_divide_loaders "
+            "internals.torch:watch_loaders script.libraries.torch:_shard_loaders "
             "script.libraries.accelerate:install",
         ),
         Patch(
             "`__init__` of `Optimizer` and DDP; `Module.eval`, `train`",
             "notice training and evaluations",
-            "script.libraries.torch:join_machines",
+            "script.libraries.torch:install_join_mode",
         ),
         Patch(
             "DDP's `_pre_forward`, `_post_forward` and `join_hook`",
@@ -99,7 +99,7 @@ PATCHES = {
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",
             "run rounds, and save the agreed model",
             "internals.deepspeed:around script.libraries.deepspeed.engine:take_step "
-            "script.libraries.deepspeed.stand_in:_measured",
+            "script.libraries.deepspeed.stand_in:_probe_behaviour",
         ),
     ],
     "any rounds": [

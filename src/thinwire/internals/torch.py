@@ -642,7 +642,7 @@ def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) ->
         init(self, loader)
         starting.stream = None if loader.num_workers else self._thinwire_stream
         if (begun := pass_of(self)) is not None:
-            self._base_seed = begun.seed_of_workers(self._base_seed, loader.generator is not None)
+            self._base_seed = begun.worker_base_seed(self._base_seed, loader.generator is not None)
 
     def start_dataset(*args: Any, **kwargs: Any) -> Any:
         # Without workers, the iterator's constructor calls this right after `begin`.

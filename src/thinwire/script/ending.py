@@ -17,9 +17,9 @@ from thinwire.internals.torch import is_known, store_of
 from thinwire.script.in_step import POLL_INTERVAL, DeadlockGuard
 from thinwire.script.rounds import ScriptRounds
 
-AT_DESTROY = 30.0
+DESTROY_TIMEOUT = 30.0
 """Seconds that a rank waits in `destroy_process_group()` for the others, to run a final round."""
-AT_EXIT = 5.0
+EXIT_TIMEOUT = 5.0
 """The same timeout at exit. It is short because DDP would not wait at all, and a rank that exits
 may have failed."""
 
@@ -45,7 +45,7 @@ def can_run_final_round(running: Sequence[ScriptRounds], timeout: float) -> bool
     N = group.size()
     try:
         # A rank that exits in mid-training has probably failed, and must not keep the job alive.
-        keeps_serving = keeps_model or timeout == AT_DESTROY
+        keeps_serving = keeps_model or timeout == DESTROY_TIMEOUT
         all_arrived = not failed and _wait_for_all(store, key, N, timeout, guard, keeps_serving)
         ready = all_arrived and not keeps_model and all(rounds.worker.ahead for rounds in running)
         return all_agree(store, key, N, ready, timeout)

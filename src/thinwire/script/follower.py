@@ -34,9 +34,9 @@ from thinwire.internals.torch import (
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Part
-from thinwire.script.ending import AT_EXIT, can_run_final_round
+from thinwire.script.ending import EXIT_TIMEOUT, can_run_final_round
 from thinwire.script.in_step import FIRST_STEP, DeadlockGuard, FirstCollectives, Peers, wait_for
-from thinwire.script.loads import LOADED
+from thinwire.script.loads import LOADED_STATES
 from thinwire.script.manual_steps import STEPS_COPIES_ERROR, ManualStepFinder, ManualSteps
 from thinwire.script.models import is_container
 from thinwire.script.rounds import ScriptRounds, StateKeeper
@@ -120,7 +120,9 @@ class ScriptFollower:
         self.ensure_rounds(optimizer)
         if optimizer in self._without_rounds:
             self._finder.other_optimizer_stepped = True
-            LOADED.pop(optimizer, None)  # It trains without rounds, and must not save their state.
+            LOADED_STATES.pop(
+                optimizer, None
+            )  # It trains without rounds, and must not save their state.
 
     def ensure_rounds(self, optimizer: Optimizer) -> None:
         """Attaches rounds to an optimizer that needs them, and lets running rounds resume."""
@@ -132,7 +134,7 @@ class ScriptFollower:
             return  # The rounds and wrappers belong to the parent process.
         is_excluded = self._without_rounds.get(optimizer) == len(optimizer.param_groups)
         is_new = rounds_of(optimizer) is None and not is_excluded
-        if is_new and (optimizer in LOADED or not only_makes_state(optimizer)):
+        if is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
             self._first_step(optimizer)
         while isinstance(rounds := rounds_of(optimizer), ScriptRounds):
             if not self.world.before_step(rounds):
@@ -143,7 +145,7 @@ class ScriptFollower:
     def _first_step(self, optimizer: Optimizer) -> None:
         """Decides whether a new optimizer gets rounds, and ends those of any that it replaces."""
         params = params_of(optimizer)
-        if optimizer not in LOADED and not any(
+        if optimizer not in LOADED_STATES and not any(
             p.requires_grad or p.grad is not None for p in params
         ):
             return  # Its layers are frozen, and may train later.
@@ -174,8 +176,8 @@ class ScriptFollower:
             self._replaced.add(old.inner)
             self.release(old, finish=True, leaves=self.world.has_run_for_each_optimizer)
         for wrapped in self.wrapped_of(optimizer)[:1]:
-            if wrapped.peers.in_step is not None:
-                wrapped.peers.in_step.post(len(wrapped.rounds_history), FIRST_STEP)
+            if wrapped.peers.guard is not None:
+                wrapped.peers.guard.post(len(wrapped.rounds_history), FIRST_STEP)
         self.world.attach(optimizer, models)
 
     def start_rounds(
@@ -204,7 +206,7 @@ class ScriptFollower:
         if uses_store and not self._has_thread_exit_hook and current_thread() is main_thread():
             # `atexit` would be too late: by then the thread pools of a store's client have stopped.
             self._has_thread_exit_hook = True
-            when_main_thread_ends(functools.partial(self.end, AT_EXIT))
+            when_main_thread_ends(functools.partial(self.end, EXIT_TIMEOUT))
         return rounds
 
     # Scripts that update their weights without an optimizer.
@@ -268,14 +270,16 @@ class ScriptFollower:
             self._watch_collectives()
             if group.name() != "gloo":  # Gloo connects when its group is created.
                 self._first_collectives.setdefault(group, FirstCollectives(name))
-        wrapped.peers = wrapped.peers._replace(name=name, in_step=guard)
+        wrapped.peers = wrapped.peers._replace(name=name, guard=guard)
         self.wrapped.append(wrapped)
         self._without_rounds.clear()
         self._finder = ManualStepFinder()
 
     def wrapped_of(self, optimizer: Optimizer) -> list[WrappedModel]:
         """Returns the wrapped modules with parameters that an optimizer trains."""
-        with_frozen = optimizer in LOADED  # A checkpoint may be loaded while layers are frozen.
+        with_frozen = (
+            optimizer in LOADED_STATES
+        )  # A checkpoint may be loaded while layers are frozen.
         trained = {
             id(p)
             for p in params_of(optimizer)
@@ -308,7 +312,7 @@ class ScriptFollower:
             return None
         first = self._first_collectives.get(group)
         barrier = None if first is None else first.arrive(group, method, arguments)
-        all_guards = [wrapped.peers.in_step for wrapped in self.wrapped]
+        all_guards = [wrapped.peers.guard for wrapped in self.wrapped]
         guards = [guard for guard in all_guards if guard is not None and guard.group is group]
         if not guards or current_thread() is not main_thread():
             return None

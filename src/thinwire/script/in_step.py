@@ -105,12 +105,12 @@ class Peers(NamedTuple):
     Args:
         group: their process group.
         name: identifies one wrapper, or one optimizer, in the store's keys.
-        in_step: their deadlock guard, or None if they wrap no model over that group.
+        guard: their deadlock guard, or None if they wrap no model over that group.
     """
 
     group: Any
     name: str
-    in_step: DeadlockGuard | None = None
+    guard: DeadlockGuard | None = None
 
 
 class StoreBarrier:

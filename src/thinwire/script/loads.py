@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary
 
-KEY = "thinwire"
+ROUNDS_STATE_KEY = "thinwire"
 """The key of an optimizer's `state_dict` that holds the state of its rounds."""
-STEPS = "steps_of_script"
+SCRIPT_STEPS_KEY = "steps_of_script"
 """The key of the script's step count in that state. Only join mode saves it."""
-LOADED: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+LOADED_STATES: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 """The loaded state of each optimizer, kept until its rounds have resumed from it."""

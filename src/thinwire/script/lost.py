@@ -25,7 +25,7 @@ _IMPORT = re.compile(r"\s*(import|from)\b.*\bthinwire\b")
 
 
 @functools.cache
-def shorten_losses() -> None:
+def install_excepthook() -> None:
     """Replaces `sys.excepthook`, unless the script has its own, which may report crashes."""
     previous_hook = sys.excepthook
     if _is_custom_hook(previous_hook):

@@ -30,7 +30,7 @@ STEPS_COPIES_ERROR = (
     "the model's other weights change, but no torch.optim optimizer steps them, and rounds cannot "
     "follow that here. If the optimizer holds copies, give it the model's own parameters"
 )
-PATIENCE = 1024
+MAX_PASSES_WITHOUT_STEP = 1024
 """The most backward passes that a script is expected to run before it steps. Some scripts
 accumulate gradients over hundreds."""
 
@@ -51,7 +51,7 @@ class ManualStepFinder:
     @property
     def is_searching(self) -> bool:
         """Whether it has seen backward passes, and may still find such weights."""
-        return 0 < self._passes < PATIENCE
+        return 0 < self._passes < MAX_PASSES_WITHOUT_STEP
 
     def changing_params(self, losses: Any, optimizers: Sequence[Any]) -> list[Tensor]:
         """Returns the parameters in the losses' graph, if most have changed twice in a row.

@@ -19,7 +19,7 @@ def in_torch(module: Any) -> None:
     ON_ROUNDS.append(_rounds_begin)
     torch.keep_loaded_states()
     if command_options().get("join"):
-        torch.join_machines()
+        torch.install_join_mode()
     elif module.distributed.is_available():
         torch.take_over_ddp(_make_wrapper)
 
@@ -57,15 +57,15 @@ def in_accelerate(module: Any) -> None:
 def _make_wrapper(ddp: Any, *args: Any, **kwargs: Any) -> None:
     from thinwire.script import wrapper
 
-    wrapper.replace_torchs()
+    wrapper.patch_torch_ddp()
     wrapper.DistributedDataParallel.__init__(ddp, *args, **kwargs)
 
 
 def _rounds_begin(optimizer: Any) -> None:
-    from thinwire.script.lost import shorten_losses
+    from thinwire.script.lost import install_excepthook
 
-    takeover.found_something()
-    shorten_losses()
+    takeover.cancel_warnings()
+    install_excepthook()
     if file := command_options().get("log"):
         from thinwire.runs.command import log_rounds
 

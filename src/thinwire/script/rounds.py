@@ -72,10 +72,10 @@ class ScriptRounds(HookedRounds):
 
     Attributes:
         models: the modules that hold the tensors.
-        taken: the script's step count, including the steps that it has skipped.
-        agreed_state: tracks which weights the model holds between two rounds.
+        script_steps: the script's step count, including the steps that it has skipped.
+        global_model_state: tracks which weights the model holds between two rounds.
         around_write: returns a context manager for each call that writes the model outside a step.
-        may_show: returns whether the global weights can be swapped into the model now.
+        can_swap_in_global_model: returns whether the global weights can be swapped in now.
         has_finished: whether all ranks have called `finish`.
     """
 
@@ -97,11 +97,11 @@ class ScriptRounds(HookedRounds):
         self.models = part.wrapped
         self.evaluation = evaluation
         self.peers = peers
-        self.agreed_state = self._agreed
-        self.taken = 0
+        self.global_model_state = self._agreed
+        self.script_steps = 0
         self._idle_rounds = 0
         self.around_write: Callable[[], AbstractContextManager[None]] = nullcontext
-        self.may_show: Callable[[], bool] = lambda: True
+        self.can_swap_in_global_model: Callable[[], bool] = lambda: True
         self._site_steps: SiteSteps | None = None
         self._wrapper: Callable[[], Any] = lambda: None
         evaluation.add(self, part.wrapped)
@@ -151,15 +151,15 @@ class ScriptRounds(HookedRounds):
         # Not `else`: the round that has just run may have ended the run.
         if keeper.run_has_ended:
             self.skips.forget()
-            self.return_to_agreed()
+            self.revert_to_global_model()
 
     def _count_step(self) -> int:
         """Advances the script's step count, and returns the step's weight."""
         self.worth, progress = self.state_keeper.count_step()
-        self.taken += progress
+        self.script_steps += progress
         return self.worth
 
-    def return_to_agreed(self) -> None:
+    def revert_to_global_model(self) -> None:
         """Discards this rank's local steps, and writes the global model into the parameters."""
         self.runner.drop_local_steps()
         with self.worker.moving():
@@ -177,7 +177,7 @@ class ScriptRounds(HookedRounds):
             in_site: whether that wrapper averages gradients among the ranks of this site.
         """
         self._wrapper = wrapper
-        guard = self.peers.in_step
+        guard = self.peers.guard
         if in_site and guard is not None and self.worker.site.size > 1:
             steps = SiteSteps(self.runner, self.skips, guard, name, self._count_idle_steps)
             self._site_steps = steps
@@ -188,7 +188,7 @@ class ScriptRounds(HookedRounds):
             guard.site_catch_ups.append(catch_up)
             self.on_detach.callback(guard.site_catch_ups.remove, catch_up)
 
-    def look_for_skips(self) -> None:
+    def check_for_skipped_steps(self) -> None:
         """Checks for skipped steps at a training forward pass, which under DDP all ranks run."""
         self._catch_up_with_site()
         self.skips.forward_begins(getattr(self._wrapper(), "require_backward_grad_sync", True))
@@ -240,10 +240,10 @@ class ScriptRounds(HookedRounds):
             self._run_idle_steps(steps, self._count_step)
             return
         if math.isfinite(steps):
-            self.taken += int(steps)
+            self.script_steps += int(steps)
         self._run_idle_steps(steps, lambda: 1)
 
-    def pass_over(self, steps: int) -> None:
+    def count_steps_of_faster_machine(self, steps: int) -> None:
         """Counts `steps` steps of a faster machine, for which this script takes no step."""
         self._run_idle_steps(1, lambda: steps)
 
@@ -259,7 +259,7 @@ class ScriptRounds(HookedRounds):
                 self.idle_steps(steps, step_weight)
             self._agreed.stepped()
         if self.state_keeper.run_has_ended:
-            self.return_to_agreed()
+            self.revert_to_global_model()
         self.evaluation.watch()
 
     # Calls that write the model.
@@ -291,7 +291,7 @@ class ScriptRounds(HookedRounds):
     @contextmanager
     def saved_model(self) -> Iterator[None]:
         """Swaps in the global model like `agreed_model`, but keeps weights that the script set."""
-        if not self.may_show():
+        if not self.can_swap_in_global_model():
             yield
             return
         swapped_in = ExitStack()
@@ -310,7 +310,7 @@ class ScriptRounds(HookedRounds):
 
 
 @contextmanager
-def switched(params: Sequence[Tensor]) -> Iterator[None]:
+def requires_grad_inverted(params: Sequence[Tensor]) -> Iterator[None]:
     """Temporarily inverts `requires_grad` of each of these parameters."""
     for p in params:
         p.requires_grad_(not p.requires_grad)

@@ -163,7 +163,7 @@ def _device_index(device: int | str | torch.device, default: torch.device) -> in
     return default.index if index is None else index
 
 
-def replace_torchs() -> None:
+def patch_torch_ddp() -> None:
     """Patches torch's own class in place, since a script may have imported it under any name."""
     for kind in (WithoutReducer, DistributedDataParallel):
         for name, value in vars(kind).items():

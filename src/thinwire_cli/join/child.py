@@ -17,15 +17,18 @@ from thinwire.script.joined.channel import NOTIFIED, STOPPING, FolderChannel
 from thinwire_cli.join import keeper
 
 _KEEPER = "import os, runpy; runpy.run_path(os.environ.pop('_KEEPER'), run_name='__main__')"
-"""Keeps our name out of the keeper's arguments. A signal to all processes of that name would else
-look like one to the whole group, and never reach the command."""
+"""Keeps our name out of the keeper's arguments. Otherwise a signal to all processes of that name
+would look like a signal to the whole process group, and would never reach the command."""
 
 
 def cannot_run(command: list[str], why: str | None) -> ConfigError:
     """Returns the error for a command that does not start."""
     name, equals, _ = command[0].partition("=")  # The value of a variable may be a token.
-    hint = f"; write `python {name}`" if name.endswith(".py") else ""
-    hint = "; set variables before `thinwire run`" if equals else hint
+    hint = ""
+    if equals:
+        hint = "; set variables before `thinwire run`"
+    elif name.endswith(".py"):
+        hint = f"; write `python {name}`"
     return ConfigError(f"cannot run {brief(name + equals)}: {why}{hint}")
 
 
@@ -36,7 +39,7 @@ class Child:
         channel: the folder that it shares with this process.
 
     Attributes:
-        stopped_by: the last signal to stop that this process has got; else 0.
+        stopped_by: the last stop signal that this process has received, or 0.
     """
 
     def __init__(self, channel: FolderChannel) -> None:
@@ -45,14 +48,14 @@ class Child:
         self._own, self._theirs = socket.socketpair()
 
     def signal(self, number: int) -> None:
-        """Passes a signal on."""
-        is_stop = signal.Signals(number).name in keeper.STOPS
+        """Forwards a signal to the command."""
+        is_stop = signal.Signals(number).name in keeper.STOP_SIGNALS
         self._channel.mark(STOPPING if is_stop else NOTIFIED, str(int(number)))
         with suppress(OSError):
             self._own.send(bytes([number]))
 
     def kill(self) -> None:
-        """Ends all its processes at once."""
+        """Kills all of the command's processes at once."""
         with suppress(OSError):
             self._own.send(bytes([signal.SIGKILL]))
 
@@ -63,29 +66,29 @@ class Child:
             ConfigError: it cannot be started.
         """
 
-        def pass_on(number: int, _: object) -> None:
-            if signal.Signals(number).name in keeper.STOPS:
+        def forward(number: int, _: object) -> None:
+            if signal.Signals(number).name in keeper.STOP_SIGNALS:
                 self.stopped_by = number
             self.signal(number)
 
         with self._own, ExitStack() as handlers:
-            for number in (signal.Signals[name] for name in keeper.PASSED_ON):
+            for number in (signal.Signals[name] for name in keeper.FORWARDED_SIGNALS):
                 # Under nohup the command ignores it, too.
                 if signal.getsignal(number) != signal.SIG_IGN:
-                    handlers.callback(signal.signal, number, signal.signal(number, pass_on))
+                    handlers.callback(signal.signal, number, signal.signal(number, forward))
             with self._theirs as theirs:
                 theirs.set_inheritable(True)
                 own = {"_KEEPER": keeper.__file__, "_KEEPER_FOLDER": str(self._channel.folder)}
-                between = subprocess.Popen(
+                keeper_process = subprocess.Popen(
                     [sys.executable, "-I", "-S", "-c", _KEEPER, str(theirs.fileno()), *command],
                     env={**environment, **own},
                     close_fds=False,
                 )
-            # In short waits: a signal that comes to another thread does not end one.
-            while between.poll() is None and not select.select([self._own], [], [], 0.1)[0]:
+            # The waits are short, since a signal delivered to another thread does not end them.
+            while keeper_process.poll() is None and not select.select([self._own], [], [], 0.1)[0]:
                 pass
             # If the keeper is killed, the command dies with it.
-            told = str(between.wait() or self._own.recv(1024).decode())
+            told = str(keeper_process.wait() or self._own.recv(1024).decode())
         if not told.lstrip("-").isdecimal():
             raise cannot_run(command, told)
         return int(told)

@@ -40,11 +40,11 @@ def digest(command: list[str], seed: int) -> bytes:
     return hasher.digest()
 
 
-def without_secrets(text: str, command: list[str], environment: Mapping[str, str]) -> str:
+def redact_secrets(text: str, command: list[str], environment: Mapping[str, str]) -> str:
     """Redacts the command's arguments and secret environment variables from an error's text.
 
     Example:
-        >>> without_secrets("401 for hf_abcdef", ["sh", "-c", "train --token hf_abcdef"], {})
+        >>> redact_secrets("401 for hf_abcdef", ["sh", "-c", "train --token hf_abcdef"], {})
         '401 for ***'
     """
     words = [word.strip("'\";") for argument in command for word in argument.split()]
@@ -71,7 +71,7 @@ def training_has_failed(folder: Path) -> bool:
     return False
 
 
-def error_in(folder: Path) -> str:
+def read_error(folder: Path) -> str:
     """Returns the error with which the command's processes have exited; "" if they left none."""
     with suppress(OSError):
         files = sorted((file.stat().st_mtime, file) for file in folder.glob("error.*"))

@@ -1,4 +1,4 @@
-"""One machine's record, which its launcher writes; and what follows from the records of all."""
+"""The heartbeat that a machine's launcher writes, and what follows from all heartbeats."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from typing import Any, NamedTuple, get_args
 from thinwire.base.text import one_line
 from thinwire.script.joined.channel import State
 
-LIMIT, HISTORY_LIMIT = 1 << 14, 1 << 16
-"""The most bytes of a record, and of a history. Larger ones are not read."""
+LIMIT = 1 << 14
+HISTORY_LIMIT = 1 << 16
+"""The most bytes of a heartbeat, and of a history. Larger ones are not read."""
 MAX_REASON = 400
 """The most characters of a reason."""
 ENDED: tuple[State, ...] = ("stopped", "failed", "finished")
 BY_REQUEST = "by `thinwire stop`"
 """The reason of a machine that this command has stopped."""
-RECENT, FAR = 6, 1.3
-"""A record has so many recent losses. All must be so many times another's to count as far."""
+RECENT = 6
+"""The number of recent losses in a heartbeat."""
+FAR = 1.3
+"""The factor by which all recent losses must exceed another machine's to count as far from them."""
 
 
 @dataclass(frozen=True)
@@ -38,10 +41,10 @@ class Heartbeat:
         time: when this was written, by the machine's own clock.
         step: that of its script.
         steps: at which the script is expected to end; 0 if that is not known.
-        reached: the furthest step of all its starts.
-        round: the run's, after its last one.
+        reached: the highest step of all its incarnations.
+        round: the run's round number after this machine's last round.
         losses: its recent losses, each the mean of some steps, the newest last.
-        speed: steps a second, with its waits.
+        speed: steps per second, including the time that it waits.
         waiting: the share of the time in which it has recently waited for rounds.
         waited: the seconds for which it has waited for rounds since this start.
         first_step, holds, has_rounds, idle_at: see `Peer`.
@@ -81,9 +84,9 @@ class Heartbeat:
 
     @staticmethod
     def read(data: bytes | None) -> Heartbeat | None:
-        """Returns the record in an object; None if it is damaged or too large.
+        """Returns the heartbeat in an object; None if it is damaged or too large.
 
-        Its texts are cut, and steer no terminal. Fields of later releases are left out.
+        Its texts are truncated and cannot control a terminal. Fields of later releases are ignored.
         """
         held = _parsed(data, LIMIT)
         if not isinstance(held, dict) or held.get("state", "starting") not in get_args(State):
@@ -106,7 +109,7 @@ _KEYS = {each.name: each.metadata.get("key", each.name) for each in fields(Heart
 
 
 class Point(NamedTuple):
-    """One moment of a machine's history, with the fields of its record; `loss` may be None."""
+    """One point of a machine's history, with fields of its heartbeat; `loss` may be None."""
 
     time: float
     start: int
@@ -144,54 +147,57 @@ def _is_like(value: object, usual: object) -> bool:
     return type(value) is type(usual) and (type(value) is not int or _is_number(value))
 
 
-def finisher(records: Mapping[int, Heartbeat], has_trained: bool) -> int | None:
+def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | None:
     """Returns a machine that has finished the run; None if the run is not done.
 
     A machine with less data may finish while others go further. Steps may differ by rounding.
 
     Args:
-        records: of all machines.
+        heartbeats: those of all machines.
         has_trained: whether the store has a model; a launcher may not see its script's steps.
     """
-    furthest = max((record.reached for record in records.values()), default=0)
-    for machine, record in sorted(records.items()):
-        is_far = record.step + 1 >= 0.99 * furthest and (record.step > 0 or not furthest)
-        if record.state == "finished" and is_far and (furthest or has_trained):
+    highest_step = max((heartbeat.reached for heartbeat in heartbeats.values()), default=0)
+    for machine, heartbeat in sorted(heartbeats.items()):
+        is_far = heartbeat.step + 1 >= 0.99 * highest_step and (
+            heartbeat.step > 0 or not highest_step
+        )
+        if heartbeat.state == "finished" and is_far and (highest_step or has_trained):
             return machine
     return None
 
 
-def far_from_others(records: Mapping[int, Heartbeat]) -> list[int]:
+def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
     """Returns the machines whose loss stays far from that of most others.
 
     Of two machines, that is the one with the higher loss.
     """
-    states = {record.state for record in records.values()}
+    states = {heartbeat.state for heartbeat in heartbeats.values()}
     state = "training" if "training" in states else "finished"
     losses = {
-        m: r.losses for m, r in records.items() if r.state == state and r.losses[RECENT - 1 :]
+        machine: heartbeat.losses
+        for machine, heartbeat in heartbeats.items()
+        if heartbeat.state == state and len(heartbeat.losses) >= RECENT
     }
 
     def is_above(high: Sequence[float], low: Sequence[float]) -> bool:
         return min(high) - max(low) > max((FAR - 1) * abs(max(low)), max(low) - min(low))
 
     def is_far(machine: int) -> bool:
-        own, others = losses[machine], [each for m, each in losses.items() if m != machine]
-        above, below = (
-            sum(is_above(own, o) for o in others),
-            sum(is_above(o, own) for o in others),
-        )
+        own = losses[machine]
+        others = [each for m, each in losses.items() if m != machine]
+        above = sum(is_above(own, other) for other in others)
+        below = sum(is_above(other, own) for other in others)
         return 2 * above > len(others) or (len(others) > 1 and below == len(others))
 
     return [machine for machine in sorted(losses) if is_far(machine)]
 
 
-def name_far(machine: int, records: Mapping[int, Heartbeat]) -> str:
+def name_far(machine: int, heartbeats: Mapping[int, Heartbeat]) -> str:
     """Returns the sentence for a machine that `far_from_others` has found."""
-    own = records[machine]
+    own = heartbeats[machine]
     others = sorted(
         r.losses[-1]
-        for m, r in records.items()
+        for m, r in heartbeats.items()
         if m != machine and r.state == own.state and r.losses
     )
     return (

@@ -30,8 +30,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-STOPS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
-PASSED_ON = (*STOPS, "SIGUSR1", "SIGUSR2")
+STOP_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
+FORWARDED_SIGNALS = (*STOP_SIGNALS, "SIGUSR1", "SIGUSR2")
 SHELLS = ("sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "tcsh", "zsh")
 SHELL_CHILDREN_DELAY = 0.4
 """Seconds after a stop signal at which step 2 begins."""
@@ -189,7 +189,7 @@ class Keeper:
         if signum == signal.SIGKILL:
             self._must_kill = True
             return
-        if signal.Signals(signum).name in STOPS:
+        if signal.Signals(signum).name in STOP_SIGNALS:
             self._stop = StopSignal(signum, self._folder, self._monitor_pid)
             group = self._command_group if sent_to_group else None
             self._stop.mark_delivered(self._command_pid, group)
@@ -198,7 +198,7 @@ class Keeper:
 
     def _wait_for_orphans(self, wakeup_fd: int) -> None:
         """Gives the remaining processes time to save, if a stop signal has ended the command."""
-        stop_exit_codes = {-signal.Signals[name].value for name in STOPS}
+        stop_exit_codes = {-signal.Signals[name].value for name in STOP_SIGNALS}
         was_stopped = (
             self._stop is not None
             or self._exit_code in stop_exit_codes
@@ -222,7 +222,7 @@ class Keeper:
 
 def run_command(parent_fd: int, command: list[str], folder: Path) -> str:
     """Runs the command, and returns its exit code as text, or the reason why it cannot start."""
-    forwarded = [signal.Signals[name] for name in PASSED_ON]
+    forwarded = [signal.Signals[name] for name in FORWARDED_SIGNALS]
     signal.pthread_sigmask(signal.SIG_BLOCK, forwarded)
     os.set_inheritable(parent_fd, False)
     _prctl(PR_SET_CHILD_SUBREAPER, 1)

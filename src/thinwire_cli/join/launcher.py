@@ -16,8 +16,8 @@ from thinwire.script.joined.channel import State
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, Heartbeat
 from thinwire_cli.join.host import Admission, Command, Host
-from thinwire_cli.join.keeper import STOPS
-from thinwire_cli.join.options import Joining
+from thinwire_cli.join.keeper import STOP_SIGNALS
+from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.port_keeper import PortKeeper
 from thinwire_cli.join.registry import HEARTBEATS, NEW_RUN, SILENCE_TIMEOUT, Registry, Version
 from thinwire_cli.join.shutdown import Shutdown
@@ -45,7 +45,7 @@ class Launcher:
         host: starts the command.
     """
 
-    def __init__(self, options: Joining, registry: Registry, host: Host) -> None:
+    def __init__(self, options: JoinOptions, registry: Registry, host: Host) -> None:
         self._options = options
         self._machine = options.machine
         self._registry = registry
@@ -231,7 +231,7 @@ def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
         if reason == BY_REQUEST:
             return Outcome("stopped", reason, 0)
         return Outcome("stopped", reason, code or 128 + (command.stopped_by or signal.SIGTERM))
-    if -code in {signal.Signals[name].value for name in STOPS}:
+    if -code in {signal.Signals[name].value for name in STOP_SIGNALS}:
         return Outcome("stopped", f"by {signal.Signals(-code).name}", code)
     # `python train.py | tee log` exits with 0 whatever has become of the script.
     if code == 0 and not command.training_has_failed():

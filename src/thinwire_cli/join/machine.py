@@ -21,13 +21,13 @@ from thinwire_cli.join.child import Child
 from thinwire_cli.join.command import (
     checksum,
     digest,
-    error_in,
+    read_error,
+    redact_secrets,
     training_has_failed,
-    without_secrets,
 )
 from thinwire_cli.join.host import Admission, Command
 from thinwire_cli.join.launcher import Launcher
-from thinwire_cli.join.options import ANY_HOST, Joining
+from thinwire_cli.join.options import WILDCARD_HOSTS, JoinOptions
 from thinwire_cli.join.registry import Registry
 from thinwire_cli.join.serving import Server
 
@@ -35,7 +35,11 @@ Variables = Callable[[dict[str, Any]], dict[str, str]]
 
 
 def run_machine(
-    options: Joining, command: list[str], key: Path | None, shared: list[str], variables: Variables
+    options: JoinOptions,
+    command: list[str],
+    key: Path | None,
+    shared: list[str],
+    variables: Variables,
 ) -> int:
     """Runs the command as one machine of a run, and returns what `Launcher.run` does.
 
@@ -68,7 +72,7 @@ class _RealHost:
 
     def __init__(
         self,
-        options: Joining,
+        options: JoinOptions,
         words: list[str],
         place: str,
         shared: list[str],
@@ -93,11 +97,11 @@ class _RealHost:
         options = self._options
         where = options.where
         if options.listen is not None:
-            host = ANY_HOST.get(options.listen.host, options.listen.host)
+            host = WILDCARD_HOSTS.get(options.listen.host, options.listen.host)
             where = str(replace(options.listen, host=host))
         # srun needs its job's variables, and sets those of its tasks itself.
         is_srun = Path(self.words[0]).name == "srun"
-        environment = dict(os.environ) if is_srun else slurm.alone(os.environ)
+        environment = dict(os.environ) if is_srun else slurm.single_node_environment(os.environ)
         environment |= self._variables({
             "where": where,
             "machine": options.machine,
@@ -128,7 +132,7 @@ class _RealHost:
 
     def _invite(self, listen: Address) -> None:
         options = self._options
-        is_any_host = listen.host in ANY_HOST
+        is_any_host = listen.host in WILDCARD_HOSTS
         host = socket.gethostname() if is_any_host else listen.host
         other = 1 if options.machine == 0 else 0
         words = ["--join", f"{host}:{listen.port}", "--machine", f"{other}/{options.machines}"]
@@ -174,4 +178,4 @@ class _RealCommand:
         return training_has_failed(self.channel.folder)
 
     def error(self) -> str:
-        return without_secrets(error_in(self.channel.folder), self._host.words, os.environ)
+        return redact_secrets(read_error(self.channel.folder), self._host.words, os.environ)

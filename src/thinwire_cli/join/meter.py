@@ -21,7 +21,7 @@ MIN_IDLE_STEPS = 5
 MIN_LOSS_SECONDS = 1.0
 MIN_LOSS_STEPS = 5
 """A reported loss is the mean over at least `MIN_LOSS_SECONDS`, and at least this many steps."""
-POINTS = 300
+MAX_HISTORY_POINTS = 300
 """The maximum number of points in a history. Beyond it, every other point is dropped."""
 
 
@@ -48,7 +48,7 @@ class Meter:
         # When a loss was last reported, with the script's loss sum and loss count at that time.
         self._last_loss_report = (-math.inf, 0.0, 0)
 
-    def measured(self, heartbeat: Heartbeat, status: Status, now: float) -> Heartbeat:
+    def update_heartbeat(self, heartbeat: Heartbeat, status: Status, now: float) -> Heartbeat:
         """Returns the heartbeat, updated with what the script's status shows."""
         if status.taken < self._steps_taken:  # torchrun has restarted the script.
             self._reset()
@@ -77,7 +77,7 @@ class Meter:
             reached=max(heartbeat.reached, reached),
             round=status.round,
             losses=[*heartbeat.losses, *self._new_loss(status, now)][-RECENT:],
-            speed=_four_digits(speed * status.worth),
+            speed=_four_digits(speed * status.step_weight),
             waiting=round(waiting, 3),
             waited=round(waited, 1),
             first_step=status.first_step,
@@ -134,7 +134,7 @@ class History:
         self.points = points
         self.interval = interval
         if points:
-            self.interval = max(interval, (points[-1].time - points[0].time) / POINTS)
+            self.interval = max(interval, (points[-1].time - points[0].time) / MAX_HISTORY_POINTS)
         self._last: Heartbeat | None = None
         self._losses: list[float] = []
 
@@ -165,7 +165,7 @@ class History:
         self.points.append(point)
         self._last = heartbeat
         self._losses = []
-        if len(self.points) > POINTS:
+        if len(self.points) > MAX_HISTORY_POINTS:
             # Keep every other point, counting back from the newest.
             self.points = self.points[-1::-2][::-1]
             self.interval *= 2

@@ -17,7 +17,7 @@ from thinwire.port.address import SCHEME, Address
 from thinwire_cli.join import slurm
 from thinwire_cli.place import may_be_host, place_of
 
-ANY_HOST = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
+WILDCARD_HOSTS = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
 """Maps each wildcard address to a loopback address at which this machine reaches itself."""
 _NUM_MACHINES_OPTION = re.compile(
     r"(?:\b(?:accelerate|trl)\b.* (?=--num.machines)|\b(?:deepspeed|fabric)\b.* (?=--num.nodes)"
@@ -27,7 +27,7 @@ _NUM_MACHINES_OPTION = re.compile(
 
 
 @dataclass(frozen=True)
-class Joining:
+class JoinOptions:
     """The options with which this machine takes part in a run.
 
     Args:
@@ -62,14 +62,14 @@ class Joining:
         return None
 
 
-def joining_of(
+def parse_join_options(
     join: str | None,
     listen: str | None,
     machine: str | None,
     own_data: bool,
     command: list[str],
     has_key: bool = False,
-) -> Joining:
+) -> JoinOptions:
     """Parses the command-line options of these names; raises a ConfigError if they are invalid."""
     if join == "" or (join is None and listen is None):
         raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen HOST:PORT")
@@ -82,7 +82,7 @@ def joining_of(
         # With a key, this may be a listener's host name without its port. That does not apply to
         # machine 0, which would be the listener itself.
         is_bare_name = has_key and number > 0 and may_be_host(str(join))
-        return Joining(place_of(str(join)), None, number, N, own_data, is_bare_name)
+        return JoinOptions(place_of(str(join)), None, number, N, own_data, is_bare_name)
     address = Address.of(listen)
     where = place_of(join or f"thinwire-run-{address.port}")
     if address.folder or "://" in where:
@@ -91,11 +91,11 @@ def joining_of(
             "and --join beside it only to name a folder of this machine"
         )
     if machine is not None or number == 0:
-        return Joining(where, address, number, N, own_data)
+        return JoinOptions(where, address, number, N, own_data)
     # Slurm gives all machines the same command, so the first one listens and the others join it.
-    if address.host in ANY_HOST:
+    if address.host in WILDCARD_HOSTS:
         raise ConfigError(f"--listen {listen}: under Slurm, give the name of the job's first node")
-    return Joining(str(address), None, number, N, own_data)
+    return JoinOptions(str(address), None, number, N, own_data)
 
 
 def _parse_machine(machine: str | None) -> tuple[int, int]:
@@ -109,7 +109,7 @@ def _parse_machine(machine: str | None) -> tuple[int, int]:
     return int(match[1]), int(match[2])
 
 
-def check(joining: Joining, command: list[str], options: Mapping[str, Any]) -> None:
+def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
     """Raises a ConfigError if the command or another option is incompatible with join mode."""
     if not hasattr(os, "fork"):
         raise ConfigError("--join and --listen need Linux or macOS; on Windows, use WSL")

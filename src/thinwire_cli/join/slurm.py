@@ -44,7 +44,7 @@ def _first_value(environment: Mapping[str, str], names: tuple[str, ...]) -> str 
     return None
 
 
-def alone(environment: Mapping[str, str]) -> dict[str, str]:
+def single_node_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment of a single-node job on this machine that has launched no ranks."""
     if "SLURM_NODEID" not in environment:
         return dict(environment)

@@ -133,7 +133,7 @@ class Supervisor:
 
     def _measure(self, now: float) -> None:
         status = self._status = self._channel.status() or self._status
-        heartbeat = self._meter.measured(self._heartbeat, status, now)
+        heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
         state, reason = self._final or self._running_state()
         if state in ENDED:
             heartbeat = replace(heartbeat, holds=[], idle_at=0)

@@ -3,7 +3,7 @@
 import pytest
 
 from thinwire_cli.join.child import cannot_run
-from thinwire_cli.join.command import checksum, without_secrets
+from thinwire_cli.join.command import checksum, redact_secrets
 
 
 @pytest.mark.parametrize(
@@ -18,12 +18,12 @@ from thinwire_cli.join.command import checksum, without_secrets
     ],
 )
 def test_an_error_does_not_repeat_a_token(command, environment) -> None:
-    assert without_secrets("refused: swordfish!", command, environment) == "refused: ***!"
+    assert redact_secrets("refused: swordfish!", command, environment) == "refused: ***!"
 
 
 def test_an_error_keeps_its_cause_but_no_password_of_a_url() -> None:
     text = "No module named 'missing_package' at https://me:pw@host/x?sig=abc"
-    hidden = without_secrets(text, ["python", "-c", "import missing_package"], {})
+    hidden = redact_secrets(text, ["python", "-c", "import missing_package"], {})
     assert hidden == "No module named 'missing_package' at https://***@host/x?***"
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from thinwire.script.joined.channel import Status
 from thinwire_cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_history
-from thinwire_cli.join.meter import POINTS, History, Meter
+from thinwire_cli.join.meter import MAX_HISTORY_POINTS, History, Meter
 
 
 def after(meter: Meter, seconds: int, every: float) -> tuple[Heartbeat, Status]:
@@ -15,7 +15,7 @@ def after(meter: Meter, seconds: int, every: float) -> tuple[Heartbeat, Status]:
     for tenth in range(1, 10 * seconds + 1):
         n = int(tenth / 10 / every)
         status = Status(0, 100 + n, 0, n, rounds=n, loss_sum=2.0 * n, losses=n, waited=tenth / 40)
-        record = meter.measured(record, status, tenth / 10)
+        record = meter.update_heartbeat(record, status, tenth / 10)
     return record, status
 
 
@@ -30,13 +30,13 @@ def test_a_steady_script_has_its_speed_its_loss_and_its_waiting() -> None:
 )
 def test_a_pause_is_long_beside_the_scripts_own_steps(every, pause, is_idle) -> None:
     record, status = after(meter := Meter(), 100, every)
-    assert meter.measured(record, status, 100 + pause).idle_at == record.step * is_idle
+    assert meter.update_heartbeat(record, status, 100 + pause).idle_at == record.step * is_idle
 
 
 def test_a_wait_for_a_round_is_no_pause() -> None:
     record, status = after(meter := Meter(), 100, 0.2)
     status.waits_since = 100.0
-    record = meter.measured(record, status, 130.0)
+    record = meter.update_heartbeat(record, status, 130.0)
     assert (record.idle_at, record.waited) == (0, 55.0)
 
 
@@ -45,6 +45,6 @@ def test_the_history_of_a_week_stays_small_and_covers_it() -> None:
     for second in range(0, 7 * 86400, 20):
         history.add(Heartbeat(time=1.8e9 + second, step=second, losses=[1 / 3], speed=1.0))
     data = json.dumps(history.points).encode()
-    assert POINTS / 2 <= len(points := read_history(data)) <= POINTS
+    assert MAX_HISTORY_POINTS / 2 <= len(points := read_history(data)) <= MAX_HISTORY_POINTS
     assert len(data) < HISTORY_LIMIT
     assert points[-1].time - points[0].time > 6.8 * 86400

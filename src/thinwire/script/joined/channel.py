@@ -81,7 +81,7 @@ class Status:
         step: those that it has now.
         steps: at which it is expected to end; 0 if that is not known.
         taken: the steps that this process has taken itself.
-        worth: what one of them adds to `step`; above 1 if the script keeps up on a slower machine.
+        step_weight: what each adds to `step`; above 1 if the script keeps up on a slower machine.
         round: the run's, after its last one.
         rounds: in how many this process has taken part.
         holds: the folders of the phases whose model it has.
@@ -94,7 +94,7 @@ class Status:
     step: int = 0
     steps: int = 0
     taken: int = 0
-    worth: float = 1.0
+    step_weight: float = 1.0
     round: int = 0
     rounds: int = 0
     holds: list[str] = field(default_factory=list)
@@ -148,7 +148,7 @@ class Channel(ABC):
         return self.has(STOPPING) or self.has(NOTIFIED)
 
     def halt(self) -> None:
-        """Notes that the script has had the last round that `thinwire stop` asks for."""
+        """Records that the script has had the last round that `thinwire stop` asks for."""
         self.mark(HALTED)
         self.mark(STOPPING)
 

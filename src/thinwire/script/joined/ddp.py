@@ -31,7 +31,7 @@ from thinwire.trainers.patch import replaced
 from thinwire.trainers.site_join import OPEN_BLOCKS, SEVERAL_MODELS, BlockHook, SiteJoin, block_of
 
 
-def name_in_store(*parts: object) -> str:
+def store_key(*parts: object) -> str:
     """Returns a key for the c10d store of this machine's ranks.
 
     The key includes the restart count, since torchrun keeps that store across a restart.
@@ -40,7 +40,7 @@ def name_in_store(*parts: object) -> str:
     return "/".join(map(str, ("machine", restarts, *parts)))
 
 
-class MachineWrappers:
+class DDPTracker:
     """Tracks the DDP wrappers of this process.
 
     Attributes:
@@ -60,7 +60,7 @@ class MachineWrappers:
         # All ranks must arrive at the same key, and one rank may wrap a further model on its own.
         if is_multi_rank:
             self._multi_rank_wrappers += 1
-        key = name_in_store("wrapper", self._multi_rank_wrappers)
+        key = store_key("wrapper", self._multi_rank_wrappers)
         wrapped = WrappedModel(wrapper)
         self.follower.add_wrapped(wrapped, key, dist.group.WORLD if is_multi_rank else None)
         finalize(wrapper, self._remove, ref(wrapped))
@@ -133,7 +133,7 @@ class MachineJoinHook(BlockHook):
     """
 
     def __init__(
-        self, wrappers: MachineWrappers, ddp: Any, torch_hook: JoinHook, options: Mapping[str, Any]
+        self, wrappers: DDPTracker, ddp: Any, torch_hook: JoinHook, options: Mapping[str, Any]
     ) -> None:
         super().__init__()
         self._wrappers = wrappers
@@ -161,7 +161,7 @@ class MachineJoinHook(BlockHook):
         if ends_with_first_rank(join):
             return
         self._wrappers.in_block.add(ddp)
-        self._steps_at_entry = {rounds: rounds.taken for rounds in follower.rounds}
+        self._steps_at_entry = {rounds: rounds.script_steps for rounds in follower.rounds}
         for keeper in self._keepers():
             keeper.begin_block()
         if any(hasattr(hook, "zero") for hook in hooks):
@@ -215,7 +215,7 @@ class MachineJoinHook(BlockHook):
         involved = [
             rounds
             for rounds in self._wrappers.follower.rounds
-            if rounds.taken != steps_at_entry.get(rounds) or rounds.state_keeper in keepers
+            if rounds.script_steps != steps_at_entry.get(rounds) or rounds.state_keeper in keepers
         ]
         for keeper in keepers:
             # With several optimizers, it is unknown in whose round the other machines are waiting.

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 from thinwire.internals.python import names_of
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.roles import PASS_ON
+from thinwire.script.joined.data.roles import LIBRARY_PACKAGES
 
 Loop = ast.For | ast.While
 _OPERATORS: dict[type, Any] = {
@@ -37,7 +37,7 @@ MAX_ESTIMATE_INTERVAL = 1024
 """The most steps between two estimates. Early ones come sooner: after 2, 4, 8, ... steps."""
 
 
-class ExpectedEnd:
+class TotalStepsEstimator:
     """Estimates the last step of one training.
 
     Args:
@@ -61,10 +61,10 @@ class ExpectedEnd:
         is_power_of_two = self._calls.bit_count() == 1
         if not (is_power_of_two or self._calls % MAX_ESTIMATE_INTERVAL == 0):
             return self._estimate
-        latest = self._data.latest()
+        latest = self._data.latest_training_pass()
         loops = list(_enclosing_loops(inspect.currentframe()))
         ends = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
-        left = _iterations_left(loops, latest.batches() if latest else None)
+        left = _iterations_left(loops, latest.remaining_and_total() if latest else None)
         if left is not None:
             if self._baseline is None:
                 self._baseline = (step, left)
@@ -103,7 +103,7 @@ def _enclosing_loops(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[st
     """Yields the script's running loops, innermost first, each with the variables in its scope."""
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package not in PASS_ON:
+        if package not in LIBRARY_PACKAGES:
             code = frame.f_code
             line = frame.f_lineno
             first_line = 0 if code.co_name == "<module>" else code.co_firstlineno

@@ -12,11 +12,11 @@ from thinwire.bucket.driver import followed
 from thinwire.errors import ConfigError
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.loaders import MachineData, MachineShape
-from thinwire.script.joined.data.split import Plan
+from thinwire.script.joined.data.split import StepRatioPlan
 from thinwire.script.joined.phases import Phase, open_driver
 from thinwire.script.joined.protocol import JoinProtocol, MachineId
 from thinwire.script.joined.rendezvous import exchange_shapes
-from thinwire.script.joined.speeds.first import Known, fixed_H, plans_at_start
+from thinwire.script.joined.speeds.first import SpeedInfo, fixed_H, plans_at_start
 
 SPANS_MACHINES = (
     "this command spans several machines, but with --join or --listen each machine runs its own. "
@@ -60,14 +60,18 @@ def shapes_of_machines(batch: int, accumulates: int) -> list[MachineShape]:
     """Returns the shape with which each machine has begun, given this one's; waits for all."""
     rank, size = own_ranks()
     own = MachineShape(size, batch, accumulates)
-    shapes = exchange_shapes(own_identity(), own, Known.own(), launcher_channel(), logs=rank == 0)
+    shapes = exchange_shapes(
+        own_identity(), own, SpeedInfo.own(), launcher_channel(), logs=rank == 0
+    )
     return open_driver().drive(shapes)
 
 
-def plans_of_run(data: MachineData, shapes: Sequence[MachineShape], has_loader: bool) -> list[Plan]:
+def plans_of_run(
+    data: MachineData, shapes: Sequence[MachineShape], has_loader: bool
+) -> list[StepRatioPlan]:
     """Returns the run's plans so far, once all machines have a shape."""
     if data.machines == 1:
-        return [Plan((1,))]
+        return [StepRatioPlan((1,))]
     data.H = fixed_H()
     plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader)
     return open_driver().drive(plans)

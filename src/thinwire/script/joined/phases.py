@@ -1,6 +1,6 @@
-"""A run's phases: it begins anew when more tensors train, or the script has replaced the weights.
+"""A run's phases. A new one starts when more tensors train, or the script replaces the weights.
 
-Updates carry neither of these to a machine that is away. So each phase is a run of its own, in a
+Updates carry neither change to a machine that is away. So each phase is a run of its own, in a
 folder such as `phase-2`. The object `machines/phases/0/2` announces that phase of optimizer 0.
 """
 
@@ -24,7 +24,7 @@ from thinwire.internals.torch import default_store
 from thinwire.port import open_place
 from thinwire.port.messages import Follow
 from thinwire.script.joined.channel import launcher_channel
-from thinwire.script.rounds import switched
+from thinwire.script.rounds import requires_grad_inverted
 
 _ASKED = count()
 
@@ -36,8 +36,8 @@ class Phase(NamedTuple):
         optimizer: which of the script's optimizers it serves.
         number: counted from 0.
         step: the steps that the script had taken before it.
-        seed_machine: the machine with whose model it begins.
-        trained: the indices in the optimizer of the tensors that rounds move; none if not known.
+        seed_machine: the machine that seeds the phase with its model.
+        trained: the optimizer's indices of the tensors that rounds synchronize; empty if unknown.
     """
 
     optimizer: int = 0
@@ -58,7 +58,7 @@ class Phase(NamedTuple):
         return "".join(f"/{word}-{number}" for word, number in parts if number)
 
     def announce(self) -> None:
-        """Tells all machines of this phase, unless another one has."""
+        """Announces this phase to all machines, unless another machine has done so."""
         _driver().drive(_announce(self))
 
     def successor(self) -> Phase | None:
@@ -66,7 +66,7 @@ class Phase(NamedTuple):
         return _driver().drive(unless_stopped(_read(self.optimizer, self.number + 1)))
 
     def fits(self, held: int) -> bool:
-        """Returns whether an optimizer of so many tensors can take part; it may get more later."""
+        """Returns whether an optimizer with `held` tensors can take part; it may get more later."""
         return max(self.trained, default=0) < held
 
     @contextmanager
@@ -78,7 +78,7 @@ class Phase(NamedTuple):
         for p, _ in grads:
             p.grad = None  # A tensor with a gradient counts as training.
         try:
-            with switched(other):
+            with requires_grad_inverted(other):
                 yield
         finally:
             for p, grad in grads:

@@ -24,7 +24,7 @@ from thinwire.script.joined.channel import Channel
 from thinwire.script.joined.data.loaders import MachineShape
 from thinwire.script.joined.peers import just_ended
 from thinwire.script.joined.protocol import FIRST_REMINDER, MachineId
-from thinwire.script.joined.speeds.first import Known
+from thinwire.script.joined.speeds.first import SpeedInfo
 
 START_TIMEOUT = 600.0
 """Seconds for which a new run waits for all its machines."""
@@ -33,7 +33,7 @@ _SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5})?")
 
 
 def exchange_shapes(
-    identity: MachineId, own: MachineShape, speed: Known, channel: Channel | None, logs: bool
+    identity: MachineId, own: MachineShape, speed: SpeedInfo, channel: Channel | None, logs: bool
 ) -> StoreCoroutine[list[MachineShape]]:
     """Returns the shape with which each machine has begun; waits for those of a new run.
 

@@ -1,4 +1,4 @@
-"""Tells the launcher how far the script is: step, loss, waits, and the signals that it has got."""
+"""Reports the script's step, loss, waiting time and received signals to the launcher."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
 from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, Channel
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.loops import ExpectedEnd
+from thinwire.script.joined.loops import TotalStepsEstimator
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.status import StatusTracker
 from thinwire.script.rounds import ScriptRounds
 
-STOPS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
+STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 STOP_TIMEOUT = 120.0
 """A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
 MAX_STEPS_AFTER_NOTICE = 3
@@ -33,11 +33,11 @@ MAX_STEPS_AFTER_NOTICE = 3
 
 
 class Reporter:
-    """One process's reports. All ranks note their signals, and the first one reports the rest.
+    """Reports for one process. Every rank records its signals, and rank 0 reports the rest.
 
     Args:
-        channel: to this machine's launcher.
-        data: this process's.
+        channel: the channel to this machine's launcher.
+        data: this process's data sharding.
     """
 
     def __init__(self, channel: Channel, data: MachineData) -> None:
@@ -45,7 +45,7 @@ class Reporter:
         self._tracker = StatusTracker(channel)
         self._status = self._tracker.status
         self._losses = LossSum()
-        self._end = ExpectedEnd(data)
+        self._end = TotalStepsEstimator(data)
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}
         self._earlier_steps = 0
@@ -53,7 +53,7 @@ class Reporter:
         self._stopping_since = math.inf
 
     def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
-        """Notes that an optimizer with so many steps is about to join its run."""
+        """Records that an optimizer with `taken` steps is about to join its run."""
         self._tracker.reports = is_first
         self._channel.mark(f"trains.{os.getpid()}")
         self._wrap_signal_handlers()
@@ -66,12 +66,12 @@ class Reporter:
         rounds.on_detach.callback(self._tracker.has_left, protocol)
 
     def backward_begins(self, losses: Any) -> None:
-        """Takes what the script gives to `backward()`."""
+        """Records the losses that the script passes to `backward()`."""
         if self._tracker.reports:
             self._losses.add(losses)
 
     def scaler_steps(self, scaler: Any) -> None:
-        """Takes the scale of a `GradScaler` out of this step's loss."""
+        """Removes the scale of a `GradScaler` from this step's loss."""
         self._losses.unscale(scaler.scale)
 
     def stepped(self, optimizer: int, taken: int, last: int, weight: float) -> None:
@@ -79,16 +79,16 @@ class Reporter:
 
         Args:
             optimizer: the number of its optimizer.
-            taken: that one's count of steps.
-            last: the count at which a trainer has said that it ends; else 0.
-            weight: what a step adds to that count.
+            taken: that optimizer's step count.
+            last: the step count at which a trainer has said that it ends, or 0.
+            weight: how much one step adds to the step count.
         """
         self._wrap_signal_handlers()
         if not self._tracker.reports:
             return
         status = self._status
         status.taken += 1
-        status.worth = weight
+        status.step_weight = weight
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
         step = max(self._steps.values())
@@ -102,7 +102,7 @@ class Reporter:
         self._status.step = self._earlier_steps + max(self._steps.values())
 
     def training_ends(self) -> None:
-        """Notes that no optimizer has rounds; a further one counts its steps from here."""
+        """Records that no optimizer has rounds. A later one counts its steps from here."""
         self._earlier_steps = self._status.step
         self._steps = {}
         self._end.forget()
@@ -113,14 +113,14 @@ class Reporter:
         """Wraps the script's own handlers, since the launcher may not get the same signal."""
         if current_thread() is not main_thread():
             return
-        for name in STOPS:
+        for name in STOP_SIGNALS:
             number = signal.Signals[name]
             handler = signal.getsignal(number)
-            if callable(handler) and getattr(handler, "func", None) is not _noted:
-                signal.signal(number, partial(_noted, self._channel, os.getpid(), handler))
+            if callable(handler) and getattr(handler, "func", None) is not _record_signal:
+                signal.signal(number, partial(_record_signal, self._channel, os.getpid(), handler))
 
     def _forget_signals(self) -> None:
-        """Takes back a signal after which the script has trained on."""
+        """Withdraws a signal if the script has continued to train after it."""
         channel = self._channel
         now = time.monotonic()
         self._steps_since_notice = self._steps_since_notice + 1 if channel.has(NOTIFIED) else 0
@@ -134,7 +134,7 @@ class Reporter:
             channel.unmark(STOPPING)
 
 
-def _noted(
+def _record_signal(
     channel: Channel,
     process: int,
     handler: Callable[[int, FrameType | None], Any],
@@ -148,19 +148,21 @@ def _noted(
 
 
 class LossSum:
-    """Adds up the losses of steps. Those of a card are read only once they have arrived."""
+    """Adds up the losses of steps. A loss on a GPU is read only once its copy has arrived."""
 
     def __init__(self) -> None:
-        self._sum, self._steps = 0.0, 0
-        # Of this step, as given and without a scaler's factor.
+        self._sum = 0.0
+        self._steps = 0
+        # This step's loss, as it was given and without a scaler's factor.
         self._given: Tensor | None = None
         self._unscaled: Tensor | None = None
-        # On a card: the sum of so many steps; and one that is being copied, with its event.
+        # A sum that is still on the GPU, and its number of steps.
         self._held: tuple[Tensor, int] | None = None
+        # A sum that is being copied to the host, its number of steps, and the copy's event.
         self._coming: tuple[Tensor, int, Any] | None = None
 
     def add(self, losses: Any) -> None:
-        """Takes the argument of a backward pass; only single numbers are losses."""
+        """Adds the argument of a backward pass. Only scalars count as losses."""
         for loss in losses if isinstance(losses, (list, tuple)) else (losses,):
             if not (isinstance(loss, Tensor) and loss.numel() == 1) or is_capturing():
                 continue
@@ -176,7 +178,8 @@ class LossSum:
     def unscale(self, scale: Callable[[Tensor], Tensor]) -> None:
         """Divides this step's loss by the factor that `scale` multiplies with."""
         if (given := self._given) is not None and not is_capturing():
-            self._given, self._unscaled = None, given / scale(torch.ones_like(given))
+            self._unscaled = given / scale(torch.ones_like(given))
+            self._given = None
 
     def step_ends(self) -> tuple[float, int]:
         """Returns the sum of all finite losses that are known, and the number of their steps."""
@@ -193,10 +196,12 @@ class LossSum:
                 self._count(float(self._coming[0]), self._coming[1])
                 self._coming = None
             if self._coming is None:
-                (total, steps), self._held = self._held, None
+                total, steps = self._held
+                self._held = None
                 self._coming = total.to("cpu", non_blocking=True), steps, mark(total.device)
         return self._sum, self._steps
 
     def _count(self, total: float, steps: int) -> None:
         if math.isfinite(total):
-            self._sum, self._steps = self._sum + total, self._steps + steps
+            self._sum += total
+            self._steps += steps

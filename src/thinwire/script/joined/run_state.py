@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from thinwire.base.schedules import Stages
 from thinwire.bucket.layout import RoundManifest
 from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.data.split import Plan
+from thinwire.script.joined.data.split import StepRatioPlan
 from thinwire.script.joined.phases import Phase
 
 Metadata = Mapping[int, RoundMetadata]
@@ -22,7 +22,7 @@ Metadata = Mapping[int, RoundMetadata]
 
 
 class MostAdvanced(NamedTuple):
-    """The machine whose script is furthest, with that script's step and learning rates."""
+    """The machine whose script has taken the most steps, with its step and learning rates."""
 
     rank: int
     step: int
@@ -57,7 +57,7 @@ class RunState:
     began_with_other_weights: bool = False
     most_advanced: MostAdvanced | None = None
     stages: list[list[int]] | None = None
-    plans: list[Plan] = field(default_factory=list)
+    plans: list[StepRatioPlan] = field(default_factory=list)
     last_step: int = 0
     has_ended: bool = False
     next_phase: Phase | None = None
@@ -79,7 +79,7 @@ class RunState:
             state.most_advanced = MostAdvanced(*state.most_advanced)
         if state.next_phase is not None:
             state.next_phase = Phase(*state.next_phase)
-        state.plans = [Plan(tuple(steps), *rest) for steps, *rest in data["plans"]]
+        state.plans = [StepRatioPlan(tuple(steps), *rest) for steps, *rest in data["plans"]]
         state.finished_earlier = {int(m): step for m, step in state.finished_earlier.items()}
         return state
 

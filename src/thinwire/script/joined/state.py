@@ -1,8 +1,9 @@
 """Keeps the state of one optimizer's rounds in the run's folder.
 
-The run's model lives there, so a checkpoint of the script needs nothing of the rounds. A script
-that has started again, or has a slower machine, is behind the run, and its loop cannot be moved. It
-takes the rates of the furthest script, and when that one has finished, it keeps the finished model.
+The global model is stored there, so the script's checkpoints need no state of the rounds. A script
+that was restarted, or runs on a slower machine, is behind the run, and its loop cannot be advanced.
+It uses the learning rates of the most advanced machine. When that machine has finished, the script
+keeps the final model unchanged.
 """
 
 from __future__ import annotations
@@ -27,159 +28,180 @@ from thinwire.replica.held import params_of
 from thinwire.replica.site import local
 from thinwire.script.ending import all_agree
 from thinwire.script.joined.channel import launcher_channel
-from thinwire.script.joined.data.checks import DataChecks, Tally
+from thinwire.script.joined.data.checks import DataChecks, SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.run_state import MostAdvanced
-from thinwire.script.joined.speeds.pace import Pace
-from thinwire.script.loads import KEY, STEPS
+from thinwire.script.joined.speeds.step_counter import StepCounter
+from thinwire.script.loads import ROUNDS_STATE_KEY, SCRIPT_STEPS_KEY
 from thinwire.script.manual_steps import ManualSteps
-from thinwire.script.rounds import ScriptRounds, StateKeeper, switched
+from thinwire.script.rounds import ScriptRounds, StateKeeper, requires_grad_inverted
 from thinwire.trainers.rollouts import tensors_in
 
-OPTIMIZER, RUN, IN_DATA = "optimizer_of_script", "run_of_script", "position_in_data"
+OPTIMIZER = "optimizer_of_script"
+RUN = "run_of_script"
+IN_DATA = "position_in_data"
 SPEED = "speed_of_machine"
-"""The keys that a checkpoint gains, beside `STEPS`."""
-SELDOM = 64
-"""Weights that a script replaces again within so many steps are a part of its training."""
-IN_SITE = 30.0
+"""The keys that are added to a checkpoint, besides `SCRIPT_STEPS_KEY`."""
+MIN_STEPS_BETWEEN_REPLACEMENTS = 64
+"""If a script replaces its weights again within this many steps, that is part of its training."""
+LOCAL_RANKS_TIMEOUT = 30.0
 """Seconds for which a rank whose weights were replaced waits for the others of its machine."""
 Rates = Sequence[Any]
-"""For each group of parameters, a learning rate or None."""
+"""The learning rate of each parameter group, or None for a group without one."""
 
 
 def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    """Returns the tensors that an optimizer's next step may move."""
+    """Returns the tensors that an optimizer's next step may update."""
     return [p for p in params_of(optimizer) if p.requires_grad or p.grad is not None]
 
 
 class StateInStore(StateKeeper):
-    """Tells the other machines where this script is, and follows the one that is furthest.
+    """Publishes this script's progress in the round metadata, and follows the most advanced one.
 
     Args:
-        machine: the group of the rounds.
-        taken: the steps that the script has taken, also before a checkpoint that it has loaded.
-        data, tally: this process's.
-        rounds: they have just received the run's model.
+        protocol: the group that runs the rounds.
+        script_steps: the script's step count, including the steps before a loaded checkpoint.
+        data: this process's data sharding.
+        sample_counts: this process's counts of samples.
+        rounds: the optimizer's rounds, which have just received the global model.
 
     Attributes:
-        front: the furthest script, as of the last round.
-        phase: of the run.
-        next_phase: the one for which other machines have left this one, as of the last round.
-        origin: tells the run's checkpoints from those of others; "" if that is not known.
-        replaced_at: the step before which the script has last replaced the weights.
+        most_advanced: the most advanced machine, as of the last round.
+        phase: the run's current phase.
+        next_phase: the phase to which other machines have moved on, as of the last round.
+        origin: distinguishes this run's checkpoints from those of other runs; "" if unknown.
+        replaced_at: the step before which the script last replaced the weights.
         in_block: whether the script is inside a `join()` block.
-        has_other_weights: whether the run's weights have replaced other ones of the script.
-        checks: compares this machine's data with the others'.
-        pace: counts the steps of this machine as those of the fastest.
-        on_step: functions that are called after each step of the optimizer, before any round.
-        changes_phase: whether these rounds end only to begin anew.
-        has_phases: False if the rounds cannot begin anew, as inside an engine of DeepSpeed.
+        has_other_weights: whether the global model has replaced different weights of the script.
+        checks: compares this machine's data with the other machines'.
+        step_counter: converts this machine's steps to steps of the fastest machine.
+        on_step: callbacks that run after each optimizer step, before any round.
+        changes_phase: whether these rounds end only so that a new phase can start.
+        has_phases: False if the rounds cannot be restarted, as inside a DeepSpeed engine.
     """
 
-    has_phases, changes_phase = True, False
+    has_phases = True
+    changes_phase = False
 
     def __init__(
         self,
-        machine: JoinProtocol,
-        taken: int,
+        protocol: JoinProtocol,
+        script_steps: int,
         data: MachineData,
-        tally: Tally,
+        sample_counts: SampleCounts,
         rounds: ScriptRounds,
     ) -> None:
         self._rounds = rounds
-        self._protocol = machine
-        self.phase = machine.phase
-        self._data, self.checks = data, DataChecks(data, tally, rounds)
-        machine.on_metadata.append(self.checks.compare)
-        self.pace, self._has_own_schedule = Pace(data, machine, rounds), True
+        self._protocol = protocol
+        self.phase = protocol.phase
+        self._data = data
+        self.checks = DataChecks(data, sample_counts, rounds)
+        protocol.on_metadata.append(self.checks.compare)
+        self.step_counter = StepCounter(data, protocol, rounds)
+        self._has_own_schedule = True
         self.on_step: list[Callable[[], None]] = []
         # The `block` of each other machine that has one; None until a round has shown them.
         self._blocks: list[int] | None = None
-        rounds.taken = self._first_taken = taken
-        self.earlier_steps, self.replaced_at = self.phase.step, -inf
+        rounds.script_steps = self._initial_steps = script_steps
+        self.earlier_steps = self.phase.step
+        self.replaced_at = -inf
         self._known = set(map(id, training_in(rounds.inner)))
-        self.front: MostAdvanced | None = None
+        self.most_advanced: MostAdvanced | None = None
         self.next_phase: Phase | None = None
-        self._was_behind = self.in_block = self._waits_in_block = False
+        self._was_behind = False
+        self.in_block = False
+        self._waits_in_block = False
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
-        rounds.on_training_pass.append(self._trains_on)
-        rounds.runner.on_begin.append(self._write_note)
-        rounds.runner.on_applied.append(lambda _: self._take_news())
+        rounds.on_training_pass.append(self._on_training_pass)
+        rounds.runner.on_begin.append(self._write_metadata)
+        rounds.runner.on_applied.append(lambda _: self._apply_run_state())
         unsent = rounds.worker.unsent
-        unsent.lacks = partial(_lacked_beyond_front, weakref.ref(self), unsent.lacks)
+        unsent.lacks = partial(_lacked_unless_behind, weakref.ref(self), unsent.lacks)
         if (launcher := launcher_channel()) is not None:
             unsent.is_stopping = launcher.is_stopping
-        self._take_news()
-        other = machine.state.began_with_other_weights
-        self.origin = machine.state.origin
+        self._apply_run_state()
+        began_with_other_weights = protocol.state.began_with_other_weights
+        self.origin = protocol.state.origin
         # A script without an optimizer has taken a few steps before it was found.
         is_new = not (rounds.round or isinstance(rounds.inner, ManualSteps))
-        warns = other and is_new and rounds.worker.members.is_first
-        if warns and self._rounds.taken and not self.phase.number:
+        warns = began_with_other_weights and is_new and rounds.worker.members.is_first
+        if warns and self._rounds.script_steps and not self.phase.number:
             log_warning(
                 "missing-checkpoint",
                 "%s has loaded a checkpoint of step %d, but this new run begins with the weights "
                 "of another machine. To continue from that checkpoint, copy it to all machines, "
-                "and give a new folder", machine.name, self._rounds.taken,
+                "and give a new folder", protocol.name, self._rounds.script_steps,
             )  # fmt: skip
-        elif warns and not self._rounds.taken:
+        elif warns and not self._rounds.script_steps:
             log_warning(
                 "different-weights",
                 "%s began with other weights than the run, and now receives the run's. A copy made "
                 "before, such as a teacher or an average, still differs between machines. Build "
-                "the model from one seed on all of them", machine.name,
+                "the model from one seed on all of them", protocol.name,
             )  # fmt: skip
-        is_from_start = not taken and not self.phase.folder and rounds.worker.site.rank == 0
+        is_from_start = not script_steps and not self.phase.folder and rounds.worker.site.rank == 0
         if rounds.round and is_from_start and command_options()["join"].get("changed"):
             log_warning(
                 "old-run",
                 "%s: its command has changed, and its script begins at step 0, but it continues "
                 "the old run at round %d, with that run's model. For a new run, stop all machines, "
-                "and name a new folder with --join", machine.name, rounds.round,
+                "and name a new folder with --join", protocol.name, rounds.round,
             )  # fmt: skip
-        self.has_other_weights = bool(rounds.round or other)
-        for _, p in rounds.worker.named if self.has_other_weights else ():
-            if p.grad is not None:
-                p.grad.zero_()  # It belongs to the weights that the run's have just replaced.
+        self.has_other_weights = bool(rounds.round or began_with_other_weights)
+        if self.has_other_weights:
+            # The gradients belong to the weights that the global model has just replaced.
+            for _, p in rounds.worker.named:
+                if p.grad is not None:
+                    p.grad.zero_()
 
     @property
     def is_behind(self) -> bool:
-        """Whether the furthest script has taken as many steps as this one, or more."""
-        return self.front is not None and (self._follows or self._rounds.taken <= self.front.step)
+        """Whether the most advanced machine has taken at least as many steps as this one."""
+        if self.most_advanced is None:
+            return False
+        return self._follows or self._rounds.script_steps <= self.most_advanced.step
 
     @property
     def _follows(self) -> bool:
-        """Whether this machine is a slower one, and another has the furthest script."""
-        is_other = self.front is not None and self.front.rank != self._data.machine
-        return is_other and self.pace.speed < 1
+        """Whether this machine is a slower one, and another machine is the most advanced."""
+        if self.most_advanced is None or self.most_advanced.rank == self._data.machine:
+            return False
+        return self.step_counter.speed < 1
 
     def count_step(self) -> tuple[int, int]:
-        """Returns what a step counts for the rounds, and what for the script's progress."""
-        return self.pace.count_step()
+        """Returns the weight of a step for the rounds, and its weight for the script's progress."""
+        return self.step_counter.count_step()
 
     def keeps_model(self) -> bool:
         """Also true if the script has saved the model, and another machine will do so later."""
-        saved = self._rounds.agreed_state.model.read and self._protocol.state.steps_differ
+        saved = self._rounds.global_model_state.model.read and self._protocol.state.steps_differ
         return self._rounds.model_is_chosen or saved
 
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with the script's step, its epoch and the run's name."""
         # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
         later: dict[str, Any] = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
-        speed = self.pace.speed
+        speed = self.step_counter.speed
         if len(set(self._data.plan.steps)) > 1:
             later[SPEED] = [speed.numerator, speed.denominator]
         in_data = [*self._data.saved_position()]
-        own = {STEPS: self._rounds.taken, RUN: self.origin, IN_DATA: in_data, **later}
-        return {**state, KEY: own} if self._rounds.taken else state
+        own = {
+            SCRIPT_STEPS_KEY: self._rounds.script_steps,
+            RUN: self.origin,
+            IN_DATA: in_data,
+            **later,
+        }
+        return {**state, ROUNDS_STATE_KEY: own} if self._rounds.script_steps else state
 
     # A changed model.
 
     def trainable(self) -> AbstractContextManager[None]:
-        """Unfreezes all tensors of the rounds, which still send what a frozen one has learned."""
-        return switched([p for _, p in self._rounds.worker.named if not p.requires_grad])
+        """Unfreezes all tensors of the rounds, which still send the residual of a frozen tensor."""
+        return requires_grad_inverted(
+            [p for _, p in self._rounds.worker.named if not p.requires_grad]
+        )
 
     def began_to_train(self) -> bool:
         """Returns whether the optimizer steps a tensor that it did not at earlier calls."""
@@ -190,92 +212,112 @@ class StateInStore(StateKeeper):
     def were_replaced(self) -> bool:
         """Returns whether all ranks of this machine continue from weights that the script put in.
 
-        Compressed, these would take dozens of rounds to arrive.
+        As compressed updates, such weights would take dozens of rounds to reach the other machines.
         """
-        rounds, taken = self._rounds, self._rounds.taken
-        model, worker = rounds.agreed_state.model, rounds.worker
-        if taken <= self._first_taken + 1 and not model.was_loaded:
-            return False  # It may write after each step, as to clip, which only the next ones show.
-        # A write through `.data` leaves no sign, but on a device each look is a wait.
-        sign = model.versions_at_step != model.versions() or rounds.evaluation.has_scored(rounds)
-        if not (sign or worker.named[0][1].device.type == "cpu") or is_capturing():
+        rounds = self._rounds
+        step = rounds.script_steps
+        model = rounds.global_model_state.model
+        worker = rounds.worker
+        if step <= self._initial_steps + 1 and not model.was_loaded:
+            # The script may write after every step, for example to clip. Only later steps show it.
+            return False
+        # A write through `.data` leaves no trace, but on a GPU each comparison synchronizes.
+        is_suspected = model.versions_at_step != model.versions() or rounds.evaluation.has_scored(
+            rounds
+        )
+        if not (is_suspected or worker.named[0][1].device.type == "cpu") or is_capturing():
             return False
         rounds.evaluation.put_back()
-        if not model.trains_on_from_others() or self._holds_agreed():
+        if not model.trains_on_from_others() or self._holds_global_model():
             return False
-        before, self.replaced_at = self.replaced_at, max(self.replaced_at, taken)
-        if taken - before < SELDOM:
+        previous = self.replaced_at
+        self.replaced_at = max(previous, step)
+        if step - previous < MIN_STEPS_BETWEEN_REPLACEMENTS:
             return False
-        key, size = f"thinwire/replaced/{self.phase.optimizer}/{taken}", worker.site.size
-        if size > 1 and not all_agree(default_store(), key, size, True, IN_SITE):
+        key = f"thinwire/replaced/{self.phase.optimizer}/{step}"
+        size = worker.site.size
+        if size > 1 and not all_agree(default_store(), key, size, True, LOCAL_RANKS_TIMEOUT):
             self.replaced_at = inf  # So that it waits only once.
             return False
-        if taken <= self.phase.step or (self.front and taken < self.front.step):
-            rounds.return_to_agreed()  # The run has passed this point of the script.
+        if step <= self.phase.step or (self.most_advanced and step < self.most_advanced.step):
+            rounds.revert_to_global_model()  # The run has passed this point of the script.
             return False
         return True
 
-    def _holds_agreed(self) -> bool:
-        reads = self._rounds.agreed_state.reads
+    def _holds_global_model(self) -> bool:
+        reads = self._rounds.global_model_state.reads
         pairs = ((reads.of(p), p.detach()) for _, p in self._rounds.worker.named)
-        return all(agreed is None or torch.equal(local(agreed), local(p)) for agreed, p in pairs)
+        return all(shared is None or torch.equal(local(shared), local(p)) for shared, p in pairs)
 
-    # What the machines tell each other.
+    # Round metadata and run state.
 
-    def _trains_on(self, inputs: Any) -> None:
-        self._rounds.look_for_skips()
+    def _on_training_pass(self, inputs: Any) -> None:
+        self._rounds.check_for_skipped_steps()
         if tensors := [t.detach() for t in tensors_in(inputs) if t.dim()]:
-            self._rounds.skips.samples += len(largest := max(tensors, key=Tensor.numel))
-            self.checks.trains_on(largest)
+            largest = max(tensors, key=Tensor.numel)
+            self._rounds.skips.samples += len(largest)
+            self.checks.sketch_inputs(largest)
 
-    def _write_note(self) -> None:
-        rounds, pacer = self._rounds, self._rounds.runner.pacer
-        note = RoundMetadata(
+    def _write_metadata(self) -> None:
+        rounds = self._rounds
+        pacer = rounds.runner.pacer
+        metadata = RoundMetadata(
             samples=rounds.skips.samples * rounds.worker.site.size,
-            step=rounds.taken,
+            step=rounds.script_steps,
             rates=[
                 None if g.get("lr") is None else float(g["lr"]) for g in rounds.inner.param_groups
             ],
             seconds=float(f"{pacer.quick_step_seconds:.3g}"),
             proposed_stage=pacer.take_wish(),
-            block=BLOCK_ENDED if self._waits_in_block else IN_BLOCK * self.in_block,
+            block=self._block_state(),
         )
-        self._protocol.metadata = self.pace.completed(self.checks.completed(note))
+        metadata = self.checks.fill_metadata(metadata)
+        self._protocol.metadata = self.step_counter.fill_metadata(metadata)
         rounds.skips.samples = 0
 
-    def _take_news(self) -> None:
-        """Takes what the last round has decided; on all ranks of the machine at the same step."""
+    def _block_state(self) -> int:
+        """Returns the value of `RoundMetadata.block` for this machine."""
+        if self._waits_in_block:
+            return BLOCK_ENDED
+        return IN_BLOCK if self.in_block else 0
+
+    def _apply_run_state(self) -> None:
+        """Applies the last round's run state. All ranks of the machine do so at the same step."""
         state = self._protocol.state
         rounds = self._rounds
         if state.stages and rounds.worker.settings.auto_stages:
             rounds.runner.pacer.adopt(state.stages)
-        before = self.front
-        front = state.most_advanced
-        if front is not None and front != before:
-            earlier = before.rates if before else [0.0] * len(front.rates)
+        before = self.most_advanced
+        most_advanced = state.most_advanced
+        if most_advanced is not None and most_advanced != before:
+            earlier = before.rates if before else [0.0] * len(most_advanced.rates)
             self._has_own_schedule = _lie_between(
-                self._protocol.metadata.rates, earlier, front.rates
+                self._protocol.metadata.rates, earlier, most_advanced.rates
             )
-        self.front = front
-        self.pace.take_news()
+        self.most_advanced = most_advanced
+        self.step_counter.apply_run_state()
         self.next_phase = state.next_phase
         self._blocks = state.join_blocks
-        self.checks.note_away(state.away)
+        self.checks.record_absent_machines(state.away)
         if not self.next_phase:
-            self.checks.name_finished(state.finished_earlier)
-        ends = state.has_ended and not (self.run_has_ended or self.next_phase)
+            self.checks.warn_of_finished_machines(state.finished_earlier)
+        ends_now = state.has_ended and not (self.run_has_ended or self.next_phase)
         self.run_has_ended = state.has_ended
-        if ends and front and front.step > rounds.taken and rounds.worker.members.is_first:
+        is_behind = most_advanced is not None and most_advanced.step > rounds.script_steps
+        if ends_now and most_advanced and is_behind and rounds.worker.members.is_first:
             log_warning(
                 "uneven-end",
                 "%s: machine %d has finished with a round at step %d, and this script is at step "
                 "%d. Up to there it leaves the finished model as it is, so you may stop it",
-                rounds.runner.group.name, front.rank, front.step, rounds.taken,
+                rounds.runner.group.name, most_advanced.rank, most_advanced.step,
+                rounds.script_steps,
             )  # fmt: skip
 
     def begin_block(self) -> None:
-        """Notes that the script enters a `join()` block."""
-        self.in_block, self.pace.in_block, self._blocks = True, True, None
+        """Records that the script enters a `join()` block."""
+        self.in_block = True
+        self.step_counter.in_block = True
+        self._blocks = None
 
     def end_block(self) -> None:
         """Takes part in rounds until the `join()` blocks of all other machines have ended."""
@@ -284,37 +326,39 @@ class StateInStore(StateKeeper):
             self._waits_in_block = True
             while self._waits_in_block:
                 self._rounds.sync()
-                stops = self._protocol.state.is_stopping
-                goes_on = not (self.run_has_ended or self.next_phase or stops)
-                self._waits_in_block = goes_on and IN_BLOCK in (self._blocks or ())
-            if self.front is not None and self._blocks and not self._was_behind:
-                self._rounds.taken = self.front.step  # As under DDP, the steps of others count.
+                is_stopping = self._protocol.state.is_stopping
+                continues = not (self.run_has_ended or self.next_phase or is_stopping)
+                self._waits_in_block = continues and IN_BLOCK in (self._blocks or ())
+            if self.most_advanced is not None and self._blocks and not self._was_behind:
+                # As under DDP, the steps of the other machines count too.
+                self._rounds.script_steps = self.most_advanced.step
 
     # A script that is behind the run.
 
     def step_begins(self) -> None:
         """Gives the optimizer the run's learning rates, while the script is behind."""
-        front = self.front
+        most_advanced = self.most_advanced
         # The run's rate is as of the last round, so a schedule that keeps up with it is better.
         keeps_own = self._has_own_schedule if self._follows else not self.is_behind
-        if front is None or keeps_own or self._own_rates:
+        if most_advanced is None or keeps_own or self._own_rates:
             return
-        if front.step == self._rounds.taken and not self._follows:
+        if most_advanced.step == self._rounds.script_steps and not self._follows:
             return
-        is_news, self._was_behind = not (self._was_behind or self.run_has_ended), True
-        if is_news and self._rounds.worker.members.is_first and not self._follows:
+        is_newly_behind = not (self._was_behind or self.run_has_ended)
+        self._was_behind = True
+        if is_newly_behind and self._rounds.worker.members.is_first and not self._follows:
             LOG.info(
                 "%s: this script is at step %d, and the run at step %d. While it is behind, its "
                 "steps take the run's learning rate",
-                self._rounds.runner.group.name, self._rounds.taken, front.step,
+                self._rounds.runner.group.name, self._rounds.script_steps, most_advanced.step,
             )  # fmt: skip
-        for group, rate in zip(self._rounds.inner.param_groups, front.rates, strict=False):
+        for group, rate in zip(self._rounds.inner.param_groups, most_advanced.rates, strict=False):
             if rate is not None and (own := group.get("lr")) is not None:
                 self._own_rates.append((group, own))
                 group["lr"] = torch.full_like(own, rate) if isinstance(own, Tensor) else rate
 
     def step_ends(self) -> None:
-        """Gives the optimizer its own rates back, from which a scheduler may compute the next."""
+        """Restores the optimizer's own rates, from which a scheduler may compute the next ones."""
         while self._own_rates:
             group, own = self._own_rates.pop()
             group["lr"] = own
@@ -322,8 +366,12 @@ class StateInStore(StateKeeper):
             call()
         rounds = self._rounds
         # The script that has finished may have taken some steps after its last round.
-        spare = H_at(rounds.H, rounds.round)
-        is_further = self.front and rounds.taken >= self.front.step + spare and not self._follows
+        margin = H_at(rounds.H, rounds.round)
+        is_further = (
+            self.most_advanced is not None
+            and rounds.script_steps >= self.most_advanced.step + margin
+            and not self._follows
+        )
         if self.run_has_ended and is_further:
             # This script trains for longer than the one that has finished.
             self.run_has_ended = False
@@ -331,7 +379,7 @@ class StateInStore(StateKeeper):
 
 
 def _lie_between(own: Rates, earlier: Rates, later: Rates) -> bool:
-    """Returns whether rates are those of a schedule that has gone from some to others.
+    """Returns whether each of `own` lies between the earlier and the later rate, within 1 %.
 
     Example:
         >>> _lie_between([0.5], [0.6], [0.4]), _lie_between([0.9], [0.6], [0.4])
@@ -341,8 +389,11 @@ def _lie_between(own: Rates, earlier: Rates, later: Rates) -> bool:
     return all(0.99 * min(a, b) <= rate <= 1.01 * max(a, b) for rate, a, b in each)
 
 
-def _lacked_beyond_front(
+def _lacked_unless_behind(
     keeper: weakref.ref[StateInStore], lacks: Callable[[], tuple[int, int]]
 ) -> tuple[int, int]:
-    """Returns what the agreed model lacks; for a script that is behind the run, that is nothing."""
-    return (0, 0) if (own := keeper()) and own.is_behind else lacks()
+    """Returns what the global model lacks, which is nothing if the script is behind the run."""
+    state = keeper()
+    if state is not None and state.is_behind:
+        return 0, 0
+    return lacks()

@@ -35,7 +35,7 @@ class StatusTracker:
         self._lock = RLock()  # An overlapped round ends in a thread of its own.
 
     def joins(self, step: int) -> None:
-        """Notes that an optimizer with so many steps is about to join its run."""
+        """Records that an optimizer with so many steps is about to join its run."""
         if self.status.first_step < 0:
             self.status.first_step = step
         self._wait_begins()
@@ -51,13 +51,13 @@ class StatusTracker:
         self.wait_ends()
 
     def has_left(self, protocol: JoinProtocol) -> None:
-        """Notes that an optimizer has no rounds any more."""
+        """Records that an optimizer has no rounds any more."""
         folder = protocol.phase.folder
         self.status.holds = [each for each in self.status.holds if each != folder]
         self.wait_ends()
 
     def wait_ends(self) -> None:
-        """Notes that the script runs, and reports its status."""
+        """Records that the script runs, and reports its status."""
         with self._lock:
             status = self.status
             if status.waits_since:

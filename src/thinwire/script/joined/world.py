@@ -27,15 +27,15 @@ from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.activity import SavedPosition
-from thinwire.script.joined.data.checks import Tally
+from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.ddp import MachineWrappers, name_in_store
+from thinwire.script.joined.ddp import DDPTracker, store_key
 from thinwire.script.joined.machine import own_ranks, protocol_for
 from thinwire.script.joined.phases import Phase, newest_phase
 from thinwire.script.joined.reporter import Reporter
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
-from thinwire.script.loads import LOADED, STEPS
-from thinwire.script.manual_steps import PATIENCE
+from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
+from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
 from thinwire.script.models import models_of
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.wrapped import ignored_by
@@ -46,74 +46,87 @@ NO_STEP = (
     "no optimizer has stepped the parameters of an nn.Module, so the machines have exchanged "
     "nothing. Put the tensors that train into a module, as nn.Parameter"
 )
-OF_PREFIX = (
+CHECKPOINT_OF_DDP_MODE = (
     "the optimizer has loaded a checkpoint that was saved without --join. Its moments are kept, "
     "and its weights only if this is a new run. Its round, its outer step and what it had not sent "
     "yet are lost"
 )
-EARLY = 8
-"""The models of so many new optimizers are watched before the first step; each costs a search."""
+MAX_WATCHED_OPTIMIZERS = 8
+"""The most optimizers whose models are watched before the first step. Each one costs a search."""
 
 
 class JoinedWorld(World):
     """Rounds between this machine and the others.
 
     Args:
-        data: this process's, which is told what the script does.
+        data: this process's data sharding, which is told what the script does.
 
     Attributes:
-        reporter: tells the launcher how far the script is; None if there is none on this host.
+        reporter: reports the script's progress to the launcher; None if this host has no launcher.
     """
 
     has_run_for_each_optimizer = True
 
     def __init__(self, data: MachineData) -> None:
         super().__init__()
-        self._data, self._activity, self._tally = data, data.activity, Tally()
-        self.reporter = Reporter(launcher, data) if (launcher := launcher_channel()) else None
+        self._data = data
+        self._activity = data.activity
+        self._sample_counts = SampleCounts()
+        launcher = launcher_channel()
+        self.reporter = Reporter(launcher, data) if launcher else None
         # The optimizers that were made since the last step.
         self._new: WeakSet[Optimizer] = WeakSet()
-        self._activity.loaded = self._loaded
-        self.wrappers, self._optimizers = MachineWrappers(self.follower), 0
+        self._activity.loaded_position = self._loaded
+        self.wrappers = DDPTracker(self.follower)
+        self._optimizers = 0
         # The number of each optimizer that has had rounds.
         self._numbers: list[int] = []
-        # The script's lines that step no module, as an attack does with a new optimizer each time.
+        # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()
         ON_ROUNDS.append(_refuse_others)
         atexit.register(self._warn_if_untrained, 1)
 
     def optimizer_made(self, optimizer: Optimizer) -> None:
         """Watches its models, since a policy's first rollout comes before its first step."""
-        follower, self._optimizers = self.follower, self._optimizers + 1
-        late = follower.passes or follower.has_trained or follower.ignores_steps
-        if self._optimizers <= EARLY and not late and params_of(optimizer):
+        follower = self.follower
+        self._optimizers += 1
+        has_begun = bool(follower.passes or follower.has_trained or follower.ignores_steps)
+        if self._optimizers <= MAX_WATCHED_OPTIMIZERS and not has_begun and params_of(optimizer):
             for model in models_of(optimizer):
                 follower.evaluation.watch_early(model)
                 self._activity.models.add(unwrapped_module(model))
-        # An attack makes an optimizer for its inputs, and a probe of ours one for a miniature.
+        # An attack creates an optimizer for its inputs, and our probes create one for a tiny model.
         is_of_script = not any(rounds.is_stepping for rounds in follower.rounds)
         if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
-            self._activity.note_seeds()
+            self._activity.capture_script_seeds()
             self._activity.has_new_optimizer = True
             self._new.add(optimizer)
-            if late:  # The models of an earlier fold say nothing of what the script does now.
+            if has_begun:  # The models of an earlier fold say nothing of what the script does now.
                 self._activity.models.clear()
 
     def _loaded(self) -> SavedPosition | None:
         """Returns the position in the data of a checkpoint that no step has followed."""
-        states = [{STEPS: steps_taken(each), **LOADED.get(each, {})} for each in self._new]
-        return max((SavedPosition(*s.get(IN_DATA, ())) for s in states if s[STEPS]), default=None)
+        states = [
+            {SCRIPT_STEPS_KEY: steps_taken(each), **LOADED_STATES.get(each, {})}
+            for each in self._new
+        ]
+        return max(
+            (SavedPosition(*s.get(IN_DATA, ())) for s in states if s[SCRIPT_STEPS_KEY]),
+            default=None,
+        )
 
     def _stepped(self, rounds: ScriptRounds) -> None:
         self._new.clear()
         self._activity.models.update(map(unwrapped_module, rounds.models))
         self._activity.has_rollouts |= self.follower.evaluation.rollouts.have_trained
-        self._activity.stepped(_keeper(rounds).phase.optimizer, rounds.taken)
+        self._activity.on_step(_keeper(rounds).phase.optimizer, rounds.script_steps)
         if self.reporter is not None:
-            pace = _keeper(rounds).pace
-            worth = float(pace.scale or 1)
-            last = round(pace.last_step * worth)
-            self.reporter.stepped(_keeper(rounds).phase.optimizer, rounds.taken, last, worth)
+            keeper = _keeper(rounds)
+            step_weight = float(keeper.step_counter.scale or 1)
+            last_step = round(keeper.step_counter.last_step * step_weight)
+            self.reporter.stepped(
+                keeper.phase.optimizer, rounds.script_steps, last_step, step_weight
+            )
 
     def scaler_steps(self, scaler: Any) -> None:
         """Keeps the scaler's factor out of the loss that is reported."""
@@ -121,16 +134,16 @@ class JoinedWorld(World):
             self.reporter.scaler_steps(scaler)
 
     def _scored(self) -> None:
-        self._activity.count("scores")
-        self._activity.evaluation_begins(ends_visibly=False)
+        self._activity.count("eval_forwards")
+        self._activity.on_evaluation_begin(ends_visibly=False)
 
     def mode_is_eval(self, module: nn.Module, caller: FrameType) -> None:
         """Begins an evaluation, if the script has called `eval()` of a whole model."""
         if unwrapped_module(module) in self._activity.models:
-            # A function for evaluations alone, which puts the mode back before it returns.
+            # A function that only evaluates, and restores train mode before it returns.
             names = caller.f_code.co_names
             is_apart = "backward" not in names and caller.f_code.co_name != "<module>"
-            self._activity.evaluation_begins(ends_visibly=is_apart and "train" in names)
+            self._activity.on_evaluation_begin(ends_visibly=is_apart and "train" in names)
         if any(module is model for rounds in self.follower.rounds for model in rounds.models):
             self.follower.evaluation.mode_is_eval(module)
 
@@ -139,30 +152,37 @@ class JoinedWorld(World):
         if not module.training and module in self._activity.models:
             amid = any(each.saved_position() for each in self._data.open_passes())
             if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
-                self._activity.trains_again()
+                self._activity.resume_per_machine_rng()
 
     def backward_begins(self, losses: Any) -> None:
-        """Takes the loss; warns of a script that computes gradients, and never steps a model."""
-        self._activity.backward_begins()
+        """Records the loss, and warns if a script computes gradients but never steps a model."""
+        self._activity.on_backward()
         if self.reporter is not None and not self._activity.is_evaluating:
             self.reporter.backward_begins(losses)
-        if self.follower.passes == PATIENCE:
-            self._warn_if_untrained(PATIENCE)
+        if self.follower.passes == MAX_PASSES_WITHOUT_STEP:
+            self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
 
     def _warn_if_untrained(self, least: int) -> None:
         # Gradients may also come from `torch.func`, without a backward pass.
-        has_tried = least <= self.follower.passes + bool(self._without_model) <= PATIENCE + 1
+        attempts = self.follower.passes
+        if self._without_model:
+            attempts += 1
+        has_tried = least <= attempts <= MAX_PASSES_WITHOUT_STEP + 1
         if has_tried and not (self._numbers or has_failed()):
             log_warning("no-rounds", NO_STEP)
 
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
         """Returns the modules that an optimizer trains; where a script wraps some, only those."""
-        follower, params = self.follower, params_of(optimizer)
+        follower = self.follower
+        params = params_of(optimizer)
         known = {id(p) for rounds in follower.rounds for _, p in rounds.worker.named}
         has_rounds = any(id(p) in known for p in params)
-        line = (*(p.shape for p in params), *callers(inspect.currentframe()))
-        if (line in self._without_model and not has_rounds) or not (models := models_of(optimizer)):
-            self._without_model.add(line)
+        call_site = (*(p.shape for p in params), *callers(inspect.currentframe()))
+        if call_site in self._without_model and not has_rounds:
+            return []
+        models = models_of(optimizer)
+        if not models:
+            self._without_model.add(call_site)
             return []
         has_rounds = has_rounds or any(m in old.models for old in follower.rounds for m in models)
         if (
@@ -189,20 +209,25 @@ class JoinedWorld(World):
 
     def number_of(self, optimizer: Optimizer) -> int:
         """Returns an optimizer's number among all; a script that resumes may skip the first."""
-        saved = LOADED[optimizer].get(OPTIMIZER, 0) if optimizer in LOADED else None
-        held, used = len(params_of(optimizer)), self._numbers
+        saved = LOADED_STATES[optimizer].get(OPTIMIZER, 0) if optimizer in LOADED_STATES else None
+        held = len(params_of(optimizer))
+        used = self._numbers
         if saved and not used and not newest_phase(saved, held, *own_ranks()).trained:
             saved = None  # The checkpoint is from another run, and here this one is the first.
         return max(used, default=-1) + 1 if saved is None or saved in used else saved
 
     def _attach_newest(self, optimizer: Optimizer, number: int, models: list[Any]) -> StateInStore:
-        params, (rank, size) = params_of(optimizer), own_ranks()
+        params = params_of(optimizer)
+        rank, size = own_ranks()
         phase = newest_phase(number, len(params), rank, size)
         own = _indices_of(training_in(optimizer), params)
-        if not (phase.trained and (phase.number or optimizer in LOADED or steps_taken(optimizer))):
+        if not (
+            phase.trained and (phase.number or optimizer in LOADED_STATES or steps_taken(optimizer))
+        ):
             phase = phase._replace(trained=own)  # So another choice of tensors is refused.
         with phase.applied(params):
-            models = models if models and phase.trained == own else models_of(optimizer)
+            if not models or phase.trained != own:
+                models = models_of(optimizer)
             rounds = self.start_phase(models, optimizer, phase)
         if not (rank or phase.number):
             phase.announce()
@@ -211,44 +236,47 @@ class JoinedWorld(World):
     def start_phase(self, models: list[Any], optimizer: Optimizer, phase: Phase) -> ScriptRounds:
         """Starts rounds with the other machines, for what an optimizer trains of these models."""
         follower = self.follower
-        machine = protocol_for(phase)
+        protocol = protocol_for(phase)
         rank, size = own_ranks()
         # `shapes` waits for all machines, or one that is quick to start would train alone.
-        if (counted := self._data.shapes()[machine.rank].ranks) != size and rank == 0:
+        counted = self._data.shapes()[protocol.rank].ranks
+        if counted != size and rank == 0:
             log_warning(
                 "machines-differ",
                 "%s has %d ranks, but the data was divided for %d. Its epochs may have another "
                 "length than the others': start a new run to fix that",
-                machine.name, size, counted,
+                protocol.name, size, counted,
             )  # fmt: skip
-        if (loaded := LOADED.pop(optimizer, {})) and STEPS not in loaded and rank == 0:
-            log_warning("partial-resume", OF_PREFIX)
-        taken = loaded.get(STEPS, steps_taken(optimizer))
-        machine.metadata = RoundMetadata(step=taken + 1)
-        machine.origin = loaded.get(RUN, "" if taken or phase.number else None)
+        loaded = LOADED_STATES.pop(optimizer, {})
+        if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
+            log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
+        script_steps = loaded.get(SCRIPT_STEPS_KEY, steps_taken(optimizer))
+        protocol.metadata = RoundMetadata(step=script_steps + 1)
+        protocol.origin = loaded.get(RUN, "" if script_steps or phase.number else None)
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)
-        site, name = dist.group.WORLD if size > 1 else None, name_in_store(len(self._numbers))
-        in_step = next((w.peers.in_step for w in follower.wrapped_of(optimizer)), None)
+        site = dist.group.WORLD if size > 1 else None
+        name = store_key(len(self._numbers))
+        guard = next((w.peers.guard for w in follower.wrapped_of(optimizer)), None)
         if self.reporter is not None:
-            self.reporter.joins(machine, taken, is_first=rank == 0)
+            self.reporter.joins(protocol, script_steps, is_first=rank == 0)
         rounds = follower.start_rounds(
             _part_of(models, optimizer, has_buffers),
-            Peers(site, name, in_step),
-            partial(StateInStore, machine, taken, self._data, self._tally),
-            group=machine,
+            Peers(site, name, guard),
+            partial(StateInStore, protocol, script_steps, self._data, self._sample_counts),
+            group=protocol,
             site=site,
         )
         self._numbers.append(phase.optimizer)
         if RUN in loaded and IN_DATA in loaded:
-            _keeper(rounds).pace.check_checkpoint(loaded.get(SPEED, [1, 1]))
+            _keeper(rounds).step_counter.check_checkpoint(loaded.get(SPEED, [1, 1]))
         if self.reporter is not None:
-            self.reporter.has_joined(machine, rounds)
+            self.reporter.has_joined(protocol, rounds)
         self.wrappers.attach(rounds)
         _keeper(rounds).on_step.append(partial(self._stepped, rounds))
         rounds.on_score.append(self._scored)
-        rounds.on_rollout.append(self._activity.trains_again)
-        rounds.on_training_pass.append(lambda _: self._activity.trains_again())
+        rounds.on_rollout.append(self._activity.resume_per_machine_rng)
+        rounds.on_training_pass.append(lambda _: self._activity.resume_per_machine_rng())
         rounds.on_detach.callback(self._rounds_ended, rounds)
         return rounds
 
@@ -258,20 +286,23 @@ class JoinedWorld(World):
             if not self.follower.rounds:  # A trainer's fit has ended.
                 self._data.roles.forget_declared()
                 self._data.counts_epochs = None
-                self._activity.evaluation_begins(ends_visibly=False)
+                self._activity.on_evaluation_begin(ends_visibly=False)
                 if self.reporter is not None:
                     self.reporter.training_ends()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Moves an optimizer to a later phase if one is due, and returns whether it has."""
-        optimizer, old = rounds.inner, _keeper(rounds)
+        optimizer = rounds.inner
+        old = _keeper(rounds)
         # A state that is loaded during training is ignored: the run's folder has the position.
-        LOADED.pop(optimizer, None)
+        LOADED_STATES.pop(optimizer, None)
         # New rounds need a step of every rank, so they wait for the next `join()` block.
         if rounds.is_stepping or not old.has_phases or any(b.has_idle_ranks for b in OPEN_BLOCKS):
             return False
-        phase, params = old.phase, params_of(optimizer)
-        replaced, grown = old.were_replaced(), False
+        phase = old.phase
+        params = params_of(optimizer)
+        replaced = old.were_replaced()
+        grown = False
         if old.began_to_train():
             now = _part_of(models_of(optimizer), optimizer, False).parameters()
             moved = {id(p) for _, p in rounds.worker.named}
@@ -280,21 +311,24 @@ class JoinedWorld(World):
             return False
         if rounds.worker.site.rank == 0:
             trained = sorted({*phase.trained, *_indices_of(training_in(optimizer), params)})
-            founder = old.front.rank if old.front else phase.seed_machine
+            seed_machine = old.most_advanced.rank if old.most_advanced else phase.seed_machine
             if replaced:  # Perhaps no other machine has these weights.
-                founder = rounds.worker.members.rank
-            Phase(phase.optimizer, phase.number + 1, rounds.taken, founder, trained).announce()
+                seed_machine = rounds.worker.members.rank
+            Phase(
+                phase.optimizer, phase.number + 1, rounds.script_steps, seed_machine, trained
+            ).announce()
             why = "more tensors train" if grown else "the model has changed on other machines"
             LOG.info(
                 "step %d: %s, so the rounds begin anew, and the whole model is sent once",
-                rounds.taken, "the script has replaced the weights" if replaced else why,
+                rounds.script_steps, "the script has replaced the weights" if replaced else why,
             )  # fmt: skip
         if rounds.worker.summary is not None:
             rounds.worker.summary.what = "a phase"
             rounds.worker.summary.forget_start()  # A short phase is no run that was too short.
-        finish, old.changes_phase = (replaced or grown) and not old.run_has_ended, True
+        finish = (replaced or grown) and not old.run_has_ended
+        old.changes_phase = True
         self.follower.release(rounds, finish, written=replaced)
-        LOADED[optimizer] = {STEPS: rounds.taken, RUN: old.origin}
+        LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: old.origin}
         new = self._attach_newest(optimizer, phase.optimizer, [])
         new.replaced_at = old.replaced_at
         return new.phase.number > phase.number

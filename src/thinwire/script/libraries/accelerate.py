@@ -18,9 +18,9 @@ def install(module: Any) -> None:
         loader = prepare(accelerator, *args, **kwargs)
         if isinstance(loader, DataLoader):
             role = machine_data().roles.of(getattr(loader, "base_dataloader", loader))
-            role.reads_ahead = True
+            role.prefetches_last_batch = True
             if accelerator.split_batches:
-                role.reading = "split"
+                role.read_mode = "split"
             elif type(loader).__name__ == "DataLoaderDispatcher":
-                role.reading = "dispatched"
+                role.read_mode = "dispatched"
         return loader

@@ -17,8 +17,8 @@ from thinwire.script.libraries.torch import (
     follower,
     machine_data,
     newest_rounds,
-    pace_of,
     patch,
+    step_counter_of,
 )
 
 if TYPE_CHECKING:
@@ -53,11 +53,11 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
     @patch(fit_loop, "setup_data")
     def setup_data(original: Call, loop: Any) -> None:
         roles = machine_data().roles
-        roles.declaring = loop.trainer.accumulate_grad_batches
+        roles.declared_accumulation = loop.trainer.accumulate_grad_batches
         try:
             original(loop)
         finally:
-            roles.declaring = 0
+            roles.declared_accumulation = 0
 
 
 class JoinedCallback:
@@ -99,7 +99,9 @@ class JoinedCallback:
             follower().sync()
         # The fit stops if the run has already ended, at or after the fit's own last step.
         keepers: list[Any] = [rounds.state_keeper for rounds in follower().rounds]
-        final_steps = [each.front.step for each in keepers if each.run_has_ended and each.front]
+        final_steps = [
+            each.most_advanced.step for each in keepers if each.run_has_ended and each.most_advanced
+        ]
         if final_steps and trainer.estimated_stepping_batches <= min(final_steps):
             trainer.should_stop = True
 
@@ -107,14 +109,14 @@ class JoinedCallback:
         rounds = newest_rounds()
         if rounds is None or self._pace is None or self._pace.skipper.rounds is not rounds:
             return
-        pace = pace_of(rounds)
+        pace = step_counter_of(rounds)
         pace.lead(self._pace.skipper, self._pace.total)
         step_before = trainer.global_step
         self._pace.skip()
-        rounds.taken += trainer.global_step - step_before
+        rounds.script_steps += trainer.global_step - step_before
         scale = pace.scale or 1
         if scale != 1:
-            rounds.taken = ceil(trainer.global_step * scale)
+            rounds.script_steps = ceil(trainer.global_step * scale)
 
     def on_train_end(self, *_: Any) -> None:
         """Ends training with the same model on all machines."""

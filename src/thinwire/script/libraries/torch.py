@@ -26,13 +26,13 @@ from thinwire.internals.torch import (
     own_parameters,
     watch_loaders,
 )
-from thinwire.script.loads import KEY, LOADED
+from thinwire.script.loads import LOADED_STATES, ROUNDS_STATE_KEY
 from thinwire.script.shared import takeover
 
 if TYPE_CHECKING:
     from thinwire.script.follower import ScriptFollower
     from thinwire.script.joined.data.loaders import MachineData
-    from thinwire.script.joined.speeds.pace import Pace
+    from thinwire.script.joined.speeds.step_counter import StepCounter
     from thinwire.script.joined.state import StateInStore
     from thinwire.script.joined.world import JoinedWorld
     from thinwire.script.rounds import ScriptRounds
@@ -69,8 +69,8 @@ def follower() -> ScriptFollower:
     The first call creates it, and installs the hooks that both DDP mode and join mode need. So
     `follower.cache_info().currsize` tells whether it exists, without creating it.
     """
-    from thinwire.script.ending import AT_DESTROY, AT_EXIT
-    from thinwire.script.lost import shorten_losses
+    from thinwire.script.ending import DESTROY_TIMEOUT, EXIT_TIMEOUT
+    from thinwire.script.lost import install_excepthook
 
     if command_options().get("join"):
         from thinwire.script.joined.world import JoinedWorld
@@ -93,10 +93,10 @@ def follower() -> ScriptFollower:
 
     keep_loaded_states()
     _watch_backward()
-    before_destroy(functools.partial(instance.end, AT_DESTROY))
-    atexit.register(instance.end, AT_EXIT)
+    before_destroy(functools.partial(instance.end, DESTROY_TIMEOUT))
+    atexit.register(instance.end, EXIT_TIMEOUT)
     watch_exit()  # `atexit` handlers cannot see the exit code.
-    shorten_losses()
+    install_excepthook()
     return instance
 
 
@@ -125,15 +125,15 @@ def keep_loaded_states() -> None:
     @patch(Optimizer, "load_state_dict")
     def load_state_dict(load: Call, self: Any, state_dict: Any) -> Any:
         result = load(self, state_dict)
-        rounds_state = state_dict.get(KEY)
+        rounds_state = state_dict.get(ROUNDS_STATE_KEY)
         if isinstance(rounds_state, dict):
-            LOADED[self] = rounds_state
+            LOADED_STATES[self] = rounds_state
         return result
 
     @patch(Optimizer, "state_dict")
     def state_dict(save: Call, self: Any) -> Any:
-        if self in LOADED:
-            return {**save(self), KEY: LOADED[self]}
+        if self in LOADED_STATES:
+            return {**save(self), ROUNDS_STATE_KEY: LOADED_STATES[self]}
         return save(self)
 
 
@@ -184,9 +184,9 @@ def machine_data() -> MachineData:
 
     def shapes(batch: int, accumulates: int) -> Any:
         from thinwire.script.joined.machine import shapes_of_machines
-        from thinwire.script.lost import shorten_losses
+        from thinwire.script.lost import install_excepthook
 
-        shorten_losses()  # A script may call `len(loader)` before it has an optimizer.
+        install_excepthook()  # A script may call `len(loader)` before it has an optimizer.
         return shapes_of_machines(batch, accumulates)
 
     options = command_options()["join"]
@@ -194,14 +194,14 @@ def machine_data() -> MachineData:
     return MachineData(options["machine"], options["machines"], shards_data, shapes, plans)
 
 
-def join_machines() -> None:
+def install_join_mode() -> None:
     """Sets up join mode in this process: the log, the seed and the patches."""
-    from thinwire.script.joined.data.generators import seed_unseeded
+    from thinwire.script.joined.data.generators import set_default_seed
 
     show_log()
-    seed_unseeded(command_options()["join"]["seed"])
+    set_default_seed(command_options()["join"]["seed"])
     if machine_data().machines > 1:
-        _divide_loaders(machine_data())
+        _shard_loaders(machine_data())
     _watch_backward()
     after_init(Optimizer, lambda optimizer: _world().optimizer_made(optimizer))
     after_init(nn.parallel.DistributedDataParallel, _on_new_ddp)
@@ -223,7 +223,7 @@ def join_machines() -> None:
         return original(module, mode)
 
 
-def _divide_loaders(data: MachineData) -> None:
+def _shard_loaders(data: MachineData) -> None:
     """Patches `DataLoader`, so that training loaders are sharded between the machines."""
     from thinwire.script.joined.data.passes import begin_pass
 
@@ -238,7 +238,7 @@ def _divide_loaders(data: MachineData) -> None:
         return length(loader)
 
     def on_new_loader(loader: Any) -> None:
-        data.loader_made(loader)
+        data.register_loader(loader)
         cls = next(each for each in type(loader).__mro__ if "__len__" in vars(each))
         if cls not in seen_classes:
             seen_classes.add(cls)
@@ -251,7 +251,7 @@ def _divide_loaders(data: MachineData) -> None:
     # before. So a new parameter switches back to the RNG state that the machines share.
     register_module_parameter_registration_hook(
         lambda module, name, _: (
-            data.activity.pauses() if name not in own_parameters(module) else None
+            data.activity.use_shared_rng() if name not in own_parameters(module) else None
         )
     )
 
@@ -276,9 +276,9 @@ def _world() -> JoinedWorld:
     return cast("JoinedWorld", follower().world)
 
 
-def pace_of(rounds: Any) -> Pace:
+def step_counter_of(rounds: Any) -> StepCounter:
     """Returns the object that converts an optimizer's steps into those of the fastest machine."""
-    return cast("StateInStore", rounds.state_keeper).pace
+    return cast("StateInStore", rounds.state_keeper).step_counter
 
 
 def _on_new_ddp(wrapper: Any) -> None:

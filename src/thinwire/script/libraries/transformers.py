@@ -15,7 +15,7 @@ from thinwire.script.libraries.torch import (
     follower,
     machine_data,
     newest_rounds,
-    pace_of,
+    step_counter_of,
 )
 
 if TYPE_CHECKING:
@@ -109,10 +109,10 @@ class JoinedCallback:
             return
         if self._pace is None or self._pace.skipper.rounds is not rounds:
             self._pace = Pace(self._trainer, StepSkipper(rounds, 0, resumed=False, anew=False))
-        pace_of(rounds).lead(self._pace.skipper, state.max_steps)
+        step_counter_of(rounds).lead(self._pace.skipper, state.max_steps)
         # The trainer has not yet counted the step that it has just taken.
         self._pace.skip(control, taken=1)
-        rounds.taken = ceil((state.global_step + 1) * (pace_of(rounds).scale or 1))
+        rounds.script_steps = ceil((state.global_step + 1) * (step_counter_of(rounds).scale or 1))
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Runs the final round before the last evaluation and checkpoint."""

@@ -23,8 +23,8 @@ from thinwire.replica.summary import sampled
 from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.state_dict import ORIGIN, marked
 from thinwire.script.in_step import FIRST_STEP
-from thinwire.script.loads import KEY
-from thinwire.script.rounds import ScriptRounds, StateKeeper, switched
+from thinwire.script.loads import ROUNDS_STATE_KEY
+from thinwire.script.rounds import ScriptRounds, StateKeeper, requires_grad_inverted
 from thinwire.trainers.patch import replaced
 
 INNER_KEYS = ("inner", "state", "param_groups")
@@ -49,7 +49,7 @@ class StateInOptimizer(StateKeeper):
         self.counts_skips = rounds.worker.members.fixed
         # The parameters' fingerprint after the last step; None from the next forward pass on.
         self._fingerprint: int | None = 0
-        self._looks_at_step = False
+        self._checks_at_step = False
         rounds.after_step.append(self._record_fingerprint)
 
     def trainable(self) -> AbstractContextManager[None]:
@@ -66,13 +66,13 @@ class StateInOptimizer(StateKeeper):
 
     def step_begins(self) -> None:
         """Checks for replaced weights, if the forward pass has deferred that check to the step."""
-        if self._looks_at_step:
-            self._looks_at_step = False
+        if self._checks_at_step:
+            self._checks_at_step = False
             self._adopt_replaced_weights()
 
     def step_ends(self) -> None:
         """Cancels a check that a forward pass inside the step has deferred."""
-        self._looks_at_step = False
+        self._checks_at_step = False
 
     def _record_fingerprint(self) -> None:
         self._fingerprint = self._current_fingerprint()
@@ -95,7 +95,7 @@ class StateInOptimizer(StateKeeper):
         else:
             # A write through `.data` leaves the fingerprint unchanged. On a GPU each check would
             # synchronize the device, so there the next round finds the write; see replica/writes/.
-            self._looks_at_step = rounds.worker.named[0][1].device.type == "cpu"
+            self._checks_at_step = rounds.worker.named[0][1].device.type == "cpu"
 
     def _adopt_replaced_weights(self) -> None:
         """Continues training from weights that the script has written between two rounds.
@@ -111,7 +111,7 @@ class StateInOptimizer(StateKeeper):
             # One rank must not drop a round that its site applies together. The next round picks
             # up the write.
             return
-        if rounds.agreed_state.model.trains_on_from_others():
+        if rounds.global_model_state.model.trains_on_from_others():
             rounds.runner.drop_local_steps()
             worker.note_replaced()
 
@@ -120,11 +120,11 @@ class StateInOptimizer(StateKeeper):
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with that of the rounds. Like torch, it copies nothing."""
         rounds = self._rounds
-        rounds.agreed_state.reads.state_is_read()
+        rounds.global_model_state.reads.state_is_read()
         with self._without_inner():
             own = {
                 **rounds.saver.state_dict(copies=False),
-                **rounds.agreed_state.loads.learned(copies=False),
+                **rounds.global_model_state.loads.learned(copies=False),
             }
         own = {name: value for name, value in own.items() if name not in INNER_KEYS}
         is_float32 = all(p.dtype == torch.float32 for _, p in rounds.worker.named)
@@ -133,7 +133,7 @@ class StateInOptimizer(StateKeeper):
             own[CHECKSUM_KEY] = self._checksum(self._full_anchor(own.pop("anchor")))
         if rounds.worker.site.rank:
             own[SHARD_KEY] = rounds.worker.site.rank
-        return {**marked(state, rounds.runner.begun, rounds.runner.local), KEY: own}
+        return {**marked(state, rounds.runner.begun, rounds.runner.local), ROUNDS_STATE_KEY: own}
 
     @contextmanager
     def _without_inner(self) -> Iterator[None]:
@@ -226,5 +226,9 @@ def trainable_as_saved(
     if part is not None and names:
         named = dict(part.named_parameters())
         if names <= named.keys():
-            return switched([p for name, p in named.items() if p.requires_grad != (name in names)])
-    return switched([p for p in params_of(optimizer) if p.grad is not None and not p.requires_grad])
+            return requires_grad_inverted(
+                [p for name, p in named.items() if p.requires_grad != (name in names)]
+            )
+    return requires_grad_inverted(
+        [p for p in params_of(optimizer) if p.grad is not None and not p.requires_grad]
+    )

@@ -60,11 +60,11 @@ def backward_begins(dist: Any) -> None:
     if _WATCH.passes is not None:
         _WATCH.passes += 1
         if _WATCH.passes == PASSES_BEFORE_WARNING:
-            found_something()
+            cancel_warnings()
             _warn_no_ddp(dist)
 
 
-def found_something() -> None:
+def cancel_warnings() -> None:
     """Cancels the warnings, in this process and in the launcher."""
     if _WATCH.passes is not None:
         _WATCH.passes = None

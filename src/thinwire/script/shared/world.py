@@ -23,7 +23,7 @@ from thinwire.replica.shared_link import near_of
 from thinwire.replica.site import Site, is_sharded, local
 from thinwire.runtime.group import Group
 from thinwire.script.follower import World
-from thinwire.script.loads import LOADED, STEPS
+from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.shared import takeover
 from thinwire.script.shared.state import StateInOptimizer, trainable_as_saved
@@ -43,7 +43,7 @@ JOIN_CHECKPOINT_WARNING = (
     "holds the state of the rounds. Its weights and moments are used. The rounds start anew, and "
     "what that run had not sent yet is lost"
 )
-LOADING = 20.0
+SITE_LOAD_TIMEOUT = 20.0
 """Seconds that a rank which has loaded a checkpoint waits for its site's other ranks to load it."""
 
 
@@ -70,7 +70,7 @@ class SiteResumeVote:
         """Posts whether this rank has a checkpoint, and returns whether to resume now."""
         self._post(has_checkpoint and not self._gave_up)
         if has_checkpoint and not self._gave_up:
-            self._board.until(self._all_voted_yes, LOADING)
+            self._board.until(self._all_voted_yes, SITE_LOAD_TIMEOUT)
             # A rank without an entry has not begun a pass, and may still be loading.
             self._gave_up = not all(self._board.entries.values())
             self._post(not self._gave_up)
@@ -130,7 +130,7 @@ class SharedWorld(World):
 
     def add(self, wrapper: Any, options: dict[str, Any], init_sync: bool) -> ReplacedModel:
         """Tracks a new wrapper. With `init_sync`, all ranks then hold rank 0's weights."""
-        takeover.found_something()
+        takeover.cancel_warnings()
         ranks_per_worker = options.pop(ARGUMENT, None)
         follower = self.follower
         wrapped = ReplacedModel(wrapper, options)
@@ -151,7 +151,7 @@ class SharedWorld(World):
             shared = [(name, t) for name, t in named if id(t) not in wrapped.ignored]
             states = [
                 state
-                for optimizer, state in LOADED.items()
+                for optimizer, state in LOADED_STATES.items()
                 if params & set(map(id, params_of(optimizer)))
             ]
             positions = ([state.get("round", 0), state.get("local", 0)] for state in states)
@@ -189,9 +189,9 @@ class SharedWorld(World):
             return
         is_training = follower.evaluation.trains(wrapped.module)
         vote = None if wrapped.rounds else wrapped.resume_vote
-        if is_training and (vote is None or vote.can_resume(bool(LOADED))):
+        if is_training and (vote is None or vote.can_resume(bool(LOADED_STATES))):
             # Resume now rather than at the first step: the pass needs this rank's own weights.
-            for optimizer in list(LOADED):
+            for optimizer in list(LOADED_STATES):
                 follower.ensure_rounds(optimizer)
             while self._missing_checkpoint:
                 # The others begin their rounds now, and a collective of the script may come next.
@@ -200,7 +200,7 @@ class SharedWorld(World):
         follower.evaluation.called(wrapped.module, inputs)
         if is_training:
             for rounds in wrapped.rounds:
-                rounds.look_for_skips()
+                rounds.check_for_skipped_steps()
                 cast(StateInOptimizer, rounds.state_keeper).forward_begins()
         follower.forward_begins(wrapped)
 
@@ -217,7 +217,7 @@ class SharedWorld(World):
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Creates rounds for all of an optimizer's wrappers, with the settings of the first."""
         follower = self.follower
-        saved = LOADED.get(optimizer)
+        saved = LOADED_STATES.get(optimizer)
         trained = cast(list[ReplacedModel], follower.wrapped_of(optimizer))
         first = trained[0]
         optimizer_index = len(first.rounds_history)
@@ -229,7 +229,11 @@ class SharedWorld(World):
         part = Part(models, ignored, optimizer, has_buffers)
         # Starting the rounds gives rank 0's weights to all ranks. But rank 0 may have loaded no
         # checkpoint, so a rank that has loaded one backs up its weights and restores them.
-        params = [local(p) for p in params_of(optimizer)] if saved and STEPS not in saved else []
+        params = (
+            [local(p) for p in params_of(optimizer)]
+            if saved and SCRIPT_STEPS_KEY not in saved
+            else []
+        )
         backups = [p.detach().to(host.CPU, copy=True) for p in params]
         with trainable_as_saved(optimizer, part, saved):
             rounds = follower.start_rounds(part, first.peers, StateInOptimizer, **first.options)
@@ -255,7 +259,7 @@ class SharedWorld(World):
             rounds.compare_with(each.hooks)
             rounds.stats.add_start(each.start)
             each.start = Stats()
-        guard = first.peers.in_step
+        guard = first.peers.guard
         if guard is not None:
             rounds.runner.on_begin.append(guard.round_begins)
             if worker.site.rank == 0:
@@ -265,8 +269,8 @@ class SharedWorld(World):
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Resumes from a loaded state, and ends the rounds of wrappers that were dropped."""
-        saved = LOADED.pop(rounds.inner, None)
-        if saved is not None and STEPS not in saved:
+        saved = LOADED_STATES.pop(rounds.inner, None)
+        if saved is not None and SCRIPT_STEPS_KEY not in saved:
             self.follower.evaluation.put_back()
             cast(StateInOptimizer, rounds.state_keeper).resume(saved)
         elif saved is not None and rounds.worker.members.is_first:

@@ -39,13 +39,13 @@ class AfterImport:
             def exec_module(module: "Any") -> None:
                 original_exec(module)
                 if module.__name__ == name:  # A loader may serve several modules.
-                    _act(name, module)
+                    _patch_imported(name, module)
 
             spec.loader.exec_module = exec_module
         return spec
 
 
-def _act(name: str, module: "Any") -> None:
+def _patch_imported(name: str, module: "Any") -> None:
     """Patches a module that has just been imported."""
     options = os.environ.get("THINWIRE_RUN")
     if not options:

@@ -28,7 +28,7 @@ class EventCounts(NamedTuple):
 
     backward: int = 0
     steps: int = 0
-    scores: int = 0
+    eval_forwards: int = 0
     fetches: int = 0
 
 
@@ -61,7 +61,8 @@ class Activity:
             was created.
         has_loader: whether some loader has fed training.
         has_rollouts: whether the script has trained on samples that its model generated.
-        loaded: returns the position from a checkpoint that was loaded after the last step, or None.
+        loaded_position: returns the position from a checkpoint that was loaded after the last step,
+            or None.
     """
 
     def __init__(self, rng: RNGSwitcher | None) -> None:
@@ -71,7 +72,7 @@ class Activity:
         self.has_new_optimizer = True
         self.has_loader = False
         self.has_rollouts = False
-        self.loaded: Callable[[], SavedPosition | None] = lambda: None
+        self.loaded_position: Callable[[], SavedPosition | None] = lambda: None
         self._has_used_per_machine_rng = False
         self._trains_in_eval_mode = False
         self._epochs = 0
@@ -93,7 +94,7 @@ class Activity:
 
         This count is equal on all machines. The step count is not, since a machine may skip steps.
         """
-        loaded = self.loaded()
+        loaded = self.loaded_position()
         if loaded is not None and loaded != self._resumed_from:
             self._resumed_from = loaded
             self._epochs = loaded.epochs
@@ -105,13 +106,13 @@ class Activity:
         in_eval_mode = bool(self.models) and not any(model.training for model in self.models)
         return in_eval_mode and not self._trains_in_eval_mode
 
-    def note_seeds(self) -> None:
+    def capture_script_seeds(self) -> None:
         """Captures the script's seeds, from which all shared seeds are derived.
 
         They are frozen once the script has trained, or has loaded a checkpoint that may have
         restored its RNG state. From then on the state can differ between machines.
         """
-        if self._script_seeds and (self._has_used_per_machine_rng or self.loaded()):
+        if self._script_seeds and (self._has_used_per_machine_rng or self.loaded_position()):
             return
         # Each RNG gets its own seed: a script may seed one per rank, and another equally on all.
         torch_seed = torch.initial_seed()
@@ -126,7 +127,7 @@ class Activity:
 
     def new_seeds(self, *purpose: object) -> Seeds:
         """Returns seeds that are equal on all machines, and different at each call."""
-        self.note_seeds()
+        self.capture_script_seeds()
         # Popping and inserting again keeps the dict ordered from least to most recently used.
         calls = self._calls_by_purpose.pop(purpose, 0) + 1
         self._calls_by_purpose[purpose] = calls
@@ -141,7 +142,7 @@ class Activity:
 
     # Training uses the per-machine RNG state.
 
-    def backward_begins(self) -> None:
+    def on_backward(self) -> None:
         """Records a backward pass as a sign of training.
 
         One in eval mode does not count: it may compute an adversarial attack or a saliency map.
@@ -150,7 +151,7 @@ class Activity:
             self.count("backward")
             self.use_per_machine_rng()
 
-    def stepped(self, optimizer: int, steps: int) -> None:
+    def on_step(self, optimizer: int, steps: int) -> None:
         """Records an optimizer step, given the optimizer's index and its step count."""
         self.count("steps")
         self.use_per_machine_rng()  # A step may come without a backward pass.
@@ -160,7 +161,7 @@ class Activity:
         if self._trailing_steps:
             # The loader has ended, so any of these steps may be the last one of the epoch.
             self._trailing_steps -= 1
-            self.pauses()
+            self.use_shared_rng()
 
     def on_epoch_begin(self) -> None:
         """Records that a pass over a loader is confirmed to feed training."""
@@ -180,16 +181,16 @@ class Activity:
         """
         self._trailing_steps = MAX_STEPS_AFTER_LOADER_END
         if immediately:
-            self.pauses()
+            self.use_shared_rng()
 
     def use_per_machine_rng(self) -> None:
         """Switches the global RNGs to this machine's own state."""
         if self.rng is not None and _can_switch_rng():
-            self.note_seeds()
+            self.capture_script_seeds()
             self._has_used_per_machine_rng = True
             self.rng.to_per_machine()
 
-    def trains_again(self) -> None:
+    def resume_per_machine_rng(self) -> None:
         """Switches back to the per-machine RNG state, if training has used it before.
 
         Unlike `use_per_machine_rng`, it does nothing while that state is active. So it leaves
@@ -200,12 +201,12 @@ class Activity:
 
     # Everything else uses the shared RNG state.
 
-    def pauses(self) -> None:
+    def use_shared_rng(self) -> None:
         """Switches the global RNGs to the state that all machines share."""
         if self.rng is not None and self.rng.is_per_machine and _can_switch_rng():
             self.rng.to_shared(self._shared_seeds("pause"))
 
-    def evaluation_begins(self, ends_visibly: bool) -> None:
+    def on_evaluation_begin(self, ends_visibly: bool) -> None:
         """Switches to the shared RNG state, if the return to training will be detected in time.
 
         A script without a loader may sample its next batches, or a rollout, right after its
@@ -215,15 +216,15 @@ class Activity:
             ends_visibly: whether a call, such as `model.train()`, will signal the evaluation's end.
         """
         if self.has_loader or (ends_visibly and not self.has_rollouts):
-            self.pauses()
+            self.use_shared_rng()
 
     def on_evaluation_end(self) -> None:
         """Records the end of a pass without training, or of an evaluation without a loader."""
         if not self.has_loader:
             if not self.has_new_optimizer:
-                self.trains_again()
+                self.resume_per_machine_rng()
         elif self.rng is not None and _can_switch_rng():
-            self.pauses()
+            self.use_shared_rng()
             self.rng.reseed_shared(self._shared_seeds("evaluation"))
 
     def _shared_seeds(self, purpose: str) -> Seeds:

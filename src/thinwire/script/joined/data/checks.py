@@ -26,7 +26,7 @@ from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import is_capturing
 from thinwire.script.joined.data.loaders import DataPosition, MachineData
 from thinwire.script.joined.data.roles import OWN_DATA_HINT, is_first_rank
-from thinwire.script.joined.data.split import Split
+from thinwire.script.joined.data.split import Shard
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.hooked import innermost
 
@@ -50,7 +50,7 @@ TOTAL_STEPS_ATTRIBUTES = ("T_max", "total_steps", "total_iters")
 
 
 @dataclass
-class Tally:
+class SampleCounts:
     """Counts the training samples of all machines together.
 
     Args:
@@ -75,7 +75,7 @@ class DataChecks:
         rounds: the optimizer's rounds.
     """
 
-    def __init__(self, data: MachineData, tally: Tally, rounds: ScriptRounds) -> None:
+    def __init__(self, data: MachineData, tally: SampleCounts, rounds: ScriptRounds) -> None:
         self._data = data
         self._tally = tally
         self._rounds = rounds
@@ -107,13 +107,13 @@ class DataChecks:
                 text = f"{text}. {OWN_DATA_HINT}"
             log_warning(name, text, *values)
 
-    def _newest_shard(self) -> Split:
+    def _newest_shard(self) -> Shard:
         """Returns this machine's shard of the newest sharded loader, of which there must be one."""
-        return self._data.current_shard(list(self._data.lines.values())[-1])
+        return self._data.current_shard(list(self._data.sharded_loaders.values())[-1])
 
     # This machine's round metadata.
 
-    def trains_on(self, inputs: Tensor) -> None:
+    def sketch_inputs(self, inputs: Tensor) -> None:
         """Adds the input of a training forward pass to the sketch, unless a loader shards it."""
         # Only a step's first forward pass counts, since a second one may have the same input.
         is_first = not self._step_has_forward
@@ -129,10 +129,14 @@ class DataChecks:
         """Records the position in the data now, while the pass is certain to be alive."""
         self._step_has_forward = False
         is_round_due = self._rounds.runner.until_meeting <= self._rounds.worth
-        latest = self._data.latest() if is_round_due else None
+        latest = self._data.latest_training_pass() if is_round_due else None
         if latest is not None:
-            self._position = list(latest.position()) if latest.is_divided else []
-        if self._data.lines and not self._watches_schedulers and self._rounds.taken > 2:
+            self._position = list(latest.position()) if latest.is_sharded else []
+        if (
+            self._data.sharded_loaders
+            and not self._watches_schedulers
+            and self._rounds.script_steps > 2
+        ):
             self._watches_schedulers = True
             for each in objects_of(LRScheduler, self._rounds.inner):
                 if innermost(getattr(each, "optimizer", None)) is self._rounds.inner:  # type: ignore[arg-type]
@@ -141,7 +145,7 @@ class DataChecks:
                     # The scheduler is freed when the training function returns, so it has ended.
                     weakref.finalize(each, _on_scheduler_freed, weakref.ref(self), attributes)
 
-    def completed(self, metadata: RoundMetadata) -> RoundMetadata:
+    def fill_metadata(self, metadata: RoundMetadata) -> RoundMetadata:
         """Returns this machine's round metadata with the fields about its data filled in."""
         sketch = self._take_sketch()
         self._learning_rates += [rate for rate in metadata.rates[:1] if rate is not None]
@@ -206,7 +210,7 @@ class DataChecks:
         if all_present and all(each.trained or each.slower for each in metadata.values()):
             # This machine's fraction is not used here, since it may have changed within the round.
             self._tally.expected += sum(each.trained for each in metadata.values())
-        elif self._data.lines:
+        elif self._data.sharded_loaders:
             self._tally.expected += own.trained / self._newest_shard().fraction
 
     def _update_streak(self, kind: str, rank: int, holds: bool) -> bool:
@@ -326,7 +330,7 @@ class DataChecks:
                 own.step, own_rate, machine, other_rate, rank,
             )  # fmt: skip
 
-    def name_finished(self, finished: Mapping[int, int]) -> None:
+    def warn_of_finished_machines(self, finished: Mapping[int, int]) -> None:
         """Warns of machines that finished while this one continues, given the last step of each."""
         if not self._data.sharding_enabled:
             return
@@ -337,17 +341,17 @@ class DataChecks:
                 "machine %d has finished at step %d, and this script trains on at step %d. So they "
                 "save different models, and that machine's part of the data is left out. Give both "
                 "the same data and the same end",
-                rank, step, self._rounds.taken,
+                rank, step, self._rounds.script_steps,
             )  # fmt: skip
 
-    def note_away(self, absent: list[int]) -> None:
+    def record_absent_machines(self, absent: list[int]) -> None:
         """Records which machines have stopped, and logs what happens to their shards."""
         data = self._data
         # A machine that takes no part in the plan has no shard that could be missed.
         absent = [machine for machine in absent if data.plan.steps[machine]]
         newly_absent = set(absent) - set(data.absent_machines)
         data.absent_machines = absent
-        if newly_absent and data.lines and is_first_rank():
+        if newly_absent and data.sharded_loaders and is_first_rank():
             self._tally.had_absence = True
             fractions = self._newest_shard().fractions
             is_plural = len(absent) > 1
@@ -355,7 +359,7 @@ class DataChecks:
                 "machine-away",
                 "step %d: while machine%s %s %s away, %.0f %% of each epoch's data is left out. "
                 "The other machines take those samples in later epochs, in place of their own",
-                self._rounds.taken,
+                self._rounds.script_steps,
                 "s" if is_plural else "",
                 ", ".join(map(str, absent)),
                 "are" if is_plural else "is",
@@ -378,7 +382,7 @@ class DataChecks:
         else:
             self._stale_evaluations = 0
         # Without a loader, a script's first rollouts look like evaluations.
-        is_past_start = rounds.taken > STARTUP_STEPS
+        is_past_start = rounds.script_steps > STARTUP_STEPS
         is_real_evaluation = is_past_start and not data.activity.has_rollouts
         matters = data.activity.has_loader or (data.sharding_enabled and is_real_evaluation)
         # Scripts make decisions from an epoch's score. Within an epoch, one repeat is harmless.
@@ -390,7 +394,7 @@ class DataChecks:
                 "the evaluation at step %d scores the same model as the one before, since no round "
                 "lay between them. A script that stops early, or lowers its rate, by that score "
                 "does so too soon: give an --H that divides the steps between two evaluations",
-                rounds.taken,
+                rounds.script_steps,
             )
 
     def check_schedule(self, scheduler: Mapping[str, Any] | None) -> None:
@@ -404,7 +408,7 @@ class DataChecks:
         rates = self._learning_rates
         # A slower machine follows the run's learning rate, and not its own schedule.
         is_slower = data.plan.steps[data.machine] < max(data.plan.steps)
-        if not data.lines or self._rounds.state_keeper.run_has_ended or is_slower:
+        if not data.sharded_loaders or self._rounds.state_keeper.run_has_ended or is_slower:
             return
         fraction = self._newest_shard().fraction
         attributes = scheduler or {}
@@ -412,7 +416,7 @@ class DataChecks:
         total = next((each for each in totals if each), 0)
         if total:
             steps = attributes["last_epoch"]
-            counts_steps = 2 * steps > self._rounds.taken
+            counts_steps = 2 * steps > self._rounds.script_steps
             is_cut_short = counts_steps and abs(steps / total / fraction - 1) < 0.1
             where = f"at step {steps:,} of {total:,}"
         else:
@@ -440,7 +444,7 @@ class DataChecks:
             if bits["equal"] >= 0.9 * bits["compared"] >= 40:
                 self._warn_of_same_batches(rank)
         tally = self._tally
-        roles = list(self._data.lines.values())
+        roles = list(self._data.sharded_loaders.values())
         if not (is_last and tally.trained and is_first_rank()):
             return
         text = f"the machines together have trained on {tally.trained:,.0f} samples"

@@ -99,7 +99,7 @@ def derive_seed(*parts: object) -> int:
     return random.Random(repr(parts)).getrandbits(32)
 
 
-def seed_unseeded(seed_of_run: int) -> None:
+def set_default_seed(seed_of_run: int) -> None:
     """Seeds a new process equally on all machines, in case the script sets no seed itself."""
     rank = os.environ.get("RANK") or multiprocessing.current_process().name
     seed = derive_seed(seed_of_run, "0" if rank == "MainProcess" else rank)

@@ -24,8 +24,14 @@ from thinwire.script.joined.data.roles import (
     purpose_of_length,
     sampler_chain,
 )
-from thinwire.script.joined.data.split import Plan, Split, fits, lengths_in, splits_in
-from thinwire.script.joined.speeds.ratio import SLOWEST, Work
+from thinwire.script.joined.data.split import (
+    Shard,
+    StepRatioPlan,
+    groups_fit,
+    shard_lengths,
+    shards_by_start,
+)
+from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN, Workload
 
 
 class MachineShape(NamedTuple):
@@ -75,18 +81,18 @@ class OpenPass(Protocol):
     def is_training_pass(self) -> bool | None: ...
 
     @property
-    def batches_given(self) -> int: ...
+    def batches_yielded(self) -> int: ...
 
     def batches_of_fastest(self) -> int: ...
 
-    def unread(self, ahead: float) -> list[int]: ...
+    def first_unread_position(self, ahead: float) -> list[int]: ...
 
     @property
-    def is_divided(self) -> bool: ...
+    def is_sharded(self) -> bool: ...
 
     def position(self) -> DataPosition: ...
 
-    def batches(self) -> tuple[int, int]: ...
+    def remaining_and_total(self) -> tuple[int, int]: ...
 
     def saved_position(self) -> SavedPosition | None: ...
 
@@ -106,20 +112,20 @@ class MachineData:
     Attributes:
         samples_trained: the samples that this machine has trained on since the count was reset.
         completed_epochs: the number of training passes that have run to their end.
-        lines: the newest role of each sharded loader, keyed by the source line that created it.
-        latest: a weak reference to the pass that has most recently yielded a training batch.
+        sharded_loaders: the newest role of each sharded loader, by the source line that created it.
+        latest_training_pass: a weak reference to the pass that yielded the last training batch.
         last_passes: for each loader's role, a weak reference to its most recent pass.
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.
         absent_machines: the machines that had stopped as of the last round.
-        shard_rotations: the `Split.turn` of each loader's last training pass, by source line.
+        shard_rotations: the `Shard.turn` of each loader's last training pass, by source line.
         plans: the run's plans; empty until `shapes` was called.
-        plan_position: the epoch of the last training batch and its position, as in a `Plan`.
+        plan_position: the epoch of the last training batch and its position, as in a plan.
         H: the steps per round if the command has fixed them; otherwise 0.
         has_promised_length: whether the script may rely on a sharded length that it was given.
         counts_epochs: whether the script is known to end when a loader does; None before its first
             step.
-        has_named_speeds: whether the log has already suggested the right values of `--speed`.
+        has_suggested_speeds: whether the log has already named the right values of `--speed`.
         on_epoch_end: callbacks that get each sharded training pass that has run to its end.
     """
 
@@ -129,7 +135,7 @@ class MachineData:
         machines: int,
         sharding_enabled: bool,
         shapes: Callable[[int, int], Sequence[MachineShape]],
-        plans: Callable[[MachineData, Sequence[MachineShape], bool], list[Plan]],
+        plans: Callable[[MachineData, Sequence[MachineShape], bool], list[StepRatioPlan]],
     ) -> None:
         self.machine = machine
         self.machines = machines
@@ -137,10 +143,10 @@ class MachineData:
         self._initial_plans = plans
         self.H = 0
         self._dataset_size = 0
-        self.plans: list[Plan] = []
+        self.plans: list[StepRatioPlan] = []
         self.plan_position = (0, 0)
         self.has_promised_length = False
-        self.has_named_speeds = False
+        self.has_suggested_speeds = False
         self.counts_epochs: bool | None = None
         self.on_epoch_end: list[Callable[[OpenPass], None]] = []
         self.sharding_enabled = sharding_enabled and machines > 1
@@ -149,10 +155,10 @@ class MachineData:
         self.samples_trained = 0
         self.completed_epochs = 0
         self.compares_batches = self.sharding_enabled
-        self.lines: dict[str, LoaderRole] = {}
+        self.sharded_loaders: dict[str, LoaderRole] = {}
         self.absent_machines: Sequence[int] = ()
         self.shard_rotations: dict[str, int] = {}
-        self.latest: Callable[[], OpenPass | None] = lambda: None
+        self.latest_training_pass: Callable[[], OpenPass | None] = lambda: None
         self.last_passes: WeakKeyDictionary[LoaderRole, Callable[[], OpenPass | None]] = (
             WeakKeyDictionary()
         )
@@ -172,7 +178,7 @@ class MachineData:
         else:
             shapes = self._gather_shapes(role.batch_size, role.accumulates)
         # If a batch size is unknown, or the groups would be too large, only the ranks count.
-        if not (all(s.batch for s in shapes) and fits([s.samples for s in shapes])):
+        if not (all(s.batch for s in shapes) and groups_fit([s.samples for s in shapes])):
             shapes = [MachineShape(s.ranks) for s in shapes]
         self._dataset_size = role.size if role is not None and shapes[0].batch else 0
         has_loader = self.roles.likeliest_training_loader() is not None
@@ -186,16 +192,16 @@ class MachineData:
         self._shapes = shapes
         return shapes
 
-    def work(self, shapes: Sequence[MachineShape] = ()) -> Work:
+    def work(self, shapes: Sequence[MachineShape] = ()) -> Workload:
         """Returns what a plan must fit: the samples per step, the dataset's size, and H."""
-        return Work([s.samples for s in shapes or self.shapes()], self._dataset_size, self.H)
+        return Workload([s.samples for s in shapes or self.shapes()], self._dataset_size, self.H)
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> StepRatioPlan:
         """The plan that applied to the last training batch."""
         return [plan for plan in self.plans if (plan.epoch, plan.at) <= self.plan_position][-1]
 
-    def add_plan(self, plan: Plan) -> None:
+    def add_plan(self, plan: StepRatioPlan) -> None:
         """Appends a new plan of the run, and logs it."""
         previous_steps = self.plans[-1].steps if self.plans else (1,) * self.machines
         self.plans.append(plan)
@@ -213,37 +219,37 @@ class MachineData:
                 "slow-machine",
                 "machine %d is slow: by its %s speed, a step takes over %d times as long as on the "
                 "fastest. It would only hold up the others, so it takes no part, and gets their "
-                "model at the end. You may stop it", machine, plan.how, SLOWEST,
+                "model at the end. You may stop it", machine, plan.how, MAX_SLOWDOWN,
             )  # fmt: skip
 
     @property
-    def divides_all(self) -> bool:
+    def shards_all_loaders(self) -> bool:
         """Whether every loader that has fed training is sharded."""
         return self.sharding_enabled and not any(role.stays_unsharded for role in self.last_passes)
 
-    def current_shard(self, role: LoaderRole) -> Split:
+    def current_shard(self, role: LoaderRole) -> Shard:
         """Returns this machine's shard of a loader under the current plan."""
         return self._equal_speed_shard(role, 0).with_plan(self.plan)
 
-    def shards_in_epoch(self, role: LoaderRole, epoch: int, rotation: int = 0) -> dict[int, Split]:
+    def shards_in_epoch(self, role: LoaderRole, epoch: int, rotation: int = 0) -> dict[int, Shard]:
         """Returns this machine's shards in an epoch, keyed by the batch at which each starts."""
-        return splits_in(self._equal_speed_shard(role, rotation), tuple(self.plans), epoch)
+        return shards_by_start(self._equal_speed_shard(role, rotation), tuple(self.plans), epoch)
 
     def sharded_length(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
         """Returns this machine's number of batches in an epoch, given the unsharded number."""
         shards = self.shards_in_epoch(role, epoch)
-        return sum(length for _, length in lengths_in(shards, batches, drop_last))
+        return sum(length for _, length in shard_lengths(shards, batches, drop_last))
 
-    def _equal_speed_shard(self, role: LoaderRole, rotation: int) -> Split:
+    def _equal_speed_shard(self, role: LoaderRole, rotation: int) -> Shard:
         shapes = self.shapes(role)
-        if role.reading == "split":  # A machine reads one batch, however many ranks it has.
-            return Split(self.machine, (1,) * len(shapes), turn=rotation)
+        if role.read_mode == "split":  # A machine reads one batch, however many ranks it has.
+            return Shard(self.machine, (1,) * len(shapes), turn=rotation)
         own_shape = shapes[self.machine]
         batches_per_step = own_shape.accumulates
-        if role.reading == "dispatched":
+        if role.read_mode == "dispatched":
             batches_per_step *= own_shape.ranks
         samples = tuple(s.samples for s in shapes)
-        return Split(self.machine, samples, max(batches_per_step, role.repeats), rotation)
+        return Shard(self.machine, samples, max(batches_per_step, role.repeats), rotation)
 
     @property
     def is_nested(self) -> bool:
@@ -259,11 +265,11 @@ class MachineData:
         finally:
             self._thread_local.depth -= 1
 
-    def loader_made(self, loader: Any) -> None:
+    def register_loader(self, loader: Any) -> None:
         """Registers a new loader."""
         if not self.is_nested:
             self.roles.of(loader)
-            self.activity.note_seeds()
+            self.activity.capture_script_seeds()
 
     def length(self, loader: Any, full_length: Callable[[], int], skips: int = 0) -> int:
         """Returns the `len(loader)` that the script sees.
@@ -280,7 +286,7 @@ class MachineData:
             open_pass = self.last_passes[role]() if role in self.last_passes else None
             trains = None if open_pass is None else open_pass.is_training_pass()
             if self.roles.should_shard_length(role, trains):
-                purpose = "count" if self.roles.declaring else purpose_of_length(role)
+                purpose = "count" if self.roles.declared_accumulation else purpose_of_length(role)
                 if purpose == "count":
                     self.has_promised_length = True
                 if open_pass is not None and trains:
@@ -307,8 +313,8 @@ class MachineData:
 
     def record_sharded_loader(self, role: LoaderRole, full_length: int, drop_last: bool) -> None:
         """Records that a loader is sharded, and logs that once for each source line."""
-        is_new = role.source_line not in self.lines
-        self.lines[role.source_line] = role
+        is_new = role.source_line not in self.sharded_loaders
+        self.sharded_loaders[role.source_line] = role
         if not (is_new and is_first_rank()):
             return
         shard = self.current_shard(role)
@@ -328,7 +334,7 @@ class MachineData:
 
 def reading_ranks(role: LoaderRole) -> int:
     """Returns how many ranks of this machine each read their own batches from the loader."""
-    if role.reading == "own" and dist.is_available() and dist.is_initialized():
+    if role.read_mode == "own" and dist.is_available() and dist.is_initialized():
         return dist.get_world_size()
     return 1
 

@@ -20,7 +20,7 @@ from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.generators import HOST_RNGS, IsolatedRNGState, Seeds, derive_seed
 from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, reading_ranks
 from thinwire.script.joined.data.roles import OWN_DATA_HINT, LoaderRole, stack_of_script
-from thinwire.script.joined.data.split import Dealer, Split, lengths_in, rotated
+from thinwire.script.joined.data.split import Shard, ShardingSampler, rotated, shard_lengths
 
 SAVED_HEAD_BATCHES = 4
 """A saved pass stores this many of its first batches. The sampler's own state continues there."""
@@ -146,7 +146,7 @@ class LoaderPass(Iterator[Any]):
         self._grad_at_last_fetch = True
         self._skips = skips
         # A script that resumes in the middle of an epoch gets that epoch's order again.
-        self._resumed_from = self._activity.loaded()
+        self._resumed_from = self._activity.loaded_position()
         self.epoch = self._activity.epochs
         self._steps_at_start = self._activity.counts.steps
         # While a machine is absent, the shards rotate with each pass. The remaining machines stay
@@ -156,23 +156,23 @@ class LoaderPass(Iterator[Any]):
             self._rotation = data.shard_rotations.get(self.role.source_line, 0) + 1
         self._guess_if_training()
         if not self._is_certain:
-            self._activity.evaluation_begins(ends_visibly=True)
+            self._activity.on_evaluation_begin(ends_visibly=True)
 
     def _guess_if_training(self) -> None:
         roles = self._data.roles
         self._is_expected, self._is_certain = roles.expects_training(self.role, self._stack)
         self._sampler = self._new_sampler(self._is_expected)
 
-    def _new_sampler(self, expected: bool) -> Dealer:
+    def _new_sampler(self, expected: bool) -> ShardingSampler:
         # A bound method would make the sampler keep this pass alive, but `__del__` detects its end.
         shard_at = functools.partial(_shard_at, self._data, self.role, self.epoch, self._rotation)
         # A stream's deferred batches hold data and not just indices, so their number is limited.
         max_deferred = MAX_BATCHES_WITHOUT_STEP if self.role.is_stream else math.inf
-        is_sharded = expected and self.is_divided
-        return Dealer(self._reader, shard_at, self._drop_last, is_sharded, max_deferred)
+        is_sharded = expected and self.is_sharded
+        return ShardingSampler(self._reader, shard_at, self._drop_last, is_sharded, max_deferred)
 
     @property
-    def is_divided(self) -> bool:
+    def is_sharded(self) -> bool:
         """Whether this pass is sharded if it trains."""
         return self._data.sharding_enabled and not self.role.stays_unsharded
 
@@ -193,7 +193,7 @@ class LoaderPass(Iterator[Any]):
         """The seeds of the source, which are equal on all machines if the pass is sharded."""
         role = self.role
         seeds = self._activity.new_seeds(role.size, self.epoch)
-        if not self.is_divided:
+        if not self.is_sharded:
             return [derive_seed(seed, self._data.machine) for seed in seeds]
         resumed = self._resumed_from
         if resumed is None:
@@ -205,14 +205,14 @@ class LoaderPass(Iterator[Any]):
             return [derive_seed(seed, resumed.fetches) for seed in seeds]
         return seeds
 
-    def seed_of_workers(self, base_seed: int, has_own_generator: bool) -> int:
+    def worker_base_seed(self, base_seed: int, has_own_generator: bool) -> int:
         """Returns the base seed for the loader's workers.
 
         Args:
             base_seed: the base seed that torch has chosen.
             has_own_generator: whether it comes from the loader's `generator`, not the global RNG.
         """
-        if self.role.is_stream and self.is_divided:  # All machines must read the same stream.
+        if self.role.is_stream and self.is_sharded:  # All machines must read the same stream.
             return base_seed if has_own_generator or not self._is_expected else self._seeds[0]
         # In training, each machine's workers need their own random numbers for augmentation.
         offset = self._data.machine << 16 if self._is_expected else 0
@@ -248,9 +248,9 @@ class LoaderPass(Iterator[Any]):
 
     def _shard_or_rotate(self, confirm: bool) -> None:
         """Confirms the sharding if asked to. An unsharded pass gets a per-machine order instead."""
-        if self.is_divided and confirm and not self._sampler.trains:
+        if self.is_sharded and confirm and not self._sampler.trains:
             self._sampler.confirm()
-        elif not (self.is_divided or self._is_rotated or self.role.is_stream):
+        elif not (self.is_sharded or self._is_rotated or self.role.is_stream):
             self._is_rotated = True
             # A sampler that repeats itself forever may have no length.
             batches = self._full_length or math.ceil(self.role.size / (self.role.batch_size or 1))
@@ -258,7 +258,7 @@ class LoaderPass(Iterator[Any]):
 
     def _skip_batches(self, batches: int) -> None:
         for _ in islice(self._sampler, batches):
-            self._sampler.keeps()
+            self._sampler.delivers_next()
             self._issued += 1
 
     def __next__(self) -> Any:
@@ -310,9 +310,10 @@ class LoaderPass(Iterator[Any]):
             except StopIteration:
                 raise
             except Exception:
-                self._sampler.keeps()  # The script may catch one batch's error, and continue.
+                # The script may catch one batch's error, and continue.
+                self._sampler.delivers_next()
                 raise
-            if self._sampler.keeps():
+            if self._sampler.delivers_next():
                 return batch
 
     def _trained_on_last_batch(self) -> bool:
@@ -344,7 +345,7 @@ class LoaderPass(Iterator[Any]):
         if other_batches > max(MAX_INTERLEAVED_BATCHES, len(self._data.open_passes())):
             return False
         # An evaluation may keep its iterator open while the script trains on other data.
-        has_evaluated = now.scores > before.scores
+        has_evaluated = now.eval_forwards > before.eval_forwards
         may_be_evaluation = has_evaluated or (other_batches > 0 and not self._grad_at_last_fetch)
         return self._is_expected or not may_be_evaluation
 
@@ -352,7 +353,7 @@ class LoaderPass(Iterator[Any]):
         data = self._data
         role = self.role
         was_read_without_training = role.pass_trained.get(self._stack) is False
-        if was_read_without_training and self._resumed_from is not None and self.is_divided:
+        if was_read_without_training and self._resumed_from is not None and self.is_sharded:
             data.roles.warn(
                 role,
                 "has yielded all its batches to a pass that did not train. If that was to skip "
@@ -369,11 +370,11 @@ class LoaderPass(Iterator[Any]):
             self._reader.rng_state = IsolatedRNGState(self._seeds)
         with data.inside_loader():
             self._shard_or_rotate(confirm=True)
-        if self.is_divided:
+        if self.is_sharded:
             data.record_sharded_loader(role, self._full_length, self._drop_last)
             data.samples_trained += self._unconfirmed_samples
         # An unsharded stream cannot be rotated, so it may be identical on all machines.
-        data.compares_batches = role.is_stream and not self.is_divided
+        data.compares_batches = role.is_stream and not self.is_sharded
 
     def _record_fetch(self) -> None:
         data = self._data
@@ -398,8 +399,8 @@ class LoaderPass(Iterator[Any]):
             data.plan_position = (self.epoch, position)
         if not self.trains:
             return
-        data.latest = ref(self)
-        if self.is_divided:
+        data.latest_training_pass = ref(self)
+        if self.is_sharded:
             data.samples_trained += samples
             self._warn_if_stream_repeats()
         if self._fetches + self._skips == self._length:
@@ -409,7 +410,7 @@ class LoaderPass(Iterator[Any]):
     def _length(self) -> int:
         """This machine's number of batches in the pass; 0 if the source has no length."""
         data = self._data
-        if not self.is_divided:
+        if not self.is_sharded:
             return self._full_length
         if self._cached_plan_count != len(data.plans):
             self._cached_length = data.sharded_length(
@@ -445,7 +446,7 @@ class LoaderPass(Iterator[Any]):
                 data.completed_epochs += 1
             if is_complete or self._fetches > 1:
                 self._activity.on_epoch_end(immediately=True)
-            if is_complete and self.is_divided:
+            if is_complete and self.is_sharded:
                 for callback in tuple(data.on_epoch_end):
                     callback(self)
         elif self._sampler.trains:  # The script skipped this pass, and may resume in the next one.
@@ -486,22 +487,22 @@ class LoaderPass(Iterator[Any]):
             batch_size=role.batch_size,
             epoch=self.epoch,
             steps=steps,
-            group=last.number // shard.period,
+            group=last.number // shard.batches_per_group,
             head_checksum=head_checksum if is_comparable and last.number >= 0 else 0,
         )
 
     @property
-    def batches_given(self) -> int:
+    def batches_yielded(self) -> int:
         """The number of batches that the script has received from this pass."""
         return self._fetches
 
     def batches_of_fastest(self) -> int:
         """Returns how many batches the fastest machine has had. Call it once the pass has ended."""
         shards = self._data.shards_in_epoch(self.role, self.epoch)
-        lengths = lengths_in(shards, self._sampler.batches_read, self._drop_last)
+        lengths = shard_lengths(shards, self._sampler.batches_read, self._drop_last)
         return sum(n * max(shard.steps) // shard.steps[shard.machine] for shard, n in lengths)
 
-    def unread(self, ahead: float) -> list[int]:
+    def first_unread_position(self, ahead: float) -> list[int]:
         """Returns the epoch and position of the first unread batch after `ahead` more fetches."""
         shard = self._data.current_shard(self.role)
         read = self._sampler.batches_read + ahead / shard.fraction
@@ -510,7 +511,7 @@ class LoaderPass(Iterator[Any]):
             epochs, read = divmod(read, self._full_length)
         return [self.epoch + int(epochs), math.ceil(read / shard.batches_per_unit)]
 
-    def batches(self) -> tuple[int, int]:
+    def remaining_and_total(self) -> tuple[int, int]:
         """Returns the remaining and the total number of batches; zeros if there is no length."""
         return max(0, self._length - self._fetches - self._skips), self._length
 
@@ -552,7 +553,7 @@ class LoaderPass(Iterator[Any]):
         self._skip_batches(self._skips)
 
 
-def _shard_at(data: MachineData, role: LoaderRole, epoch: int, rotation: int, index: int) -> Split:
+def _shard_at(data: MachineData, role: LoaderRole, epoch: int, rotation: int, index: int) -> Shard:
     """Returns the shard that applies at a batch index of an epoch."""
     shards = data.shards_in_epoch(role, epoch, rotation)
     return [shard for start, shard in shards.items() if start <= index][-1]

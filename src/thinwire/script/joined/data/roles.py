@@ -41,7 +41,7 @@ ReadMode = Literal["own", "dispatched", "split"]
 With "own", each rank reads its own batch. With "dispatched", the first rank reads a batch for each
 rank. With "split", one batch is split among the ranks.
 """
-PASS_ON = ("torch", "thinwire", "accelerate", "torchdata", "contextlib")
+LIBRARY_PACKAGES = ("torch", "thinwire", "accelerate", "torchdata", "contextlib")
 """Packages that use a loader only on behalf of their caller. Their frames are not the script's."""
 PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "progressbar")
 """Packages that ask for a length only to draw a progress bar."""
@@ -67,9 +67,9 @@ class LoaderRole:
         trains: whether it has fed training; None until it was read.
         declared: whether a trainer has declared it as its training loader; None if none has said.
         accumulates: the batches per optimizer step, if a trainer has declared them.
-        reading: how the ranks of this machine read it.
-        reads_ahead: whether it is exhausted before the script gets its last batch, as Accelerate's
-            loaders are.
+        read_mode: how the ranks of this machine read it.
+        prefetches_last_batch: whether it is exhausted before the script gets its last batch, as
+            Accelerate's loaders are.
         stays_unsharded: whether it trains unsharded, because the script has seen its full length.
         last_eval_pass: if its last pass did not train, the step count at the end of that pass, and
             the callers of the function that read it.
@@ -93,8 +93,8 @@ class LoaderRole:
     trains: bool | None = None
     declared: bool | None = None
     accumulates: int = 1
-    reading: ReadMode = "own"
-    reads_ahead: bool = False
+    read_mode: ReadMode = "own"
+    prefetches_last_batch: bool = False
     stays_unsharded: bool = False
     last_eval_pass: tuple[int, CallStack] | None = None
     training_functions: set[CodeType] = field(default_factory=set)
@@ -108,14 +108,15 @@ class LoaderRoles:
     """Keeps the roles of this process's loaders, and guesses which of them feed training.
 
     Attributes:
-        declaring: while a trainer sets up its training loader, its batches per step; otherwise 0.
+        declared_accumulation: while a trainer sets up its training loader, its batches per step;
+            otherwise 0.
         length_was_used: whether the script got a sharded length early enough to build a learning
             rate schedule from it.
     """
 
     def __init__(self, activity: Activity) -> None:
         self._activity = activity
-        self.declaring = 0
+        self.declared_accumulation = 0
         self.length_was_used = False
         self._roles: WeakKeyDictionary[Any, LoaderRole] = WeakKeyDictionary()
         # The last few loaders from each call stack, for scripts that recreate theirs in each epoch.
@@ -223,11 +224,11 @@ class LoaderRoles:
             role: the loader's role.
             open_pass_trains: whether a running pass over the loader trains; None if unknown.
         """
-        if self.declaring:
-            self.declare(role, self.declaring)
+        if self.declared_accumulation:
+            self.declare(role, self.declared_accumulation)
         if role.stays_unsharded:
             return False
-        if open_pass_trains is not None or self.declaring:
+        if open_pass_trains is not None or self.declared_accumulation:
             return open_pass_trains is not False
         activity = self._activity
         frame = frame_of_script()
@@ -274,8 +275,8 @@ class LoaderRoles:
 
     def expects_training(self, role: LoaderRole, stack: CallStack) -> tuple[bool, bool]:
         """Returns whether a pass that starts now is expected to train, and if that is certain."""
-        if self.declaring:
-            self.declare(role, self.declaring)
+        if self.declared_accumulation:
+            self.declare(role, self.declared_accumulation)
         grad_enabled = torch.is_grad_enabled()
         known = role.pass_trained.get(stack)
         if known is None and role.declared is not None:
@@ -374,11 +375,11 @@ def is_first_rank() -> bool:
 
 
 def _script_frames() -> list[FrameType]:
-    """Returns the calling frames outside the packages in `PASS_ON`, innermost first."""
+    """Returns the calling frames outside the packages in `LIBRARY_PACKAGES`, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     found = []
     while frame is not None:
-        if _package_of(frame) not in PASS_ON:
+        if _package_of(frame) not in LIBRARY_PACKAGES:
             found.append(frame)
         frame = frame.f_back
     return found

@@ -23,7 +23,7 @@ EXCLUDED_MACHINE_STEP_RATIO = 64
 """The script of a machine that takes no part gets one step for about this many of the others."""
 
 
-class Plan(NamedTuple):
+class StepRatioPlan(NamedTuple):
     """The ratio of the machines' steps, which applies from some position in the data on.
 
     Args:
@@ -51,7 +51,7 @@ def group_size(samples: Sequence[int], steps: Sequence[int]) -> int:
 
 
 @dataclass(frozen=True)
-class Split:
+class Shard:
     """One machine's shard of a loader.
 
     Args:
@@ -60,16 +60,16 @@ class Split:
         batches: this machine's batches per step.
         turn: rotates the shards of all machines within each complete group. So over several epochs,
             each machine also gets the batches of a machine that has stopped.
-        steps: the step ratio of a `Plan`; by default all machines take equally many steps.
+        steps: the step ratio of a `StepRatioPlan`; by default all machines take equally many steps.
 
     Example:
         The second machine's batches are twice as large, so these shards do not overlap:
 
-        >>> Split(0, (1, 2)).numbers(6), Split(1, (1, 2)).numbers(3)
+        >>> Shard(0, (1, 2)).batch_indices(6), Shard(1, (1, 2)).batch_indices(3)
         ([0, 1], [1, 2])
-        >>> Split(0, (1, 2), turn=1).numbers(6), Split(1, (1, 2), turn=1).numbers(3)
+        >>> Shard(0, (1, 2), turn=1).batch_indices(6), Shard(1, (1, 2), turn=1).batch_indices(3)
         ([2, 3], [2, 0])
-        >>> [Split(machine, (1, 1), steps=(3, 1)).numbers(8) for machine in (0, 1)]
+        >>> [Shard(machine, (1, 1), steps=(3, 1)).batch_indices(8) for machine in (0, 1)]
         [[0, 1, 2, 4, 5, 6], [3, 7]]
     """
 
@@ -94,7 +94,7 @@ class Split:
         return [each // math.gcd(*self.samples) for each in self.samples]
 
     @cached_property
-    def period(self) -> int:
+    def batches_per_group(self) -> int:
         """A group's length in this machine's batches. It has the same samples on all machines."""
         return self.batches * group_size(self.samples, self._steps) // self._weights[self.machine]
 
@@ -113,8 +113,8 @@ class Split:
         """Returns the indices of this machine's batches within one group.
 
         Args:
-            batches: the group's length. It is less than `period` in the last group, where indices
-                may repeat as padding.
+            batches: the group's length. It is less than `batches_per_group` in the last group,
+                where indices may repeat as padding.
             may_drop: whether to drop the batches that do not fill a step of all machines, as
                 `drop_last` does.
         """
@@ -134,7 +134,7 @@ class Split:
             if may_drop or covered >= samples:
                 break
         first = starts[self.machine] * self.batches
-        if batches == self.period:
+        if batches == self.batches_per_group:
             first += self.turn * self.batches * block // weights[self.machine]
         shard_length = repeats * self._steps[self.machine] * self.batches
         return [(first + n) % batches for n in range(shard_length)]
@@ -146,9 +146,9 @@ class Split:
             return self.indices_in_group(batches)
         return indices
 
-    def numbers(self, batches: int, drop_last: bool = False) -> list[int]:
+    def batch_indices(self, batches: int, drop_last: bool = False) -> list[int]:
         """Returns the indices of this machine's batches in a pass of this unsharded length."""
-        period = self.period
+        period = self.batches_per_group
         full_groups, rest = divmod(batches, period)
         in_full_group = self.indices_in_group(period)
         in_last_group = self.indices_in_last_group(rest, drop_last, is_only=not full_groups)
@@ -156,16 +156,16 @@ class Split:
         return indices + [full_groups * period + n for n in in_last_group]
 
     def length(self, batches: int, drop_last: bool = False, starts_pass: bool = True) -> int:
-        """Returns `len(self.numbers(...))` without building the list, which may be too large.
+        """Returns `len(self.batch_indices(...))` without building the list, which may be too large.
 
         `starts_pass` is False if other batches of the same pass have come before these.
         """
-        full_groups, rest = divmod(batches, self.period)
+        full_groups, rest = divmod(batches, self.batches_per_group)
         is_only = starts_pass and not full_groups
         in_last_group = self.indices_in_last_group(rest, drop_last, is_only)
-        return full_groups * len(self.indices_in_group(self.period)) + len(in_last_group)
+        return full_groups * len(self.indices_in_group(self.batches_per_group)) + len(in_last_group)
 
-    def with_plan(self, plan: Plan) -> Split:
+    def with_plan(self, plan: StepRatioPlan) -> Shard:
         """Returns this shard under a plan's step ratio.
 
         A machine that takes no part in the plan gets a few of the other machines' batches.
@@ -175,21 +175,21 @@ class Split:
         for scale in range(EXCLUDED_MACHINE_STEP_RATIO // max(plan.steps), 0, -1):
             steps = [n * scale for n in plan.steps]
             steps[self.machine] = 1
-            if fits(self.samples, steps):
+            if groups_fit(self.samples, steps):
                 break
         return replace(self, steps=steps)
 
 
-def fits(samples: Sequence[int], steps: Sequence[int] = ()) -> bool:
+def groups_fit(samples: Sequence[int], steps: Sequence[int] = ()) -> bool:
     """Returns whether these samples per step, and this step ratio, give small enough groups."""
     smallest = samples.index(min(samples))  # This machine has the most batches in a group.
-    return Split(smallest, samples, steps=steps).period <= MAX_BATCHES_PER_GROUP
+    return Shard(smallest, samples, steps=steps).batches_per_group <= MAX_BATCHES_PER_GROUP
 
 
 @lru_cache(64)  # It is called for each group of batches.
-def splits_in(split: Split, plans: tuple[Plan, ...], epoch: int) -> dict[int, Split]:
+def shards_by_start(split: Shard, plans: tuple[StepRatioPlan, ...], epoch: int) -> dict[int, Shard]:
     """Returns the shards that apply in an epoch, keyed by the batch index at which each starts."""
-    shards: dict[int, Split] = {}
+    shards: dict[int, Shard] = {}
     for plan in plans:
         if plan.epoch <= epoch:
             # The newest plan of an earlier epoch applies from the start of this one.
@@ -198,14 +198,14 @@ def splits_in(split: Split, plans: tuple[Plan, ...], epoch: int) -> dict[int, Sp
     return shards
 
 
-def lengths_in(
-    splits: dict[int, Split], batches: int, drop_last: bool
-) -> Iterator[tuple[Split, int]]:
-    """Yields each shard from `splits_in` with its length, given the unsharded length of the pass.
+def shard_lengths(
+    splits: dict[int, Shard], batches: int, drop_last: bool
+) -> Iterator[tuple[Shard, int]]:
+    """Yields each shard from `shards_by_start` with its length, given the pass's full length.
 
     Example:
-        >>> plans = Plan((1, 1)), Plan((4, 1), epoch=0, at=10)
-        >>> [n for _, n in lengths_in(splits_in(Split(0, (8, 8)), plans, 0), 100, False)]
+        >>> plans = StepRatioPlan((1, 1)), StepRatioPlan((4, 1), epoch=0, at=10)
+        >>> [n for _, n in shard_lengths(shards_by_start(Shard(0, (8, 8)), plans, 0), 100, False)]
         [5, 72]
     """
     ends = [*splits, batches][1:]
@@ -228,7 +228,7 @@ class BatchInfo(NamedTuple):
     group_head: Any = None
 
 
-class Dealer(Iterator[Any]):
+class ShardingSampler(Iterator[Any]):
     """A batch sampler for one pass, which may or may not turn out to feed training.
 
     A training pass gets this machine's shard, and any other pass gets all batches. Until `confirm`
@@ -236,7 +236,7 @@ class Dealer(Iterator[Any]):
     Any other pass gets all batches in their original order.
 
     A loader's workers prefetch batches ahead of the script. So the sampler is asked twice for each
-    batch: `next` when it is to be loaded, and `keeps` when it arrives.
+    batch: `next` when it is to be loaded, and `delivers_next` when it arrives.
 
     Args:
         read: returns the next n batches of the source, or fewer at its end.
@@ -248,14 +248,14 @@ class Dealer(Iterator[Any]):
 
     Attributes:
         trains: whether `confirm` was called.
-        last_arrived: the batch that `keeps` was last asked about.
+        last_arrived: the batch that `delivers_next` was last asked about.
         is_reordered: whether the script has received a batch out of its original order.
     """
 
     def __init__(
         self,
         read: Callable[[int], list[Any]],
-        shard_at: Callable[[int], Split],
+        shard_at: Callable[[int], Shard],
         drop_last: bool,
         expected: bool,
         max_deferred: float = math.inf,
@@ -275,7 +275,7 @@ class Dealer(Iterator[Any]):
         self._ready: deque[tuple[BatchInfo, Any]] = deque()
         # Batches of other shards, which the script gets at the end if the pass does not train.
         self._deferred: deque[tuple[BatchInfo, Any]] = deque()
-        # Batches that `next` has returned, and that `keeps` has not been asked about yet.
+        # Batches that `next` has returned, and that `delivers_next` has not been asked about yet.
         self._in_flight: deque[BatchInfo] = deque()
 
     @property
@@ -298,7 +298,7 @@ class Dealer(Iterator[Any]):
     def _read_group(self) -> bool:
         """Queues the next group, or one batch if unsharded. Returns False at the source's end."""
         first = self._batches_read
-        size = self._shard_at(first).period if self._is_sharding else 1
+        size = self._shard_at(first).batches_per_group if self._is_sharding else 1
         group = self._read_source(size)
         self._batches_read += len(group)
         if not self._is_sharding:
@@ -315,7 +315,7 @@ class Dealer(Iterator[Any]):
             self._ready.append((info, group[n]))
         return bool(group)
 
-    def keeps(self) -> bool:
+    def delivers_next(self) -> bool:
         """Returns whether the oldest batch in flight is delivered to the script, or dropped."""
         if not self._in_flight:
             return True  # A stateful loader has restored a batch that it had prefetched.
@@ -356,9 +356,9 @@ class Dealer(Iterator[Any]):
         self._is_sharding = True
         # Read up to the end of the current group, and shard all that was read so far.
         first = self._batches_read
-        rest = self._read_source(-first % shard.period)
+        rest = self._read_source(-first % shard.batches_per_group)
         self._batches_read += len(rest)
-        own = shard.numbers(self._batches_read, self._drop_last)
+        own = shard.batch_indices(self._batches_read, self._drop_last)
         self._in_flight = deque(
             BatchInfo(info.number, info.number in own) for info in self._in_flight
         )

@@ -1,15 +1,15 @@
 """Balances the work between machines of unequal speed, in join mode.
 
-    machine 0   |.|.|.|.|.|.|.|.|  round  |.|.|.|.|.|.|.|.|  round       a `Plan` of (4, 1)
+    machine 0   |.|.|.|.|.|.|.|.|  round  |.|.|.|.|.|.|.|.|  round       a `StepRatioPlan` of (4, 1)
     machine 1   |.......|.......|  round  |.......|.......|  round
 
 A plan is the ratio of the steps that the machines take in the same time. Rounds count the steps of
 the fastest machine, so here one step of machine 1 counts as four. A loader is sharded in the same
 ratio, so both machines end each epoch in the same round.
 
-    ratio.py    computes the step ratio for given speeds
-    first.py    chooses the initial plan, from speeds that are set by the user, cached or estimated
-    probe.py    estimates a machine's speed with a short benchmark
-    review.py   compares the plan with the measured speeds, and rebalances or warns
-    pace.py     counts one optimizer's steps according to the plan
+    ratio.py          computes the step ratio for given speeds
+    first.py          chooses the initial plan, from user-set, cached or estimated speeds
+    probe.py          estimates a machine's speed with a short benchmark
+    review.py         compares the plan with the measured speeds, and rebalances or warns
+    step_counter.py   counts one optimizer's steps according to the plan
 """

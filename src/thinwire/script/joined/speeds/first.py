@@ -1,8 +1,8 @@
 """Chooses a run's initial plan, and reads and writes its plans in the store.
 
-    machines/speeds/2     what machine 2 knew about its speed at the start; see `Known`
+    machines/speeds/2     what machine 2 knew about its speed at the start; see `SpeedInfo`
     machines/probes/2     the result of its benchmark, if one was needed
-    machines/plans/0      the initial `Plan`; each rebalancing adds an object
+    machines/plans/0      the initial `StepRatioPlan`; each rebalancing adds an object
 
 Each object is created once and never overwritten. So all machines follow the same plans, including
 those that rejoin.
@@ -31,18 +31,18 @@ from thinwire.resolve import resolve
 from thinwire.runs.machine import processor
 from thinwire.script.joined.data.loaders import MachineShape
 from thinwire.script.joined.data.roles import is_first_rank
-from thinwire.script.joined.data.split import Plan, fits
+from thinwire.script.joined.data.split import StepRatioPlan, groups_fit
 from thinwire.script.joined.speeds import probe
 from thinwire.script.joined.speeds.ratio import (
     EQUAL_IF_ESTIMATED,
     MAX_STEPS_IN_RATIO,
-    Work,
+    Workload,
     speeds_of,
-    steps_for,
+    step_ratio_for,
 )
 
 
-class Known(NamedTuple):
+class SpeedInfo(NamedTuple):
     """What a machine knows about its speed before its first step; 0 means unknown.
 
     It is stored as a JSON list, so the order of the fields must not change.
@@ -60,7 +60,7 @@ class Known(NamedTuple):
     flops: float = 0.0
 
     @staticmethod
-    def own() -> Known:
+    def own() -> SpeedInfo:
         """Returns what this machine knows about its speed."""
         step_seconds = 0.0
         file = _cache_file()
@@ -68,17 +68,17 @@ class Known(NamedTuple):
             with suppress(OSError, ValueError):
                 step_seconds = float(file.read_text())
         user_speed = command_options()["join"].get("speed") or 0.0
-        return Known(user_speed, step_seconds, probe.hardware())
+        return SpeedInfo(user_speed, step_seconds, probe.hardware())
 
     @staticmethod
-    def read(data: bytes | None) -> Known:
+    def read(data: bytes | None) -> SpeedInfo:
         """Parses a stored object; returns the defaults if it is missing or corrupt."""
         with suppress(ValueError, TypeError):
-            known = Known(*json.loads(data or b""))
+            known = SpeedInfo(*json.loads(data or b""))
             numbers = (known.user_speed, known.step_seconds, known.flops)
             if all(0 <= number < math.inf for number in numbers):
                 return known
-        return Known()
+        return SpeedInfo()
 
     def stored(self, machine: int, folder: str = "speeds") -> Create:
         """Returns the request that writes this to the store."""
@@ -114,12 +114,12 @@ def fixed_H() -> int:
 
 
 def plans_at_start(
-    machine: int, shapes: Sequence[MachineShape], work: Work, has_loader: bool
-) -> StoreCoroutine[list[Plan]]:
+    machine: int, shapes: Sequence[MachineShape], work: Workload, has_loader: bool
+) -> StoreCoroutine[list[StepRatioPlan]]:
     """Returns the run's plans, after creating the initial one if there is none.
 
     Args:
-        machine: this machine's index. All machines have already stored their `Known`.
+        machine: this machine's index. All machines have already stored their `SpeedInfo`.
         shapes: the ranks, batch size and gradient accumulation of each machine.
         work: the workload that the plan must fit.
         has_loader: whether a loader may be sharded, which needs the speeds before the first step.
@@ -164,26 +164,26 @@ def plans_at_start(
         # These times are only relative, and `speeds_of` must not take them for a few milliseconds.
         step_times = [each / min(step_times) for each in step_times]
     speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
-    return (yield from store_plans([Plan(steps_for(speeds, work), source)], work))
+    return (yield from store_plans([StepRatioPlan(step_ratio_for(speeds, work), source)], work))
 
 
-def _have_same_hardware(known: Sequence[Known]) -> bool:
+def _have_same_hardware(known: Sequence[SpeedInfo]) -> bool:
     """Returns whether the hardware of all machines is known, and the same."""
     first = known[0].hardware
     return first != "" and all(each.hardware == first for each in known)
 
 
-def _read_all(folder: str, N: int) -> StoreCoroutine[list[Known]]:
+def _read_all(folder: str, N: int) -> StoreCoroutine[list[SpeedInfo]]:
     """Returns what each of the N machines has stored in a folder."""
     stored = yield Get(tuple(f"machines/{folder}/{machine}" for machine in range(N)))
-    return list(map(Known.read, stored))
+    return list(map(SpeedInfo.read, stored))
 
 
-def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[Known]]:
+def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[SpeedInfo]]:
     """Runs this machine's benchmark, waits for the others until a timeout, and returns all."""
     start = yield Pause(0)
     pauses = doubling(MIN_POLL, 1.0)
-    yield Known(0, 0, *probe.measured()).stored(machine, "probes")
+    yield SpeedInfo(0, 0, *probe.measured()).stored(machine, "probes")
     while len((yield Names("machines/probes"))) < N:
         now = yield Pause(next(pauses))
         if now - start > probe.TIMEOUT_SECONDS:
@@ -191,13 +191,17 @@ def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[Known]]:
     return (yield from _read_all("probes", N))
 
 
-def store_plans(plans: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
+def store_plans(
+    plans: Sequence[StepRatioPlan], work: Workload
+) -> StoreCoroutine[list[StepRatioPlan]]:
     """Stores the last of these plans unless another machine was first; returns the run's plans."""
     yield Create(f"machines/plans/{len(plans) - 1}", json.dumps(plans[-1]).encode())
     return (yield from _read_plans(plans[:-1], work))
 
 
-def _read_plans(already_read: Sequence[Plan], work: Work) -> StoreCoroutine[list[Plan]]:
+def _read_plans(
+    already_read: Sequence[StepRatioPlan], work: Workload
+) -> StoreCoroutine[list[StepRatioPlan]]:
     """Returns all plans of the run, given its first ones.
 
     Raises:
@@ -210,7 +214,7 @@ def _read_plans(already_read: Sequence[Plan], work: Work) -> StoreCoroutine[list
         if data is None:
             return plans
         try:
-            plans.append(plan_of(json.loads(data), work))
+            plans.append(parse_plan(json.loads(data), work))
         except (ValueError, TypeError):
             raise ConfigError(
                 f"{name} of the run is damaged, so this machine cannot tell which data is its own. "
@@ -218,7 +222,7 @@ def _read_plans(already_read: Sequence[Plan], work: Work) -> StoreCoroutine[list
             ) from None
 
 
-def plan_of(fields: Any, work: Work) -> Plan:
+def parse_plan(fields: Any, work: Workload) -> StepRatioPlan:
     """Builds a plan from decoded JSON; raises a ValueError or a TypeError if that is invalid."""
     steps, source, epoch, position = fields
     if not all(type(n) is int and n >= 0 for n in (*steps, epoch, position)):
@@ -227,6 +231,6 @@ def plan_of(fields: Any, work: Work) -> Plan:
         raise ValueError(fields)
     if source not in ("", "typed", "remembered", "estimated", "measured"):
         raise ValueError(fields)
-    if max(steps) > 1 and not fits(work.samples, steps):
+    if max(steps) > 1 and not groups_fit(work.samples, steps):
         raise ValueError(fields)
-    return Plan(tuple(steps), source, epoch, position)
+    return StepRatioPlan(tuple(steps), source, epoch, position)

@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from thinwire.script.joined.data.split import fits
+from thinwire.script.joined.data.split import groups_fit
 
-SLOWEST = 16
+MAX_SLOWDOWN = 16
 """A machine that is slower by a larger factor would make rounds too long for what it adds."""
 MAX_STEPS_IN_RATIO = 64
 """The largest term that a step ratio may have."""
@@ -25,7 +25,7 @@ It needs less padding, and lets H stay as it is.
 """
 
 
-class Work(NamedTuple):
+class Workload(NamedTuple):
     """The workload that a step ratio must fit, in addition to the speeds.
 
     Args:
@@ -51,7 +51,7 @@ def speeds_of(seconds: Sequence[float], equal_above: float = EQUAL_IF_MEASURED) 
     return [1.0 if each < slower_from else shortest / each for each in seconds]
 
 
-def lag(steps: Sequence[int], speeds: Sequence[float]) -> list[float]:
+def relative_times(steps: Sequence[int], speeds: Sequence[float]) -> list[float]:
     """Returns the time that each machine needs for its steps of a ratio.
 
     The unit is the time in which the fastest machine takes `max(steps)` steps.
@@ -59,15 +59,17 @@ def lag(steps: Sequence[int], speeds: Sequence[float]) -> list[float]:
     return [n / max(steps) / speed if n else 0.0 for n, speed in zip(steps, speeds, strict=True)]
 
 
-def relative_epoch_time(steps: Sequence[int], speeds: Sequence[float], work: Work) -> float:
+def relative_epoch_time(steps: Sequence[int], speeds: Sequence[float], work: Workload) -> float:
     """Returns a number that is proportional to the time of an epoch, including its padding."""
     # In one cycle of the ratio, each machine takes its number of steps once.
     cycle_samples = sum(n * samples for n, samples in zip(steps, work.samples, strict=True))
     cycles = math.ceil(work.size / cycle_samples) if work.size else 1 / cycle_samples
-    return cycles * max(steps) * max(lag(steps, speeds))
+    return cycles * max(steps) * max(relative_times(steps, speeds))
 
 
-def steps_for(speeds: Sequence[float], work: Work, exclude_slow: bool = True) -> tuple[int, ...]:
+def step_ratio_for(
+    speeds: Sequence[float], work: Workload, exclude_slow: bool = True
+) -> tuple[int, ...]:
     """Returns how many steps each machine takes in the same time; 0 for an excluded machine.
 
     Args:
@@ -76,23 +78,25 @@ def steps_for(speeds: Sequence[float], work: Work, exclude_slow: bool = True) ->
         exclude_slow: whether a machine that is too slow gets no steps.
 
     Example:
-        >>> steps_for([1, 0.5, 0.26, 0.125], Work([8] * 4)), steps_for([1, 0.01], Work([8, 8]))
-        ((8, 4, 2, 1), (1, 0))
+        >>> step_ratio_for([1, 0.5, 0.26, 0.125], Workload([8] * 4))
+        (8, 4, 2, 1)
+        >>> step_ratio_for([1, 0.01], Workload([8, 8]))
+        (1, 0)
     """
     if exclude_slow:
-        speeds = [0.0 if speed * SLOWEST * TOLERANCE < 1 else speed for speed in speeds]
+        speeds = [0.0 if speed * MAX_SLOWDOWN * TOLERANCE < 1 else speed for speed in speeds]
     if work.H:
         # Every machine must finish a step at the end of a round, or the others would wait for it.
         largest_terms = [n for n in range(1, MAX_STEPS_IN_RATIO + 1) if work.H % n == 0]
     else:
-        largest_terms = list(range(1, SLOWEST + 1))
+        largest_terms = list(range(1, MAX_SLOWDOWN + 1))
     ratios = [tuple(_steps_at(speed, n) for speed in speeds) for n in largest_terms]
     # Waiting gets extra weight, since a script with a fixed number of steps does not finish any
     # sooner if those steps cover more data.
     costs = {
-        steps: relative_epoch_time(steps, speeds, work) * max(lag(steps, speeds)) ** 2
+        steps: relative_epoch_time(steps, speeds, work) * max(relative_times(steps, speeds)) ** 2
         for steps in ratios
-        if max(steps) == 1 or fits(work.samples, steps)
+        if max(steps) == 1 or groups_fit(work.samples, steps)
     }
     # The ratios are ordered by their largest term, so this is the smallest that is good enough.
     return next(steps for steps, cost in costs.items() if cost <= TOLERANCE * min(costs.values()))

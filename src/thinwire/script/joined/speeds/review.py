@@ -15,14 +15,14 @@ from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.split import Plan, group_size
+from thinwire.script.joined.data.split import StepRatioPlan, group_size
 from thinwire.script.joined.speeds.first import cache_step_time, store_plans
 from thinwire.script.joined.speeds.ratio import (
-    Work,
-    lag,
+    Workload,
     relative_epoch_time,
+    relative_times,
     speeds_of,
-    steps_for,
+    step_ratio_for,
 )
 
 MIN_SPEEDUP = 1.1
@@ -35,7 +35,7 @@ LARGE_SPEEDUP = 1.8
 """From this speedup on, one round is enough evidence."""
 MIN_SAVED_MS_IF_LARGE = 300
 """Replaces `MIN_SAVED_MS` if the speedup is large."""
-WARNS = 1.25
+MIN_SPEEDUP_TO_WARN = 1.25
 """If the plan cannot change, a warning is logged from this speedup on."""
 
 
@@ -50,26 +50,26 @@ class Verdict(NamedTuple):
     """What one round shows about the current step ratio.
 
     Args:
-        strain: the streak of imbalanced rounds, including this one.
+        streak: the streak of imbalanced rounds, including this one.
         speeds: each machine's speed, relative to the fastest.
         speedup: the factor by which `steps` would be faster.
         steps: the ratio that fits the speeds; empty unless there is enough evidence for it.
     """
 
-    strain: ImbalanceStreak = ImbalanceStreak()
+    streak: ImbalanceStreak = ImbalanceStreak()
     speeds: Sequence[float] = ()
     speedup: float = 1.0
     steps: tuple[int, ...] = ()
 
 
 def verdict_of(
-    metadata: Mapping[int, RoundMetadata], steps: Sequence[int], work: Work, H: int
+    metadata: Mapping[int, RoundMetadata], steps: Sequence[int], work: Workload, H: int
 ) -> Verdict:
     """Judges the ratio `steps` by each machine's metadata from a round of H steps.
 
     Example:
         >>> metadata = {0: RoundMetadata(seconds=0.1), 1: RoundMetadata(seconds=0.4)}
-        >>> verdict_of(metadata, (1, 1), Work([8, 8]), H=8).steps
+        >>> verdict_of(metadata, (1, 1), Workload([8, 8]), H=8).steps
         (4, 1)
     """
     # An excluded machine counts as infinitely slow, so it stays excluded.
@@ -83,9 +83,9 @@ def verdict_of(
     speeds = speeds_of(step_times)
     is_persistent = previous.rounds + 1 >= MIN_ROUNDS
 
-    best_steps = steps_for(speeds, work)
-    current_time = max(lag(steps, speeds))
-    best_time = max(lag(best_steps, speeds))
+    best_steps = step_ratio_for(speeds, work)
+    current_time = max(relative_times(steps, speeds))
+    best_time = max(relative_times(best_steps, speeds))
     current_epoch_time = relative_epoch_time(steps, speeds, work)
     best_epoch_time = relative_epoch_time(best_steps, speeds, work)
     speedup = max(current_time / best_time, current_epoch_time / best_epoch_time)
@@ -100,22 +100,24 @@ def verdict_of(
         has_evidence = is_persistent and streak.saved_ms >= MIN_SAVED_MS
     if not is_persistent:
         # Exclusion is permanent, so a slow start must not be enough to exclude a machine.
-        best_steps = steps_for(speeds, work, exclude_slow=False)
+        best_steps = step_ratio_for(speeds, work, exclude_slow=False)
     if has_evidence and best_steps != tuple(steps):
         return Verdict(streak, speeds, speedup, best_steps)
     return Verdict(streak, speeds, speedup)
 
 
-def next_plan(last: Plan, steps: tuple[int, ...], unread: Sequence[int], work: Work) -> Plan:
+def next_plan(
+    last: StepRatioPlan, steps: tuple[int, ...], unread: Sequence[int], work: Workload
+) -> StepRatioPlan:
     """Returns a plan that starts as early as possible from `unread`, an epoch and a position."""
     epoch, position = max(tuple(unread), (last.epoch, last.at))
     # It starts where a group of batches ends under both plans, so that a stream which resumes later
     # finds the boundaries of its groups.
     alignment = math.lcm(group_size(work.samples, last.steps), group_size(work.samples, steps))
-    return Plan(steps, "measured", epoch, alignment * math.ceil(position / alignment))
+    return StepRatioPlan(steps, "measured", epoch, alignment * math.ceil(position / alignment))
 
 
-class Review:
+class Rebalancer:
     """Acts on the verdicts of one optimizer's rounds, on a machine's first rank.
 
     Args:
@@ -123,20 +125,24 @@ class Review:
         drive: runs a coroutine against the run's top-level folder in the store.
 
     Attributes:
-        strain: the streak of imbalanced rounds, as of the last round.
+        streak: the streak of imbalanced rounds, as of the last round.
     """
 
     def __init__(
-        self, data: MachineData, drive: Callable[[StoreCoroutine[list[Plan]]], list[Plan]]
+        self,
+        data: MachineData,
+        drive: Callable[[StoreCoroutine[list[StepRatioPlan]]], list[StepRatioPlan]],
     ) -> None:
         self._data = data
         self._drive = drive
-        self.strain = ImbalanceStreak()
+        self.streak = ImbalanceStreak()
         self._rounds = 0
         # The step time is cached once a plan has proved wrong, and then at doubling intervals.
         self._next_cache_round = math.inf
 
-    def take(self, metadata: Mapping[int, RoundMetadata], H: int, why_fixed: str) -> list[Plan]:
+    def after_round(
+        self, metadata: Mapping[int, RoundMetadata], H: int, why_fixed: str
+    ) -> list[StepRatioPlan]:
         """Reviews a round, and returns the run's plans after it.
 
         Args:
@@ -150,12 +156,12 @@ class Review:
         work = data.work()
         own = metadata.get(data.machine, RoundMetadata())
         if any(each.plan != len(plans) - 1 for each in metadata.values()):
-            self.strain = ImbalanceStreak()
+            self.streak = ImbalanceStreak()
             # The newest plan is stored again, since a new listener's store may lack it.
             return self._drive(store_plans(plans, work))
 
         verdict = verdict_of(metadata, plans[-1].steps, work, H)
-        self.strain = verdict.strain
+        self.streak = verdict.streak
         has_better_ratio = bool(verdict.steps)
         if has_better_ratio:
             self._next_cache_round = min(self._next_cache_round, self._rounds)
@@ -168,17 +174,21 @@ class Review:
             unread = max(each.unread for each in metadata.values())
             new_plan = next_plan(plans[-1], verdict.steps, unread, work)
             return self._drive(store_plans([*plans, new_plan], work))
-        if has_better_ratio and verdict.speedup >= WARNS and verdict.strain.rounds >= MIN_ROUNDS:
+        if (
+            has_better_ratio
+            and verdict.speedup >= MIN_SPEEDUP_TO_WARN
+            and verdict.streak.rounds >= MIN_ROUNDS
+        ):
             self._warn(verdict, why_fixed or "Another machine's script holds the plan")
         return plans
 
     def _warn(self, verdict: Verdict, why_fixed: str) -> None:
         """Logs, once in a process, which `--speed` values a new run should get."""
         data = self._data
-        if data.has_named_speeds:
+        if data.has_suggested_speeds:
             return
-        data.has_named_speeds = True
-        times = lag(data.plans[-1].steps, verdict.speeds)
+        data.has_suggested_speeds = True
+        times = relative_times(data.plans[-1].steps, verdict.speeds)
         straggler = times.index(max(times))
         flags = [
             f"--speed {speed:.2g} on machine {machine}"

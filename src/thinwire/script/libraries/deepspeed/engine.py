@@ -28,7 +28,7 @@ from thinwire.script.joined.world import JoinedWorld
 from thinwire.script.libraries.deepspeed.partitions import Zero3ModelView
 from thinwire.script.libraries.deepspeed.stand_in import ProxyOptimizer
 from thinwire.script.libraries.torch import follower
-from thinwire.script.loads import LOADED, STEPS
+from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.patch import replaced
 
@@ -66,7 +66,7 @@ class EngineAdapter:
         self._stale_gradients = keeper.has_other_weights
         rounds.around_write = self._around_write
         # Inside `GatheredParameters`, one rank may run the model alone.
-        rounds.may_show = lambda: not self.is_gathered()
+        rounds.can_swap_in_global_model = lambda: not self.is_gathered()
         rounds.after_inner_step.insert(0, self._count_weight_decay)
         rounds.worker.tracked.on_written.append(self._mark_stale)
         rounds.on_detach.callback(self._detach)
@@ -265,7 +265,7 @@ def _attach(engine: Any) -> EngineAdapter | None:
     proxy_class = type(type(real).__name__, (ProxyOptimizer,), {})
     optimizer = proxy_class(real, groups, deepspeed.device_of_masters(engine.optimizer))
     phase = Phase(world.number_of(optimizer))
-    LOADED[optimizer] = {STEPS: engine.global_steps}
+    LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
     return EngineAdapter(engine, view, world.start_phase([model], optimizer, phase))
 
 

@@ -44,7 +44,7 @@ class ProxyOptimizer(torch.optim.Optimizer):
         # A closure hides them, since rounds search the attributes of an optimizer for weights.
         self._real_groups: Callable[[], list[dict[str, Any]]] = lambda: real.param_groups
         self.copy_hyperparameters()
-        behaviour = _measured(real, device)
+        behaviour = _probe_behaviour(real, device)
         if any(behaviour.moves.values()):
             raise ConfigError(
                 f"{type(real).__name__} keeps weights of its own, which rounds cannot move inside "
@@ -72,7 +72,7 @@ class ProxyOptimizer(torch.optim.Optimizer):
                 group["lr"] = original_lr
 
 
-def _measured(real: Any, device: torch.device) -> Behaviour:
+def _probe_behaviour(real: Any, device: torch.device) -> Behaviour:
     """Probes how the real optimizer behaves."""
     # ZeRO-3 leaves the parameter groups empty between its steps, so they need dummy parameters.
     dummies = [{**g, "params": [nn.Parameter(host.zeros(8).to(device))]} for g in real.param_groups]

@@ -1,0 +1,236 @@
+"""Counts one optimizer's steps according to the run's step ratio."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from fractions import Fraction
+from threading import current_thread, main_thread
+
+from thinwire.base.schedules import H_at
+from thinwire.base.warning import log_warning
+from thinwire.bucket.metadata import RoundMetadata
+from thinwire.script.joined.data.loaders import MachineData, OpenPass
+from thinwire.script.joined.loops import counts_epochs
+from thinwire.script.joined.phases import open_driver
+from thinwire.script.joined.protocol import JoinProtocol
+from thinwire.script.joined.speeds.review import Rebalancer
+from thinwire.script.rounds import ScriptRounds
+from thinwire.trainers.follow import StepSkipper
+
+
+class StepCounter:
+    """Computes the weight of this machine's steps, in steps of the fastest machine.
+
+    A script that counts epochs ends together with the others, so its step count is scaled to
+    theirs. Any other script falls behind them, like one that has rejoined the run. A trainer then
+    skips to the run's step.
+
+    Args:
+        data: this process's data sharding, which holds the plans.
+        protocol: the group that runs the rounds.
+        rounds: the optimizer's rounds.
+
+    Attributes:
+        last_step: the step at which a trainer has said that it ends, by its own count; else 0.
+        in_block: whether the script has been inside a `join()` block.
+    """
+
+    def __init__(self, data: MachineData, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
+        self._data = data
+        self._protocol = protocol
+        self._rounds = rounds
+        self._rebalancer = Rebalancer(data, lambda coroutine: open_driver().drive(coroutine))
+        self.last_step = 0
+        self.in_block = False
+        self._steps: tuple[int, ...] = ()
+        # The fraction of a step that earlier steps have left uncounted, as a numerator.
+        self._remainder = 0
+        self._counted_in_epoch = 0
+        # A histogram of the number of batches between two steps.
+        self._batches: Counter[int] = Counter()
+        self._fetched = 0
+        self._unread: list[int] = []
+        # These are copies, since an overlapped round runs in a thread, and ends at a different step
+        # on each rank.
+        self._why_fixed = ""
+        self._last_of_fastest = 0
+        protocol.on_metadata.append(self._on_metadata)
+        data.on_epoch_end.append(self._epoch_ends)
+        rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
+        self._follow_plan()
+
+    @property
+    def speed(self) -> Fraction:
+        """This machine's steps per step of the fastest machine; 0 if it takes no part."""
+        return Fraction(self._steps[self._data.machine], max(self._steps))
+
+    @property
+    def scale(self) -> Fraction | None:
+        """The run's steps per step of the script; None while a trainer cannot know that yet."""
+        data = self._data
+        if self.speed in (0, 1):
+            return Fraction(1)
+        if self.last_step:
+            # The speed does not tell: the last step may be fixed, or depend on a loader's length.
+            return Fraction(self._last_of_fastest, self.last_step) or None
+        return 1 / self.speed if data.counts_epochs and data.shards_all_loaders else Fraction(1)
+
+    def lead(self, skipper: StepSkipper, last_step: float) -> None:
+        """Tells a trainer's skipper where the run is by its count, which ends at `last_step`."""
+        self.last_step = int(last_step) if 0 < last_step < math.inf else 0
+        skipper.follow(self.scale, math.ceil(2 / self.speed) if 0 < self.speed < 1 else 0)
+
+    def count_step(self) -> tuple[int, int]:
+        """Returns the weight of a step for the rounds, and its weight for the script's progress."""
+        data = self._data
+        if data.counts_epochs is None:
+            data.counts_epochs = counts_epochs()
+        if (latest := data.latest_training_pass()) is not None:
+            fetched = latest.batches_yielded
+            is_same_pass = 0 < self._fetched <= fetched
+            # The key is added even with a count of 0, since the order of keys breaks ties.
+            self._batches[fetched - self._fetched] += 1 if is_same_pass else 0
+            self._fetched = fetched
+        self._follow_plan()
+        runner = self._rounds.runner
+        own = self._steps[data.machine]
+        if not own:
+            return runner.until_meeting, 1  # It waits in that round until the run has ended.
+        self._remainder += max(self._steps)
+        step_weight = max(1, self._remainder // own)
+        self._remainder -= step_weight * own
+        self._counted_in_epoch += step_weight
+        if runner.until_meeting <= step_weight:  # Later, the pass may no longer exist.
+            self._unread = self._first_unread(latest)
+        progress = step_weight if (self.scale or 1) > 1 else 1
+        return step_weight, progress
+
+    def _follow_plan(self) -> None:
+        data = self._data
+        steps = data.plan.steps
+        if steps == self._steps:
+            return
+        self._steps = steps
+        # Rounded up: a machine that is ahead in its count cannot end before the others.
+        self._remainder = max(0, steps[data.machine] - 1)
+        self._rounds.runner.pacer.follow_ratio(steps, steps[data.machine])
+
+    def _epoch_ends(self, ended: OpenPass) -> None:
+        """Corrects for machines that round an epoch's steps differently, with accumulation."""
+        rounds = self._rounds
+        batches = self._batches_per_step
+        # A trainer's epochs have whole steps, and a thread of the script must not begin a round.
+        is_uneven = batches > 1 and 0 < self.speed < 1 and not self.last_step
+        if not is_uneven or current_thread() is not main_thread():
+            self._counted_in_epoch = 0
+            return
+        coming = int(ended.role.prefetches_last_batch / self.speed)
+        ahead = self._counted_in_epoch + coming - math.ceil(ended.batches_of_fastest() / batches)
+        # More than two steps apart, the epoch was resumed, or this optimizer has not had all of it.
+        if abs(ahead) > 2 / self.speed:
+            ahead = 0
+        self._counted_in_epoch = max(0, ahead) - coming
+        self._remainder -= max(0, ahead) * self._steps[self._data.machine]
+        if ahead < 0 and not (rounds.state_keeper.run_has_ended or rounds.is_stepping):
+            rounds.count_steps_of_faster_machine(-ahead)
+
+    @property
+    def _batches_per_step(self) -> int:
+        return max(self._batches, key=self._batches.__getitem__, default=1) or 1
+
+    # Round metadata and run state.
+
+    def _why_plan_is_fixed(self) -> str:
+        """Returns why the plan cannot change; "" if it can."""
+        data = self._data
+        if data.plans[0].how == "typed":
+            return "The speeds were typed"
+        if data.H:
+            return "With a fixed H all machines take equally many steps, unless speeds are typed"
+        if self.in_block or (data.counts_epochs and not data.shards_all_loaders):
+            return "Each machine reads all its data, unless speeds are typed"
+        if data.has_promised_length or sum(each.trains for each in data.open_passes()) > 1:
+            return "The script's epochs cannot change their length; its next run remembers this"
+        return ""
+
+    def _first_unread(self, latest: OpenPass | None) -> list[int]:
+        """Returns the epoch and the position from which another plan could shard the data."""
+        if latest is None or not latest.is_sharded:
+            return [] if self._data.sharded_loaders else [0, 0]
+        rounds = self._rounds
+        begun = rounds.runner.begun
+        # The machine continues to read until it has the round's result.
+        steps = H_at(rounds.H, begun) / 4 + 1.5 * rounds.runner.pacer.late_at(begun)
+        return latest.first_unread_position(steps * float(self.speed) * self._batches_per_step)
+
+    def _weight(self, samples: int) -> int:
+        """Returns the weight of this machine's update, given its number of samples.
+
+        A slower machine's update is shorter, and also has fewer samples. With non-IID data, the
+        other machines would thus outweigh it twice. It then counts as if it had taken all steps.
+        """
+        data = self._data
+        worker = self._rounds.worker
+        speed = self.speed
+        if not (speed and worker.monitor.data_differs):
+            return samples
+        power = 1 if data.sharded_loaders else -1
+        speeds = [Fraction(own, max(self._steps)) for own in self._steps]
+        each = [(n * s**power, s) for n, s in zip(data.work().samples, speeds, strict=True) if s]
+        mean = sum(weight * s for weight, s in each) / sum(weight for weight, _ in each)
+        worker.drift.stretch = float(mean / speed)
+        return round(samples * speed ** (power - 1))
+
+    def fill_metadata(self, metadata: RoundMetadata) -> RoundMetadata:
+        """Returns this machine's round metadata with the fields that describe its speed."""
+        unread = self._unread
+        self._unread = []
+        streak = self._rebalancer.streak
+        is_slower = self.speed < 1
+        self._why_fixed = self._why_plan_is_fixed()
+        is_fastest_of_unequal = not is_slower and len(set(self._steps)) > 1
+        return replace(
+            metadata,
+            samples=self._weight(metadata.samples),
+            plan=len(self._data.plans) - 1,
+            slower=2 * max(self._steps) if is_slower else 0,
+            last=self.last_step if is_fastest_of_unequal else 0,
+            strain=[*streak] if streak.rounds else [],
+            unread=[] if self._why_fixed or self._data.machines == 1 else unread,
+        )
+
+    def _on_metadata(self, metadata: Mapping[int, RoundMetadata]) -> None:
+        rounds = self._rounds
+        state = self._protocol.state
+        H = H_at(rounds.H, rounds.worker.round - 1)
+        plans = self._rebalancer.after_round(metadata, H, self._why_fixed)
+        if len(plans) > 1:
+            state.plans = list(plans)
+        if last := max((each.last for each in metadata.values()), default=0):
+            state.last_step = last
+
+    def apply_run_state(self) -> None:
+        """Applies the last round's run state. All ranks of the machine do so at the same step."""
+        data = self._data
+        state = self._protocol.state
+        for plan in state.plans[len(data.plans) :]:
+            data.add_plan(plan)
+        self._last_of_fastest = state.last_step
+        # At once, since machines may come to the plan's first batch in different rounds.
+        self._protocol.left_out = {m for m, own in enumerate(data.plans[-1].steps) if not own}
+
+    def check_checkpoint(self, saved: list[int]) -> None:
+        """Warns if a checkpoint counted its steps at another speed, `Fraction(*saved)`."""
+        data = self._data
+        speed = Fraction(*saved)
+        if speed != self.speed and data.has_promised_length and self._rounds.worker.site.rank == 0:
+            log_warning(
+                "slow-machine",
+                "%s has loaded a checkpoint from a run in which its speed was %.3g, and here it is "
+                "%.3g. So its epochs have another length, and its count of steps does not fit "
+                "them. Start a new run with --speed %.3g on this machine",
+                self._protocol.name, speed, self.speed, speed,
+            )  # fmt: skip
