@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from thinwire.base.host import Bytes
-from thinwire.bucket.calls import Create, StoreCoroutine, get
+from thinwire.bucket.calls import Create, Names, StoreCoroutine, get
 from thinwire.errors import FrameError
 from thinwire.wire.frame import length
 
@@ -44,7 +44,14 @@ def create_in_pieces(name: str, data: Sequence[Bytes], folder: str) -> StoreCoro
     for number, piece in enumerate(_split(data, piece_size)):
         yield Create(f"{folder}/{number}", piece)
     index = {"pieces": folder, "size": size, "each": piece_size}
-    return bool((yield Create(name, json.dumps(index).encode())))
+    if not (yield Create(name, json.dumps(index).encode())):
+        return False
+    # The index may have reached a new listener, which replaces the one that has the pieces.
+    stored = set((yield Names(folder)))
+    for number, piece in enumerate(_split(data, piece_size)):
+        if str(number) not in stored:
+            yield Create(f"{folder}/{number}", piece)
+    return True
 
 
 def _split(data: Sequence[Bytes], piece_size: int) -> Iterator[tuple[Bytes, ...]]:

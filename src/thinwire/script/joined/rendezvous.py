@@ -46,14 +46,20 @@ def exchange_shapes(
     """
     names = tuple(f"machines/ranks/{machine}" for machine in range(identity.machines))
     text = " ".join(map(str, own)).encode()
-    if identity.machines > 1:
-        yield speed.stored(identity.machine)  # First, so that it is there when the shape is.
-    yield Create(names[identity.machine], text)
+
+    def store_own() -> StoreCoroutine[None]:
+        if identity.machines > 1:
+            yield speed.stored(identity.machine)  # First, so that it is there when the shape is.
+        yield Create(names[identity.machine], text)
+
+    yield from store_own()
     began = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     next_reminder = FIRST_REMINDER
     while None in (stored := (yield Get(names))):
         missing = [machine for machine, data in enumerate(stored) if data is None]
+        if identity.machine in missing:  # A new listener has replaced the one that had it.
+            yield from store_own()
         may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
         waited = (yield Pause(next(pauses))) - began
         if waited > START_TIMEOUT or not may_come:
