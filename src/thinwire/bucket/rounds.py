@@ -122,6 +122,8 @@ class StoreRounds(Group):
         self._step_times: deque[float] = deque(maxlen=3)
         self._rounds_alone = 0
         self._first_checksum: int | None = None
+        # The round in which it has posted the update of its last local steps.
+        self._posted_in: int | None = None
 
     # What each protocol implements.
 
@@ -420,6 +422,7 @@ class StoreRounds(Group):
     def _begin_round(self, round: Round) -> StoreCoroutine[None]:
         """Prepares a round that follows the worker's local steps."""
         self._site.round = round
+        self._posted_in = None
         self._step_times.append((yield from now()) - self._steps_began)
         self._first_checksum = self.first_checksum(round) if self.N > 1 else None
         self._statistics.begin(round)
@@ -501,6 +504,7 @@ class StoreRounds(Group):
     def _post(self, round: int, frame: bytes) -> StoreCoroutine[bool]:
         """Posts this worker's frame; returns False if an earlier incarnation has posted one."""
         name = frame_name(round, self.rank)
+        self._posted_in = round
         if self._first_checksum is not None:
             yield Create(f"{name}.first", str(self._first_checksum).encode())
         return bool((yield Create(name, frame)))

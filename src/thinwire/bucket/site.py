@@ -272,13 +272,21 @@ class WholeWorker:
             self._attempt.coroutine.close()
         self._attempt = None
 
-    def give_up_round(self) -> None:
-        """Aborts the round, and restores the model to what it was before the local steps."""
+    def give_up_round(self, has_posted: bool = False) -> None:
+        """Aborts the round, and restores the model to what it was before the local steps.
+
+        Args:
+            has_posted: whether others may still count its update. The residual is then dropped,
+                since a later update would send a part of it a second time.
+        """
         worker = self.worker
         round = self.round
         assert round is not None
-        with self._calls.on_all_ranks(self.give_up_round):
+        with self._calls.on_all_ranks(self.give_up_round, has_posted=has_posted):
             self._drop_attempt()
+            if has_posted:
+                with worker.lock:
+                    worker.state.exchange_state["residual"].zero_()
             round.restore(lambda: worker.state, worker.shared.common)
             self._calls.run(round.broadcast_in_site())
             round.set_report(RoundReport(round.number, 0, 0, 0, 0, False))

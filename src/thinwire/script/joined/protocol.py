@@ -179,6 +179,9 @@ class JoinProtocol(StoreRounds):
         token = self.system.random_bytes(4).hex()
         claim = MachineIncarnation(self.rank, opened.settings, token, self._driver, self._channel)
         yield from self._enter(worker, opened, claim, self._checkpoint_delay())
+        # If a new listener has got the claim, no later check would find the rest missing.
+        if self._driver.outages and SETTINGS not in (yield Names("")):
+            yield from self._restore_store(worker)
         self.state.began_with_other_weights = opened.has_other_weights
         self.state.origin = opened.settings.get("origin", "")
 
@@ -287,7 +290,9 @@ class JoinProtocol(StoreRounds):
             try:
                 yield from self._follow_while_left_out(round)
                 has_lost_objects = yield from self._check_store(worker)
-                yield from self._replay_missed(round, has_lost_objects)
+                # A round that may count its update is no missed one, or that would count twice.
+                if self._posted_in != worker.round:
+                    yield from self._replay_missed(round, has_lost_objects)
                 if has_lost_objects and not self._incarnation.restores_lost_store():
                     yield from self._store_if_expired(worker)
                 if self.state.has_ended:
@@ -299,7 +304,7 @@ class JoinProtocol(StoreRounds):
                 if isinstance(reason, RunEnded):
                     self.state.has_ended = True
                 round.mark_disturbed()
-                self._site.give_up_round()
+                self._site.give_up_round(has_posted=self._posted_in == worker.round)
                 return
         # `_log_changes` names the first round alone, unless it is the first of the run.
         self._warn_if_alone(worker.round - 1, self._excused(), 2 if worker.round > 1 else 1)
