@@ -12,6 +12,8 @@ from bench.rented import SCRIPT, Run, play, within
 
 pytestmark = [pytest.mark.network, pytest.mark.skipif(sys.platform != "linux", reason="signals")]
 rare = pytest.mark.exhaustive
+in_virtual_time = pytest.mark.exhaustive
+"""CI runs the same fault in tests/simulator/test_faults.py."""
 LONG = "--epochs", 100
 
 
@@ -56,7 +58,7 @@ def saved_model(machine) -> str:
     return hashlib.sha256(b"".join(t.numpy().tobytes() for t in model.values())).hexdigest()[:16]
 
 
-@rare
+@pytest.mark.in_ci("options1")
 @pytest.mark.parametrize("options", [("--H", "8"), ("--H", "8", "--set", "late=4")])
 def test_a_machine_with_two_ranks_saves_while_it_waits_for_a_listener(tmp_path, options) -> None:
     with Run(tmp_path, 2, True, options) as run:
@@ -81,7 +83,6 @@ def test_a_machine_with_two_ranks_saves_while_it_waits_for_a_listener(tmp_path, 
         assert second.codes != [0]
 
 
-@rare
 def test_a_signal_to_the_script_alone_is_no_finish(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         first, second = (run.machine(m, *LONG).start(loops=False) for m in (0, 1))
@@ -99,7 +100,7 @@ def test_a_signal_to_the_script_alone_is_no_finish(tmp_path) -> None:
         assert "50 % of each epoch's data is left out" in second.log
 
 
-@rare
+@in_virtual_time
 def test_a_checkpoint_continues_the_run_after_all_have_stopped_and_the_folder_is_lost(
     tmp_path,
 ) -> None:
@@ -113,7 +114,7 @@ def test_a_checkpoint_continues_the_run_after_all_have_stopped_and_the_folder_is
         assert json.loads(run.ask("status", "--json").stdout)["machines"][0]["loss"] < 1.8
 
 
-@rare
+@in_virtual_time
 def test_a_machine_that_trains_fills_a_folder_that_was_lost(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         first, second = (run.machine(m, *LONG).start() for m in (0, 1))
@@ -125,7 +126,7 @@ def test_a_machine_that_trains_fills_a_folder_that_was_lost(tmp_path) -> None:
         assert json.loads(run.ask("status", "--json").stdout)["machines"][0]["loss"] < 1.8
 
 
-@rare
+@in_virtual_time
 def test_a_run_that_has_finished_stays_so_when_its_listener_is_lost(tmp_path) -> None:
     with Run(tmp_path, 3, port=True) as run:
         first, second, third = (run.machine(m, "--epochs", 3).start() for m in range(3))
@@ -155,7 +156,6 @@ for epoch in range(2):
 """
 
 
-@rare
 def test_the_part_of_a_machine_that_stays_away_trains_in_the_next_epoch(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         command = [sys.executable, "-c", IN_ORDER]
@@ -167,7 +167,6 @@ def test_the_part_of_a_machine_that_stays_away_trains_in_the_next_epoch(tmp_path
         assert "Machines that were away have left out 4" in first.log
 
 
-@rare
 def test_a_signal_ends_the_wait_for_the_other_machines_with_one_line(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         machine = run.machine(0).start(loops=False)
@@ -178,7 +177,6 @@ def test_a_signal_ends_the_wait_for_the_other_machines_with_one_line(tmp_path) -
         assert "Traceback" not in machine.log
 
 
-@rare
 def test_only_a_changed_command_from_step_0_is_warned(tmp_path) -> None:
     with Run(tmp_path, 1, port=False) as run:
         for rate, resumes, warnings in ((1, 0, 0), (1, 0, 0), (2, 1, 0), (3, 0, 1)):

@@ -165,7 +165,7 @@ def test_typed_speeds_divide_an_epoch_and_all_score_one_model(train, given, leng
 
 
 @network
-@pytest.mark.exhaustive
+@pytest.mark.in_ci("shuffled-0.3", "stream-0.0001")
 @pytest.mark.parametrize("wire", [1e-4, 0.3])
 @pytest.mark.parametrize("data", ["shuffled", "workers", "stream"])
 def test_without_a_length_the_data_is_divided_anew_amid_the_epoch(train, data, wire) -> None:
