@@ -1,0 +1,32 @@
+"""Prints the timeline of one seed, or the violations in a range of seeds."""
+
+import argparse
+import sys
+
+import torch
+
+from tests.simulator.cluster import play
+from tests.simulator.invariants import violations
+from tests.simulator.scenario import from_seed
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
+    parser.add_argument("first", type=int, help="the seed, or the first of a range")
+    parser.add_argument("end", type=int, nargs="?", help="the seed after the last")
+    given = parser.parse_args()
+    torch.set_num_threads(1)
+    failed = 0
+    for seed in range(given.first, given.end or given.first + 1):
+        cluster = play(from_seed(seed))
+        if given.end is None:
+            print(f"{cluster.scenario}\n\n{cluster.timeline}\n")
+        found = list(violations(cluster))
+        failed += bool(found)
+        for violation in found:
+            print(f"seed {seed}: {violation}", flush=True)
+    print(f"seeds that break an invariant: {failed}")
+    return 1 if failed else 0
+
+
+sys.exit(main())

@@ -1,0 +1,182 @@
+"""Plays a scenario, and keeps what happened: a timeline, and every manifest that was written."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import random
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+from unittest import mock
+
+from tests.simulator.machine import Machine
+from tests.simulator.network import Link, Network
+from tests.simulator.scenario import Fault, Scenario
+from tests.simulator.scheduler import Scheduler
+from tests.simulator.script import PARAMETERS
+from tests.simulator.stores import UPDATE, Objects, Weights
+from thinwire.base.log import LOG
+from thinwire.bucket import large
+from thinwire.bucket.layout import RoundManifest
+
+_WARNING = re.compile(r"\[([a-z-]+)\]$")
+
+
+class Line(NamedTuple):
+    """One event, at a virtual time."""
+
+    time: float
+    who: str
+    text: str
+
+    def __str__(self) -> str:
+        minutes, seconds = divmod(self.time, 60)
+        return f"{minutes:5.0f}:{seconds:04.1f}  {self.who:9}  {self.text}"
+
+
+class Timeline(logging.Handler):
+    """The events of a run, with the log of each machine among them."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        super().__init__()
+        self.lines: list[Line] = []
+        self._scheduler = scheduler
+
+    def add(self, who: str, text: str) -> None:
+        self.lines.append(Line(self._scheduler.now, who, text))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        thread = self._scheduler.current
+        # These lines count the bytes of the small model.
+        is_small = record.module in ("summary", "unsent", "progress")
+        if thread is not None and thread.process.is_alive and not is_small:
+            self.add(thread.process.node.name, f"log: {record.getMessage()}")
+
+    def warnings(self, who: str = "") -> set[str]:
+        """Returns the names of the warnings that one machine, or any, has logged."""
+        lines = (line for line in self.lines if who in ("", line.who))
+        return {found[1] for line in lines if (found := _WARNING.search(line.text))}
+
+    def __str__(self) -> str:
+        return "\n".join(map(str, self.lines))
+
+
+class Decided(NamedTuple):
+    """A manifest that some store has held, and when it was first written."""
+
+    time: float
+    manifest: RoundManifest
+
+
+class Cluster:
+    """The machines of a scenario, and their store.
+
+    Attributes:
+        struck: the faults that have happened.
+        healthy_since: the time from which no fault lasts, and no machine is switched off.
+        decided: for each round, its manifests; several if a store was lost.
+    """
+
+    def __init__(self, scenario: Scenario) -> None:
+        self.scenario = scenario
+        self.scheduler = Scheduler()
+        self.network = Network(self.scheduler)
+        self.timeline = Timeline(self.scheduler)
+        self.weights = Weights(scenario.parameters / PARAMETERS)
+        self.struck: list[Fault] = []
+        self.healthy_since = max(each.starts_at for each in scenario.machines)
+        self.decided: defaultdict[int, list[Decided]] = defaultdict(list)
+        self.is_closed = False
+        self._random = random.Random(scenario.seed)
+        self.bucket = self.new_store()
+        self.bucket_link = Link(latency=0.01)
+        self.machines = [Machine(self, number) for number in range(len(scenario.machines))]
+
+    @property
+    def store(self) -> Objects:
+        """The run's store as it is now."""
+        listener = self.scenario.listener
+        return self.bucket if listener is None else self.machines[listener].disk.folder
+
+    @property
+    def is_done(self) -> bool:
+        return all(machine.is_done for machine in self.machines)
+
+    def new_seed(self) -> int:
+        return self._random.getrandbits(64)
+
+    def new_store(self) -> Objects:
+        return Objects(self._created)
+
+    def trouble_until(self, seconds: float) -> None:
+        self.healthy_since = max(self.healthy_since, self.scheduler.now + seconds)
+
+    def is_abandoned(self, machine: Machine) -> bool:
+        """Returns whether a machine can no longer learn that the run is over; see docs/port.md."""
+        if self.scenario.listener is None or machine.listens:
+            return False
+        host = self.machines[self.scenario.listener]
+        return host.is_done and not host.listener.is_open and bool(machine.errors)
+
+    def _created(self, name: str, data: bytes) -> None:
+        if found := UPDATE.fullmatch(name):
+            self.machines[int(found[2])].has_posted(name, data)
+        elif name.startswith("lists/"):
+            round = int(name.removeprefix("lists/"))
+            manifest = RoundManifest(**json.loads(data))
+            if all(manifest != known.manifest for known in self.decided[round]):
+                self.decided[round].append(Decided(self.scheduler.now, manifest))
+                step = manifest.front[1]
+                self.timeline.add("store", f"round {round}: machines {manifest.ranks}, step {step}")
+        elif name.startswith(("state/", "machines/run")):
+            self.timeline.add("store", f"{name} is stored")
+
+    def run(self, until: float = math.inf) -> None:
+        """Runs until all machines are done, or until that virtual time."""
+        with self._product_set_up():
+            self.scheduler.run(until)
+            self.network.update()
+
+    def close(self) -> None:
+        """Unwinds all threads."""
+        self.is_closed = True
+        lines = list(self.timeline.lines)
+        with self._product_set_up():
+            for machine in self.machines:
+                machine.power_off()
+            self.scheduler.run(self.scheduler.now)
+            for script in (script for machine in self.machines for script in machine.scripts):
+                script.close()
+        self.timeline.lines = lines
+
+    @contextmanager
+    def _product_set_up(self) -> Iterator[None]:
+        # The small model is stored in as many pieces as the large one.
+        piece = max(1, int(large.PIECE / self.weights.scale))
+        with (
+            mock.patch.object(large, "PIECE", piece),
+            mock.patch.multiple(LOG, handlers=[self.timeline], propagate=False),
+        ):
+            level = LOG.level
+            LOG.setLevel(logging.INFO)
+            try:
+                yield
+            finally:
+                LOG.setLevel(level)
+
+
+def play(scenario: Scenario, until: float | None = None) -> Cluster:
+    """Runs a scenario to its end, or until a time by which it is long overdue."""
+    if until is None:
+        steps = scenario.steps * max(each.step_seconds for each in scenario.machines)
+        until = 3600 + 10 * steps + 20 * (1 + scenario.frozen) * scenario.crossing_seconds()
+    cluster = Cluster(scenario)
+    try:
+        cluster.run(until)
+    finally:
+        cluster.close()
+    return cluster

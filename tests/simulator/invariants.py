@@ -1,0 +1,190 @@
+"""What must hold after every simulated run, whatever its faults."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+
+from tests.simulator.cluster import Cluster, Decided
+from tests.simulator.machine import Machine
+from tests.simulator.script import Attempt, Script
+from thinwire.base.schedules import H_at, Stages
+from thinwire.bucket.reader import newest_model
+from thinwire.errors import ConfigError
+
+RETURN_SECONDS = 120.0
+RETURN_MODELS = 3
+RETURN_ROUNDS = 3
+"""A healthy machine's update counts again within these seconds, plus the time in which so many
+models cross the slowest link for each other machine, plus the local steps of so many rounds."""
+
+
+class Violation(AssertionError):
+    """A run has broken an invariant. The text has its seed and its timeline."""
+
+
+def check(cluster: Cluster) -> None:
+    """Raises a `Violation` unless all invariants hold."""
+    if found := list(violations(cluster)):
+        seed = cluster.scenario.seed
+        problems = "\n".join(f"  - {each}" for each in found)
+        raise Violation(
+            f"seed {seed}:\n{problems}\n\n{cluster.scenario}\n\n{cluster.timeline}\n\n"
+            f"seed {seed}:\n{problems}"
+        )
+
+
+def violations(cluster: Cluster) -> Iterator[str]:
+    history = History(cluster)
+    yield from _all_end(cluster)
+    yield from _one_model(cluster, history)
+    for machine in cluster.machines:
+        yield from _updates_count_once(cluster, history, machine)
+        yield from _data_is_accounted_for(cluster, history, machine)
+        yield from _takes_part_again(cluster, history, machine)
+
+
+class History:
+    """The rounds that led to the final model. A lost store may have held others."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.rounds: dict[int, Decided] = {}
+        decided = [each for round in cluster.decided.values() for each in round]
+        last = max(decided, key=lambda each: each.time, default=None)
+        while last is not None:
+            run, round = last.manifest.of
+            self.rounds[round] = last
+            earlier = [each for each in cluster.decided[round - 1] if each.manifest.of[0] == run]
+            after = last.manifest.after
+            last = next((e for e in reversed(earlier) if after in (None, e.manifest.digest)), None)
+
+    def is_of_run(self, script: Script) -> bool:
+        """Returns False for a script of an earlier run, which was lost with all who had it."""
+        runs = {each.manifest.of[0] for each in self.rounds.values()}
+        return not runs or script.optimizer is None or script.protocol.fingerprint in runs
+
+    def counted(self, machine: Machine, attempt: Attempt) -> set[int]:
+        """Returns the rounds in which an update of this attempt counts."""
+        return {
+            round
+            for round, data in attempt.updates
+            if round in self.rounds and self.rounds[round].manifest.holds(machine.number, data)
+        }
+
+    def last_counted_step(self, machine: Machine, script: Script) -> int:
+        steps = (attempt.step for attempt in script.attempts if self.counted(machine, attempt))
+        return max(steps, default=script.first_step)
+
+    def share_of_data(self, cluster: Cluster) -> float:
+        """Returns the part of the epoch's batches that is in the model."""
+        batches = {
+            (machine.number, step)
+            for machine in cluster.machines
+            for script in machine.scripts
+            for step in range(script.first_step, self.last_counted_step(machine, script))
+        }
+        return len(batches) / (len(cluster.machines) * cluster.scenario.steps)
+
+
+def _all_end(cluster: Cluster) -> Iterator[str]:
+    for machine in cluster.machines:
+        if not machine.is_done:
+            yield f"machine {machine.number} has not ended after {cluster.scheduler.now:.0f} s"
+        elif not cluster.struck and (machine.errors or len(machine.scripts) != 1):
+            yield f"machine {machine.number} has failed or started again without any fault"
+
+
+def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
+    last = [
+        (machine.number, script) for machine in cluster.machines for script in machine.scripts[-1:]
+    ]
+    saved = [(n, script.saved) for n, script in last if script.saved and history.is_of_run(script)]
+    if not cluster.is_done:
+        return
+    if not cluster.struck and len(saved) < len(cluster.machines):
+        yield f"only machines {[number for number, _ in saved]} have saved a model"
+    reference = saved[0][1] if saved else {}
+    try:
+        reference = newest_model(cluster.store)[1]
+    except ConfigError as error:
+        # A listener that is lost at the very end takes the only stored model with it.
+        if cluster.store.names("state") or not _has_lost_store(cluster):
+            yield f"the run's model cannot be exported: {error}"
+    for number, weights in saved:
+        if not all(torch.equal(weights[name], reference[name]) for name in reference):
+            yield f"machine {number} has saved another model than the run's"
+
+
+def _has_lost_store(cluster: Cluster) -> bool:
+    return any(fault.kind in ("lost listener", "lost folder") for fault in cluster.struck)
+
+
+def _updates_count_once(cluster: Cluster, history: History, machine: Machine) -> Iterator[str]:
+    for script in machine.scripts:
+        counted = [sorted(history.counted(machine, attempt)) for attempt in script.attempts]
+        for index, (attempt, rounds) in enumerate(zip(script.attempts, counted, strict=True)):
+            what = f"the update of machine {machine.number} at step {attempt.step}"
+            if len(rounds) > 1:
+                yield f"{what} counts twice, in rounds {rounds}"
+            elif rounds and attempt.residual == "kept" and any(counted[index + 1 :]):
+                yield f"{what} counts in round {rounds[0]}, and again from its residual"
+            elif not rounds and attempt.residual == "sent" and not _has_lost_store(cluster):
+                yield f"{what} has left the residual, but counts in no round"
+
+
+def _data_is_accounted_for(cluster: Cluster, history: History, machine: Machine) -> Iterator[str]:
+    """Each batch is in the model, died with its script, or came after the run had ended."""
+    steps = cluster.scenario.steps
+    for script in machine.scripts:
+        counted = history.last_counted_step(machine, script)
+        has_reason = script.saved is None or script.got_sigterm or script.ended_at_step is not None
+        if counted < script.step and not (has_reason or _has_lost_store(cluster)):
+            lost = f"steps {counted + 1} to {script.step}"
+            yield f"machine {machine.number} has trained on {lost} in vain"
+    counted = max((history.last_counted_step(machine, s) for s in machine.scripts), default=0)
+    if cluster.is_done and not cluster.struck and counted < steps:
+        yield f"without a fault, {steps - counted} batches of machine {machine.number} are left out"
+    # A script that learns of the end warns by itself; else the launcher must.
+    knows = any(script.ended_at_step is not None for script in machine.scripts)
+    knows = knows or {"old-run", "uneven-end"} & cluster.timeline.warnings(machine.node.name)
+    if cluster.is_done and counted < steps and not (knows or _has_lost_store(cluster)):
+        yield f"{steps - counted} batches of machine {machine.number} are left out without a word"
+
+
+def return_bound(cluster: Cluster) -> float:
+    """Returns the seconds within which a healthy machine must take part again."""
+    scenario = cluster.scenario
+    manifests = [each.manifest for round in cluster.decided.values() for each in round]
+    schedules = [Stages().then(each.stages) for each in manifests[-1:] if each.stages]
+    H = max((stage.H for each in schedules for stage in each.chosen), default=0)
+    H = max(H, H_at(Stages() if scenario.H == "auto" else scenario.H, 0))
+    steps = RETURN_ROUNDS * H * max(each.step_seconds for each in scenario.machines)
+    models = RETURN_MODELS * (len(scenario.machines) - 1) * scenario.crossing_seconds()
+    return RETURN_SECONDS + models + steps
+
+
+def _takes_part_again(cluster: Cluster, history: History, machine: Machine) -> Iterator[str]:
+    if any(
+        m.is_done and not history.is_of_run(s) for m in cluster.machines for s in m.scripts[-1:]
+    ):
+        return  # A new run waits for a machine that has finished the lost one.
+    times = sorted(
+        each.time
+        for each in history.rounds.values()
+        if machine.number in each.manifest.ranks and each.time > cluster.healthy_since
+    )
+    # A run that has ended has no use for it, and a script that has ended has nothing to add.
+    end = max((each.time for each in history.rounds.values()), default=0.0)
+    if not cluster.is_done:
+        end = cluster.scheduler.now
+    if machine.is_done and machine.scripts and machine.scripts[-1].saved:
+        end = min(end, machine.scripts[-1].exited_at)
+    bound = return_bound(cluster)
+    for since, until in zip([cluster.healthy_since, *times], [*times, end], strict=True):
+        if until - since > bound:
+            yield (
+                f"machine {machine.number} is healthy, but takes no part from {since:.0f} s to "
+                f"{until:.0f} s; the bound is {bound:.0f} s"
+            )
+            return

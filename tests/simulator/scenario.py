@@ -1,0 +1,171 @@
+"""What a simulated run consists of, and how a seed chooses one."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, replace
+from typing import Literal, get_args
+
+from thinwire.base.units import format_seconds
+
+FaultKind = Literal[
+    "kill", "crash", "SIGTERM", "pause", "hang", "slow steps", "slow link", "empty disk",
+    "lost listener", "failed call", "outage", "lost folder",
+]  # fmt: skip
+"""
+kill            the machine loses its power, and returns with its disk
+crash           only its script dies; the launcher reports that
+SIGTERM         the script may save; the machine returns with its disk
+pause           all its processes and its link stand still
+hang            its script stands still in a step, while the launcher sends heartbeats
+slow steps      its steps take five times as long
+slow link       its link carries a fifth
+empty disk      another machine takes its place
+lost listener   the same for the listener, whose folder is the store
+failed call     one store call fails, before or after its effect
+outage          all its store calls fail
+lost folder     a shared folder is emptied, and this machine's disk with it; no seed draws this
+"""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """What happens to one machine, between two of its store calls.
+
+    Args:
+        kind: see `FaultKind`.
+        machine: its number.
+        step: the fault is armed when the machine's script has taken so many steps.
+        calls: it strikes after so many further calls.
+        counts: which calls count: the "writes" or "all" of the script, or the "launcher"'s.
+        is_after: whether the last of them has had its effect.
+        seconds: for how long the machine is away, or the trouble lasts.
+    """
+
+    kind: FaultKind
+    machine: int
+    step: int
+    calls: int = 0
+    counts: Literal["writes", "all", "launcher"] = "launcher"
+    is_after: bool = False
+    seconds: float = 2.0
+
+
+@dataclass(frozen=True)
+class Hardware:
+    """One machine: its link in Mbit/s, its one-way latency, and the seconds of its work."""
+
+    mbit: float
+    step_seconds: float
+    latency: float = 0.005
+    starts_at: float = 0.0
+    load_seconds: float = 5.0
+    coding_seconds: float = 0.0
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A run.
+
+    Args:
+        parameters: how many train in the model that the small one stands for.
+        machines: their hardware.
+        steps: that each takes.
+        listener: the machine that listens; None for a bucket.
+        faults: what goes wrong.
+        frozen: frozen parameters for each one that trains.
+        dtype: of the weights.
+        same_weights: whether all scripts begin with the same weights.
+        H: as `--H` takes it.
+        save_every: steps between two checkpoints of a script; 0 for none.
+        handles_sigterm: whether a script then saves and exits; else it dies.
+        status_interval: seconds between two looks of a launcher. The real 0.1 is slow to simulate.
+        seed: of the random numbers that processes draw.
+    """
+
+    parameters: float
+    machines: tuple[Hardware, ...]
+    steps: int
+    listener: int | None = 0
+    faults: tuple[Fault, ...] = ()
+    frozen: int = 0
+    dtype: str = "float32"
+    same_weights: bool = True
+    H: int | str = "auto"
+    save_every: int = 0
+    handles_sigterm: bool = True
+    status_interval: float = 2.0
+    seed: int = 0
+
+    def crossing_seconds(self) -> float:
+        """Returns how long the trained parameters take on the slowest link, in float32."""
+        return 32 * self.parameters / (1e6 * min(each.mbit for each in self.machines))
+
+    def __str__(self) -> str:
+        store = "a bucket" if self.listener is None else f"a listener on machine {self.listener}"
+        crossing = format_seconds(self.crossing_seconds())
+        lines = [
+            f"{self.parameters / 1e6:,.0f} M parameters in {self.dtype}, which cross a link in "
+            f"{crossing}; {self.steps} steps, H={self.H}, through {store}"
+        ]
+        lines += [f"machine {number}: {each}" for number, each in enumerate(self.machines)]
+        return "\n".join([*lines, *map(str, self.faults)])
+
+
+QUICK_SEEDS = 200
+"""`make test` runs so many seeds."""
+MAX_CROSSING_SECONDS = 8.0
+"""Seeds stay below this; test_real_size.py has the faults that longer transfers meet."""
+
+
+def from_seed(seed: int) -> Scenario:
+    """Returns a short run with up to three faults."""
+    draw = random.Random(seed)
+    N = draw.choice((2, 2, 2, 3, 3, 4))
+    parameters = draw.choice((14e6, 135e6, 1e9, 7e9))
+    mbit = 32 * parameters / 1e6 / draw.uniform(0.2, MAX_CROSSING_SECONDS)
+    step_seconds = draw.choice((0.25, 0.5, 1.0, 2.0))
+    machines = tuple(
+        Hardware(
+            mbit=round(mbit * draw.choice((1, 1, 2, 10))),
+            step_seconds=round(step_seconds * draw.uniform(1.0, 1.1), 3),
+            latency=draw.choice((0.0002, 0.005, 0.04)),
+            starts_at=round(draw.choice((0, 0, 20)) * draw.random(), 1),
+            load_seconds=round(draw.uniform(2, 10), 1),
+        )
+        for _ in range(N)
+    )
+    scenario = Scenario(
+        parameters=parameters,
+        machines=machines,
+        steps=draw.randint(24, 56),
+        listener=draw.choice((None, None, 0, 0, N - 1)),
+        frozen=draw.choice((0, 0, 0, 1)),
+        dtype=draw.choice(("float32", "float32", "bfloat16")),
+        same_weights=draw.random() < 0.7,
+        H=draw.choice(("auto", "auto", "auto", 8)),
+        save_every=draw.choice((0, 10, 10)),
+        handles_sigterm=draw.random() < 0.7,
+        seed=seed,
+    )
+    faults = (_fault(draw, scenario) for _ in range(draw.choice((0, 1, 1, 1, 2, 2, 3))))
+    return replace(scenario, faults=tuple(faults))
+
+
+def _fault(draw: random.Random, scenario: Scenario) -> Fault:
+    kind = draw.choice(get_args(FaultKind)[:-1])
+    machine = draw.randrange(len(scenario.machines))
+    if kind == "lost listener" and scenario.listener is not None:
+        machine = scenario.listener
+    if kind in ("lost listener", "empty disk"):
+        kind = "lost listener" if machine == scenario.listener else "empty disk"
+    counts = draw.choice(("writes", "writes", "all", "launcher"))
+    return Fault(
+        kind=kind,
+        machine=machine,
+        step=draw.choice((0, draw.randrange(scenario.steps), draw.randrange(scenario.steps))),
+        calls=draw.randrange(40 if counts == "all" else 8),
+        counts=counts,
+        is_after=draw.random() < 0.5,
+        seconds=draw.choice((2.0, 2.0, 12.0, 40.0, 90.0)),
+    )

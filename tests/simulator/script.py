@@ -1,0 +1,264 @@
+"""The training script of a simulated machine, with the part of `StateInStore` that rounds need."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
+
+import torch
+from torch import nn
+
+import thinwire as tw
+from tests.simulator.network import Link
+from tests.simulator.scheduler import Process
+from thinwire.base.schedules import H_at
+from thinwire.bucket.driver import Driver, followed
+from thinwire.bucket.metadata import RoundMetadata
+from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
+from thinwire.script.joined.channel import Channel
+from thinwire.script.joined.data.loaders import MachineShape
+from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.protocol import JoinProtocol, MachineId
+from thinwire.script.joined.rendezvous import exchange_shapes
+from thinwire.script.joined.speeds.first import SpeedInfo
+from thinwire.script.joined.status import StatusTracker
+from thinwire_cli.join.host import Admission
+
+if TYPE_CHECKING:
+    from tests.simulator.machine import Machine
+
+WIDTH = 64
+PARAMETERS = WIDTH * WIDTH
+BATCH = 8
+LEARNING_RATE = 0.01
+_GRADIENTS = torch.randn(97, WIDTH, WIDTH, generator=torch.Generator().manual_seed(0))
+
+
+@dataclass(frozen=True)
+class ScriptCheckpoint:
+    """What a script saves on its machine's disk."""
+
+    step: int
+    weights: dict[str, torch.Tensor]
+    origin: str
+
+
+@dataclass
+class Attempt:
+    """One call of `JoinProtocol.rounds`, for the local steps up to `step`.
+
+    Args:
+        step: the script's.
+        updates: the round and the bytes of each update that it has posted.
+        residual: what the worker has done with its update; None if it died before it knew.
+    """
+
+    step: int
+    updates: list[tuple[int, bytes]] = field(default_factory=list)
+    residual: Literal["sent", "kept", "dropped"] | None = None
+
+
+class Script:
+    """One start of a machine's script.
+
+    Attributes:
+        first_step, step: its steps at its start, and now.
+        attempts: its rounds.
+        ended_at_step: its step when it learned that the run had ended without it; else None.
+        ready_at, first_step_at, exited_at: the virtual time of these events; None before.
+        link_at_first_step: a copy of its machine's link then.
+        saved: the model that it has saved at its end; None before.
+    """
+
+    def __init__(
+        self, machine: Machine, process: Process, channel: Channel, admission: Admission
+    ) -> None:
+        self.process = process
+        self.got_sigterm = False
+        self.attempts: list[Attempt] = []
+        self.ended_at_step: int | None = None
+        self.ready_at: float | None = None
+        self.first_step_at: float | None = None
+        self.exited_at: float | None = None
+        self.link_at_first_step: Link | None = None
+        self.saved: dict[str, torch.Tensor] | None = None
+        self.optimizer: tw.LocalSGD | None = None
+        self._machine = machine
+        self._scenario = scenario = machine.scenario
+        self._channel = channel
+        self._identity = MachineId(machine.number, len(scenario.machines), admission.incarnation)
+        self._tracker = StatusTracker(channel, process)
+        self._tracker.reports = True
+        self._loaded = machine.disk.checkpoint
+        self.first_step = self.step = self._loaded.step if self._loaded else 0
+        self._step_of_last_round = self.step
+        self._has_ended = False
+        # No two starts send the same update, so the invariants can tell whose update counts.
+        self._first_gradient = 31 * machine.number + 7 * len(machine.scripts)
+
+    def run(self) -> int:
+        """Trains, and returns the exit code."""
+        hardware = self._machine.hardware
+        self.process.sleep(hardware.load_seconds)
+        self._model = self._build_model()
+        self.ready_at = self.process.node.scheduler.now
+        shape = MachineShape(1, BATCH, 1)
+        self._driver().drive(
+            exchange_shapes(self._identity, shape, SpeedInfo(), self._channel, True)
+        )
+        while self.step < self._scenario.steps and not self.got_sigterm:
+            self._machine.compute_step(self.process)
+            if self.optimizer is None:
+                self._join()
+            self._step()
+            self._machine.has_stepped(self)
+            if self._scenario.save_every and self.step % self._scenario.save_every == 0:
+                self._save_checkpoint()
+        if self.optimizer is None:
+            return 0
+        if self.got_sigterm:
+            self._save_checkpoint()
+        self._end()
+        if self.step == self._scenario.steps:
+            self.saved = self._weights()
+        return 0
+
+    def close(self) -> None:
+        """Keeps its worker from logging whenever it is freed."""
+        if self.optimizer is not None:
+            self.optimizer.worker.all_sent()
+            self.optimizer.worker.summary.forget_start()
+
+    def handle(self, number: int) -> bool:
+        """Returns whether it survives a signal."""
+        self.got_sigterm = number == signal.SIGTERM and self._scenario.handles_sigterm
+        return self.got_sigterm
+
+    def _build_model(self) -> nn.Module:
+        scenario = self._scenario
+        dtype = getattr(torch, scenario.dtype)
+
+        def weights(seed: int, rows: int) -> torch.Tensor:
+            generator = torch.Generator().manual_seed(seed)
+            return torch.randn(rows, WIDTH, generator=generator).to(dtype)
+
+        model = nn.Module()
+        seed = 0 if scenario.same_weights else self._machine.number
+        model.trained = nn.Parameter(weights(seed, WIDTH))
+        if scenario.frozen:
+            model.frozen = nn.Parameter(weights(99, scenario.frozen * WIDTH), requires_grad=False)
+        if self._loaded is not None:
+            model.load_state_dict(self._loaded.weights)
+        return model
+
+    def _driver(self, follows: bool = False) -> Driver:
+        follow = followed(self._identity.machines) if follows else None
+        store = self._machine.open_store(self.process, follow)
+        return Driver(store, DEFAULT_STORE_TIMEOUT, self._channel, self.process)
+
+    # The rounds, as `JoinedWorld` and `StateInStore` run them.
+
+    def _join(self) -> None:
+        protocol = self.protocol = JoinProtocol(
+            self._identity, Phase(), self._driver(follows=True), self._channel, lambda: None
+        )
+        protocol.skip_first_checksum()
+        protocol.metadata = RoundMetadata(step=self.step + 1)
+        protocol.origin = self._loaded.origin if self._loaded else None
+        self._tracker.status.step = self.step
+        self._tracker.joins(self.step)
+        inner = torch.optim.SGD([self._model.trained], lr=LEARNING_RATE)
+        settings = tw.isoloco(self._scenario.H)
+        self.optimizer = tw.LocalSGD(self._model, inner, group=protocol, **settings)
+        runner = self.optimizer.runner
+        runner.on_begin.append(self._round_begins)
+        runner.on_applied.append(lambda _: self._take_run_state())
+        self._watch_residual()
+        self._take_run_state()
+        self._tracker.has_joined(protocol, runner)
+
+    def _step(self) -> None:
+        self.step += 1
+        status = self._tracker.status
+        status.taken += 1
+        status.step = self.step
+        status.steps = self._scenario.steps
+        self._tracker.wait_ends()
+        optimizer = self.optimizer
+        advanced = self.protocol.state.most_advanced
+        if self._has_ended and self.step >= advanced.step + H_at(optimizer.H, optimizer.round):
+            # This script trains for longer than the one that has finished.
+            self._has_ended = self.protocol.state.has_ended = False
+            self.ended_at_step = None
+        if not self._has_ended:
+            gradient = _GRADIENTS[(self._first_gradient + self.step) % len(_GRADIENTS)]
+            # Not by `optimizer.step()`, whose checks of the script would double a seed's time.
+            with optimizer.worker.moving():
+                self._model.trained.data.add_(gradient, alpha=-LEARNING_RATE)
+            optimizer.runner.local_step_done()
+            if self._has_ended:
+                self._return_to_global_model()
+
+    def _return_to_global_model(self) -> None:
+        worker = self.optimizer.worker
+        self.optimizer.runner.drop_local_steps()
+        with worker.moving():
+            worker.write_agreed()
+
+    def _round_begins(self) -> None:
+        pacer = self.optimizer.runner.pacer
+        self.protocol.metadata = RoundMetadata(
+            samples=BATCH * (self.step - self._step_of_last_round),
+            step=self.step,
+            rates=[LEARNING_RATE],
+            proposed_stage=pacer.take_wish(),
+        )
+        self._step_of_last_round = self.step
+        self.attempts.append(Attempt(self.step))
+        if self._machine.hardware.coding_seconds:
+            self.process.sleep(self._machine.hardware.coding_seconds)
+
+    def _watch_residual(self) -> None:
+        """Notes what each round tells the worker to do with its update."""
+        site = self.protocol._site
+        apply, give_up_round = site.apply, site.give_up_round
+
+        def applies(updates, counts, *others) -> None:
+            apply(updates, counts, *others)
+            self.attempts[-1].residual = "sent" if counts else "kept"
+
+        def gives_up(has_posted: bool = False) -> None:
+            give_up_round(has_posted)
+            if self.attempts[-1].residual != "sent":
+                self.attempts[-1].residual = "dropped" if has_posted else "kept"
+
+        site.apply, site.give_up_round = applies, gives_up
+
+    def _take_run_state(self) -> None:
+        state = self.protocol.state
+        if state.stages and self.optimizer.worker.settings.auto_stages:
+            self.optimizer.runner.pacer.adopt(state.stages)
+        if state.has_ended and not self._has_ended:
+            self.ended_at_step = self.step
+        self._has_ended = state.has_ended
+
+    def _end(self) -> None:
+        optimizer = self.optimizer
+        optimizer.runner.finish_begun()
+        if not self._has_ended:
+            optimizer.runner.finish(written=False)
+        if self._has_ended:
+            self._return_to_global_model()
+        optimizer.leave()
+        self._tracker.has_left(self.protocol)
+
+    def _weights(self) -> dict[str, torch.Tensor]:
+        return {name: p.detach().clone() for name, p in self._model.named_parameters()}
+
+    def _save_checkpoint(self) -> None:
+        weights = self._weights()
+        weights["trained"] = self.optimizer.agreed.view(WIDTH, WIDTH)
+        self._machine.disk.checkpoint = ScriptCheckpoint(
+            self.step, weights, self.protocol.state.origin
+        )
