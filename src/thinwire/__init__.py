@@ -11,10 +11,14 @@ from pkgutil import iter_modules
 from typing import TYPE_CHECKING, Any
 
 from thinwire import moved as moved
+from thinwire.base import value as _value
 from thinwire.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from thinwire.names import *  # noqa: F403
+
+# Stored settings may name a baseline, in a process that has not imported it.
+_value.LAZY_IMPORTS.append(moved.import_baselines)
 
 
 def __getattr__(name: str) -> Any:

@@ -8,10 +8,12 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
 from types import CodeType, ModuleType
+from typing import Any, cast
 
 MOVED: dict[str, tuple[str, ...]] = {
     "advice": ("replica.summary", "base.log", "base.heap", "replica.unsent"),
@@ -127,13 +129,20 @@ MOVED_COMMANDS = {
 """Modules and folders that have moved inside the package of the commands."""
 BASELINES = ("Choco", "DPSGD", "DeepSqueeze", "EdgeGossip", "Marsit")
 """Classes that have moved from `thinwire.exchange` to `thinwire.research`."""
+OLD_HOMES_OF_BASELINES = ("thinwire.exchange", "thinwire.exchange.gossip")
+"""Modules that still exist, and in which programs and pickles look for those classes."""
+
+
+def import_baselines() -> ModuleType:
+    """Imports and returns `thinwire.research`, which the core does not import."""
+    return import_module("thinwire.research")
 
 
 def moved_baseline(module: str, name: str) -> object:
     """Returns a baseline's class to a program or a pickle that looks for it in its old module."""
     if name not in BASELINES:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
-    return getattr(import_module("thinwire.research"), name)
+    return getattr(import_baselines(), name)
 
 
 def today(name: str) -> tuple[str, ...]:
@@ -198,5 +207,31 @@ class MovedModules:
         return compile(run, name, "exec")
 
 
+class MovedBaselines:
+    """Gives the baselines' old modules a `__getattr__`, so that these need not know of them."""
+
+    @classmethod
+    def find_spec(
+        cls, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Returns how to load one of those modules, as Python would; None for any other."""
+        if name not in OLD_HOMES_OF_BASELINES:
+            return None
+        finders: list[Any] = sys.meta_path
+        others = (f for f in finders[finders.index(cls) + 1 :] if hasattr(f, "find_spec"))
+        spec: Any = next(filter(None, (f.find_spec(name, path, target) for f in others)), None)
+        if spec is None:
+            return None
+        run = spec.loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            run(module)
+            if module.__name__ == name:  # A loader may serve several modules.
+                vars(module)["__getattr__"] = partial(moved_baseline, name)
+
+        spec.loader.exec_module = exec_module
+        return cast(ModuleSpec, spec)
+
+
 # Before the usual finders: they would load a module of the new package a second time.
-sys.meta_path.insert(0, MovedModules)
+sys.meta_path[:0] = [MovedModules, MovedBaselines]

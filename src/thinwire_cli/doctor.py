@@ -262,10 +262,10 @@ def cuda_failure() -> str | None:
     """Returns the error of the kernels' self-check on the first CUDA device, or None."""
     import torch
 
-    from thinwire.kernels import selfcheck
+    from thinwire import kernels
 
     device = torch.device("cuda", 0)
-    return selfcheck.failure(device) or None if torch.cuda.is_available() else None
+    return kernels.device_failure(device) or None if torch.cuda.is_available() else None
 
 
 def show(findings: dict[str, Any]) -> None:

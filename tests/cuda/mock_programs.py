@@ -157,7 +157,7 @@ def copies() -> None:
 
 def interpreted_kernels() -> None:
     """Runs the self-check, and shows that it would notice if the kernels did nothing."""
-    assert selfcheck.failure(CARD) == ""
+    assert kernels.device_failure(CARD) == ""
     vectors.launch = lambda *given, **constants: None
     assert selfcheck.fault(kernels.active(CARD), lambda t: t.to(CARD, copy=True)) != ""
 

@@ -10,8 +10,9 @@ import torch
 from tests.golden.golden_frames import HERE, KEY, OPERATORS, SPANS, frames, vector_for
 from thinwire import kernels
 from thinwire.kernels import reference
-from thinwire.wire.body import Reader, as_tensor, pack, unpack
+from thinwire.wire.body import pack, unpack
 from thinwire.wire.frame import Kind, unseal
+from thinwire.wire.reader import Reader, as_tensor
 
 FOLDER = Path(__file__).parent
 FRAMES = frames()

@@ -13,7 +13,7 @@ COMMANDS = "thinwire_cli"
 
 ROOMS = (
     ("warning",),
-    ("moved", "errors", "version"),
+    ("errors", "version"),
     ("internals",),
     ("base",),
     ("kernels", "topology", "transport", "outer", "port"),
@@ -29,7 +29,7 @@ ROOMS = (
     ("simulate",),
     ("hub", "runs", "snapshots", "elastic", "bucket", "trainers"),
     ("script",),
-    ("names", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
+    ("names", "moved", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
     ("door",),
     ("cli",),
 )

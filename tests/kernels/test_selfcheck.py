@@ -36,7 +36,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:(overflow|invalid value):Runtime
 def untried(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Has the impostor's kernels tried anew, as a new process does."""
     kernels._table.cache_clear()
-    monkeypatch.setattr(impostor, "failure", functools.cache(selfcheck.failure.__wrapped__))
+    monkeypatch.setattr(impostor, "failure", functools.cache(kernels.device_failure.__wrapped__))
     yield
     kernels._table.cache_clear()  # Of kernels that a test has broken.
 
@@ -51,7 +51,7 @@ def failing(error: Exception) -> Any:
 @pytest.mark.slow
 def test_a_device_whose_kernels_agree_is_used(caplog: pytest.LogCaptureFixture) -> None:
     with impostor.impostor():
-        assert selfcheck.usable(CUDA) == CUDA
+        assert kernels.usable(CUDA) == CUDA
         assert kernels.active(CUDA).name == "gpu"
     assert not caplog.records
 
@@ -139,12 +139,12 @@ def test_a_kernel_that_does_not_start_leaves_rounds_on_the_host_with_one_warning
 ) -> None:
     monkeypatch.setattr(gpu, "words", failing(error))
     with impostor.impostor(), caplog.at_level(logging.WARNING, "thinwire"):
-        assert selfcheck.usable(CUDA) == selfcheck.usable(CUDA) == host.CPU
+        assert kernels.usable(CUDA) == kernels.usable(CUDA) == host.CPU
         # A vector that is there all the same is served by way of the host.
         there = torch.ones(3).to(CUDA)
         assert kernels.active(CUDA).topk(there, host.ints([0, 3]), host.ints([1])).device == CUDA
         with kernels.use("gpu"):
-            assert selfcheck.usable(CUDA) == CUDA
+            assert kernels.usable(CUDA) == CUDA
             with pytest.raises(type(error)):
                 kernels.active(CUDA).words(3, (1, 2))
     (record,) = caplog.records
@@ -167,7 +167,7 @@ def test_a_division_that_loses_subnormals_is_noticed(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(InterpreterBuilder, "create_precise_divf", divide)
     monkeypatch.setattr(triton, "__version__", "3.5.1")
     with impostor.impostor(), np.errstate(all="ignore"):
-        found = selfcheck.failure(CUDA)
+        found = kernels.device_failure(CUDA)
     assert "quantize_levels is not bit-identical to the CPU" in found
     assert "Triton 3.5.1" in found
     assert "torch 2.11" in found
@@ -187,4 +187,4 @@ def test_a_product_and_a_sum_that_are_rounded_once_are_noticed(
     exactly = gpu.add_entries
     monkeypatch.setattr(gpu, "add_entries", add_entries)
     with impostor.impostor():
-        assert "add_entries is not bit-identical to the CPU" in selfcheck.failure(CUDA)
+        assert "add_entries is not bit-identical to the CPU" in kernels.device_failure(CUDA)

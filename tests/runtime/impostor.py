@@ -32,7 +32,7 @@ from thinwire import kernels
 from thinwire.base import host, streams
 from thinwire.compress import slices
 from thinwire.exchange import outcome, sharded
-from thinwire.kernels import cpu, selfcheck
+from thinwire.kernels import cpu, fallback
 from thinwire.kernels.gpu import index, pending, support
 from thinwire.simulate import lockstep
 from thinwire.wire import device as bodies
@@ -198,7 +198,7 @@ def launched(function: Any, programs: int, *given: Any, **constants: Any) -> Non
     support.launch(function, programs, *map(near, given), **constants)
 
 
-failure = functools.cache(selfcheck.failure.__wrapped__)
+failure = functools.cache(kernels.device_failure.__wrapped__)
 """What fails of the kernels on the impostor, tried once for all tests of a process."""
 
 
@@ -218,7 +218,7 @@ def impostor(interpreted: bool = True) -> Iterator[list[tuple[int, ...]]]:
                 )
         patch.setattr(pending, "address_of", lambda tensor: near(tensor).data_ptr())
         # What was found of a device that is not there holds for no impostor, nor the other way.
-        patch.setattr(selfcheck, "failure", failure if interpreted else lambda device: "")
+        patch.setattr(kernels, "device_failure", failure if interpreted else lambda device: "")
         kernels._default.cache_clear()
         if not interpreted:
             take_results_from_the_cpu(patch)
@@ -262,12 +262,12 @@ def take_results_from_the_cpu(patch: pytest.MonkeyPatch) -> None:
 def operate(name: str, on_device: Any, *given: Any) -> Any:
     """Runs an operation whose kernels do nothing, and fills in what the CPU computes."""
     with uncounted():
-        copies = kernels._to_cpu(given)
+        copies = fallback._to_cpu(given)
     made, right = on_device(*given), getattr(cpu, name)(*copies)
-    if name in kernels._CHANGING:
+    if name in fallback._CHANGING:
         used(name, (), given[0])
         with uncounted():
-            kernels._write_back(given[0], copies[0])
+            fallback._write_back(given[0], copies[0])
 
     def fill(mine: Any, meant: Any) -> Any:
         if isinstance(mine, Far):

@@ -20,7 +20,8 @@ from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
 from thinwire.base import host
 from thinwire.base.flat import Difference
 from thinwire.exchange import Exchange, ExchangeState, Feedback, Gossip, NoFeedback, RoundContext
-from thinwire.exchange.base import ExcludingRanks, with_residual
+from thinwire.exchange.base import ExcludingRanks
+from thinwire.exchange.outcome import with_residual
 from thinwire.outer import Adopt, Outer
 from thinwire.transport.base import CommCoroutine, CommStep
 

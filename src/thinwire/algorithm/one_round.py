@@ -37,8 +37,7 @@ from thinwire.base import flat, host
 from thinwire.base.flat import Difference
 from thinwire.compress.pending import RESIDUAL_PART, rounded
 from thinwire.exchange import Exchange, ExchangeState, RoundContext
-from thinwire.exchange.base import with_residual
-from thinwire.exchange.outcome import Outcome
+from thinwire.exchange.outcome import Outcome, with_residual
 from thinwire.outer import Adopt, Outer, OuterState
 from thinwire.transport.base import CommCoroutine
 

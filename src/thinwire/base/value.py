@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import MISSING, dataclass, fields
-from importlib import import_module
 from inspect import Signature, signature
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -13,6 +13,12 @@ from thinwire.errors import ConfigError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+LAZY_IMPORTS: list[Callable[[], object]] = []
+"""Functions that import more settings; `Value.from_json` calls them for a name that it lacks.
+
+A class registers when it is imported. The package's `__init__.py` adds the one for the baselines.
+"""
 
 
 class _SignatureOfInit:
@@ -70,8 +76,8 @@ class Value:
             )
         (name,) = data
         if name not in Value._classes:
-            # A class registers when it is imported, and the core does not import the baselines.
-            import_module("thinwire.research")
+            for import_more in LAZY_IMPORTS:
+                import_more()
         if name not in Value._classes:
             known = ", ".join(sorted(Value._classes))
             raise ConfigError(f"no setting is called {brief(name)}; there are: {known}")

@@ -1,8 +1,5 @@
 """Exchanges: what each worker sends in a round, and to which others. They share `base.py`."""
 
-from functools import partial
-from typing import TYPE_CHECKING
-
 from thinwire.exchange.allreduce import AllReduce
 from thinwire.exchange.asynchronous import Asynchronous
 from thinwire.exchange.auto import Auto
@@ -24,7 +21,6 @@ from thinwire.exchange.hub import (
 from thinwire.exchange.ring import Ring
 from thinwire.exchange.server import Server
 from thinwire.exchange.sharded import Sharded
-from thinwire.moved import moved_baseline
 
 __all__ = [
     "AllReduce",
@@ -51,6 +47,3 @@ __all__ = [
     "Staleness",
     "Stream",
 ]
-
-if not TYPE_CHECKING:  # With this function, type checkers would accept any name.
-    __getattr__ = partial(moved_baseline, __name__)

@@ -13,12 +13,13 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
+    Streaming,
     check_feedback,
     zero_residual,
 )
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.gather import Gather
-from thinwire.exchange.outcome import Outcome, Streaming
+from thinwire.exchange.outcome import Outcome
 from thinwire.exchange.sharded import Sharded, compressors_in, why_not_sharded
 from thinwire.exchange.traffic import Traffic, TrafficContext
 from thinwire.transport.base import CommCoroutine

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch
 from torch import Tensor
@@ -20,18 +20,14 @@ from thinwire.compress.pending import Pending
 from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.exchange.context import RoundContext, tensor_name
 from thinwire.exchange.failure import NONFINITE_BODY, ModelChanged
+from thinwire.exchange.outcome import ExchangeState as ExchangeState  # noqa: PLC0414
+from thinwire.exchange.outcome import Outcome
 from thinwire.exchange.traffic import Traffic, TrafficContext
 from thinwire.exchange.updates import Codec
 from thinwire.outer import Outer
 from thinwire.transport.base import CommCoroutine
 from thinwire.wire.body import Reader, unpack
 from thinwire.wire.frame import HEADER, Kind, unseal
-
-if TYPE_CHECKING:
-    from thinwire.exchange.outcome import Outcome
-
-ExchangeState = dict[str, Tensor]
-"""The tensors that an exchange keeps between rounds, by name."""
 
 RoundCoroutine: TypeAlias = "CommCoroutine[Outcome | tuple[Tensor, ExchangeState]]"
 """A round as a coroutine: yields communication steps, and returns what `Exchange.round` says."""
@@ -284,6 +280,27 @@ class NoFeedback(Value):
         return delta[:]
 
 
+class Streaming(Exchange):
+    """An exchange that keeps only the residual, and says in `receive` how its frames travel."""
+
+    in_place: ClassVar[bool] = True
+    feedback: Feedback | NoFeedback
+
+    @abstractmethod
+    def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
+        """Sends C(u), and returns what the workers have sent; writes to nothing.
+
+        Raises:
+            NonFiniteError, FrameError: as `Exchange.round`.
+        """
+
+    def round(
+        self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
+    ) -> RoundCoroutine:
+        outcome = yield from self.receive(self.feedback.unsent(delta, state), ctx)
+        return replace(outcome, state=state)
+
+
 @dataclass(frozen=True)
 class Message:
     """One worker's message of one round, sent but not yet answered.
@@ -341,11 +358,6 @@ def zero_residual(feedback: Feedback | NoFeedback, ctx: RoundContext) -> Exchang
     if isinstance(feedback, NoFeedback):
         return {}
     return {"residual": host.untouched_zeros(ctx.spans.d, ctx.device)}
-
-
-def with_residual(state: ExchangeState, residual: Tensor | None) -> ExchangeState:
-    """Returns the state with this residual; the old state if there is none."""
-    return state if residual is None else {**state, "residual": residual}
 
 
 def check_feedback(

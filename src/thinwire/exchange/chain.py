@@ -26,8 +26,8 @@ from thinwire.exchange.context import RoundContext, tensor_name
 from thinwire.exchange.failure import ALL_RANKS, first_nonfinite
 from thinwire.exchange.outcome import divisor
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send
-from thinwire.wire.body import Reader, as_tensor
 from thinwire.wire.frame import BUFFER_PART, HEADER, WATCH_PART, Address, Kind, seal_pooled, unseal
+from thinwire.wire.reader import Reader, as_tensor
 
 PIECE = 1 << 21
 """The most bytes of a piece. Each rank of a chain delays the vector by the time of one piece."""

@@ -18,6 +18,7 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
+    Streaming,
     check_feedback,
     max_update_bytes,
     unseal_update,
@@ -35,11 +36,11 @@ from thinwire.exchange.bound import (
 )
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.failure import ModelChanged
-from thinwire.exchange.outcome import Outcome, Result, Streaming, checked_mean
+from thinwire.exchange.outcome import Outcome, Result, checked_mean
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.exchange.updates import Codec
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, sendrecv
-from thinwire.wire.body import Reader, settle
+from thinwire.wire.reader import Reader, settle
 from thinwire.wire.update import Update
 
 

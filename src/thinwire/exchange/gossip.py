@@ -6,8 +6,7 @@ Other published gossip methods are in `thinwire.research.gossip`.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -28,7 +27,6 @@ from thinwire.exchange.neighbours import (
     mix,
     propagate_abort,
 )
-from thinwire.moved import moved_baseline
 
 
 @dataclass(frozen=True, repr=False)
@@ -116,7 +114,3 @@ class Gossip(Mixing):
         if short is not None:
             s_after = s_after + self.correction * n * short
         return direction, {"p": p_after, "s": s_after, **after}
-
-
-if not TYPE_CHECKING:  # With this function, type checkers would accept any name.
-    __getattr__ = partial(moved_baseline, __name__)

@@ -45,8 +45,9 @@ from thinwire.transport.base import (
     Send,
     sendrecv,
 )
-from thinwire.wire.body import Reader, in_pieces, settle, unpack
+from thinwire.wire.body import in_pieces, unpack
 from thinwire.wire.frame import HEADER, REPAIR_PART, Kind, kind_of, part_of, seal, unseal
+from thinwire.wire.reader import Reader, settle
 
 R = TypeVar("R")
 ABORT_ROUNDS = 64

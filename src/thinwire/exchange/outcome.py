@@ -8,38 +8,31 @@ So a round that fails leaves the state as it was, and yet needs no vector of the
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import pairwise
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
-from thinwire.base.flat import Spans, Vector
+from thinwire.base.flat import Spans
 from thinwire.compress import ByTensor, Compressor, Payload
 from thinwire.compress.pending import RESIDUAL_PART, Pending, rounded
 from thinwire.errors import NonFiniteError
-from thinwire.exchange.base import (
-    Exchange,
-    ExchangeState,
-    Feedback,
-    NoFeedback,
-    RoundCoroutine,
-    with_residual,
-)
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.failure import ALL_RANKS, largest
 from thinwire.kernels import Entries
-from thinwire.transport.base import CommCoroutine
-from thinwire.wire.body import Floats, Reader, settle
+from thinwire.wire.reader import Floats, Reader, settle
 from thinwire.wire.reshard import Resharded
 from thinwire.wire.update import Update
+
+ExchangeState = dict[str, Tensor]
+"""The tensors that an exchange keeps between rounds, by name."""
 
 LEAST_TILE = 1 << 18
 """A tile may always have so many entries; on a device, where memory is scarcer, an eighth."""
@@ -278,6 +271,11 @@ class Outcome:
                 raise NonFiniteError([(ALL_RANKS, spans.names[broken])], self.ctx.round)
 
 
+def with_residual(state: ExchangeState, residual: Tensor | None) -> ExchangeState:
+    """Returns the state with this residual; the old state if there is none."""
+    return state if residual is None else {**state, "residual": residual}
+
+
 def checked_mean(
     updates: Sequence[Update | Resharded],
     shares: Sequence[float],
@@ -358,24 +356,3 @@ def _cut_before(low: int, limit: int, spans: Spans) -> int:
     row = spans.sizes[t] // spans.shapes[t][0]
     between_rows = limit - (limit - starts[t]) % row
     return between_rows if between_rows > low else limit
-
-
-class Streaming(Exchange):
-    """An exchange that keeps only the residual, and says in `receive` how its frames travel."""
-
-    in_place: ClassVar[bool] = True
-    feedback: Feedback | NoFeedback
-
-    @abstractmethod
-    def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
-        """Sends C(u), and returns what the workers have sent; writes to nothing.
-
-        Raises:
-            NonFiniteError, FrameError: as `Exchange.round`.
-        """
-
-    def round(
-        self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
-    ) -> RoundCoroutine:
-        outcome = yield from self.receive(self.feedback.unsent(delta, state), ctx)
-        return replace(outcome, state=state)

@@ -20,8 +20,8 @@ from thinwire.exchange.gather import Gather
 from thinwire.exchange.outcome import Outcome, Result, checked_mean
 from thinwire.exchange.updates import Codec
 from thinwire.transport.base import CommCoroutine, Recv, Send, sendrecv
-from thinwire.wire.body import Reader, settle
 from thinwire.wire.parts import Sharding, UpdateParts
+from thinwire.wire.reader import Reader, settle
 from thinwire.wire.reshard import Resharded
 from thinwire.wire.update import Update, read_update
 

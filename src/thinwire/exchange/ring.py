@@ -23,12 +23,13 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
+    Streaming,
     check_feedback,
     zero_residual,
 )
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.gather import gather_updates, ring_traffic
-from thinwire.exchange.outcome import Outcome, Result, Streaming
+from thinwire.exchange.outcome import Outcome, Result
 from thinwire.exchange.pieces import Piece, PieceCoder, RecvQueue, cut, place, places
 from thinwire.exchange.traffic import Sized, Traffic, TrafficContext, receive
 from thinwire.exchange.two_phase import two_phase, two_phase_traffic

@@ -15,11 +15,12 @@ from thinwire.exchange.base import (
     ExchangeState,
     Feedback,
     NoFeedback,
+    Streaming,
     check_feedback,
     zero_residual,
 )
 from thinwire.exchange.context import RoundContext
-from thinwire.exchange.outcome import Outcome, Streaming
+from thinwire.exchange.outcome import Outcome
 from thinwire.exchange.pieces import place
 from thinwire.exchange.traffic import Sizes, Traffic, TrafficContext
 from thinwire.exchange.two_phase import two_phase, two_phase_traffic

@@ -25,6 +25,7 @@ from thinwire.exchange import Auto, Gather, Hub
 from thinwire.exchange.hub import HUB, check_weight
 from thinwire.hub import needs_grpc
 from thinwire.hub.settings import Description, HubSettings
+from thinwire.hub.site import HubConnection, HubSite
 from thinwire.outer import Adopt, Average, Evened
 from thinwire.replica.connect import SiteGroup, ranks_within
 from thinwire.replica.membership import Membership
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
     from thinwire.hub.client import HubTransport
 
 
-class HubGroup(Group):
+class HubGroup(HubConnection):
     """A group whose workers send to a hub and wait for nobody else: `LocalSGD(group=...)`.
 
     The hub has the model and the settings. A worker adopts those that its program leaves out, or
@@ -145,8 +146,6 @@ class HubGroup(Group):
             TransportError: the hub cannot be reached.
             ConfigError: a setting is wrong here.
         """
-        from thinwire.hub.site import HubSite
-
         given, problem = listed(given)
         if problem is not None:
             raise problem

@@ -10,9 +10,10 @@ each rank's part goes there and back once a round, in the model's dtype.
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -28,7 +29,7 @@ from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given, named_parameters
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import all_in_site
-from thinwire.replica.statistics import layers_of, layout_of, statistics_in
+from thinwire.replica.statistics import Layout, Statistics, layers_of, layout_of, statistics_in
 from thinwire.replica.whole import Parts, whole_parameters
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
@@ -39,11 +40,30 @@ from thinwire.runtime.state_dict import load, save
 from thinwire.snapshots.beside import files_beside
 from thinwire.transport.base import Alone, CommCoroutine
 
-if TYPE_CHECKING:
-    from thinwire.hub.group import HubGroup
-
 SPEAKER = "speaker"
 """The key under which the first rank saves the state of the whole worker."""
+
+
+class HubConnection(Group):
+    """What a site needs of the group with which its first rank joins the hub: see `HubGroup`.
+
+    Attributes:
+        files: the text of the files that belong beside the site's model, by name.
+        layout: the layers of that model that keep running statistics.
+    """
+
+    files: dict[str, str]
+    layout: Layout
+
+    @abstractmethod
+    def first_statistics(self, worker: Worker, statistics: Statistics) -> Tensor:
+        """Returns the running statistics with which the worker begins."""
+
+    @abstractmethod
+    def attempt(
+        self, round: Round, statistics: Statistics | None, values: Tensor | None
+    ) -> CommCoroutine[None]:
+        """Runs a round with the hub, and sends these running statistics along."""
 
 
 class HubSite(Group):
@@ -56,7 +76,7 @@ class HubSite(Group):
         speaker: on the first rank, the hub's worker, whose parameters are the whole model's.
     """
 
-    def __init__(self, hub: HubGroup) -> None:
+    def __init__(self, hub: HubConnection) -> None:
         self.hub, self.name = hub, hub.name
         self.speaker: Worker | None = None
         self._options: Options = {}

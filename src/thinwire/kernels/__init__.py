@@ -34,13 +34,15 @@ from thinwire.kernels.conventions import (
     mask_bytes,
     packed_bytes,
 )
+from thinwire.kernels.fallback import cpu_fallback
 from thinwire.kernels.reference.index import index_bytes_bound
 from thinwire.kernels.reference.vectors import Key, words_from
+from thinwire.kernels.triton_errors import summary
 
 __all__ = [
     "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Entries", "Kernels", "Key", "MarkedVector",
-    "PendingUpdate", "active", "index_bytes_bound", "mask_bytes", "packed_bytes", "use",
-    "words_from",
+    "PendingUpdate", "active", "device_failure", "index_bytes_bound", "mask_bytes", "packed_bytes",
+    "usable", "use", "words_from",
 ]  # fmt: skip
 
 NAMES = ("reference", "cpu", "gpu")
@@ -135,10 +137,31 @@ def _on_device(device: torch.device) -> dict[str, Callable[..., Any]]:
 
 
 @functools.cache
+def device_failure(device: torch.device) -> str:
+    """Tests every operation on a device, once in a process.
+
+    Args:
+        device: a CUDA device.
+
+    Returns:
+        What fails and what to do about it, or "" if all operations give the CPU's bits.
+    """
+    try:
+        table = _table("gpu", device)
+    except ConfigError as error:
+        return str(error)
+    except Exception as error:
+        return f"Triton fails: {summary(error)}"
+    from thinwire.kernels import selfcheck  # Only programs with a GPU need it.
+
+    return selfcheck.fault(table, lambda tensor: tensor.to(device, copy=True))
+
+
+@functools.cache
 def _default(device: torch.device) -> str:
     """Returns the fastest table that works for vectors on that device, tried once in a process."""
     if device.type == "cuda":
-        failure = importlib.import_module(f"{__name__}.selfcheck").failure(device)
+        failure = device_failure(device)
         if not failure:
             return "gpu"
         log_warning(
@@ -171,6 +194,19 @@ def active(device: torch.device = host.CPU) -> Kernels:
     if chosen is None and name == "cpu" and not meanwhile.compiled():
         return _uncompiled(device)
     return _table(name, device)
+
+
+def usable(device: torch.device) -> torch.device:
+    """Returns the device that runs rounds over vectors on this one: the same, or the host.
+
+    It is the host if a kernel fails on the device; the log says once what is missing. Inside
+    `with thinwire.kernels.use(...)` the caller has chosen the kernels, and none is tested.
+
+    Args:
+        device: where the vectors are.
+    """
+    tried = device.type == "cuda" and _chosen.get() is None
+    return host.CPU if tried and active(device).name != "gpu" else device
 
 
 @functools.cache
@@ -208,74 +244,3 @@ def use(name: str) -> Iterator[Kernels]:
         yield table
     finally:
         _chosen.reset(token)
-
-
-_CHANGING = {
-    "divide", "update_residual", "keep_largest", "add_entries",
-    "apply_updates",
-}  # fmt: skip
-"""Operations that change their first argument."""
-_ANSWERED_ON_CPU = {"first_nonfinite", "norms", "extrema", "fit", "largest_code"}
-_CPU_ONLY = {
-    "encode_index", "decode_index", "encode_codes", "decode_codes",
-    "subtract_bodies", "topk_marked", "apply_with_momentum",
-}  # fmt: skip
-"""Operations that are called only with tensors on the host, such as by a hub and the wire."""
-
-
-def cpu_fallback(
-    operation: str, call: Callable[..., Any], device: torch.device
-) -> Callable[..., Any]:
-    """Returns an operation that copies its vectors to the CPU, works there, and copies back.
-
-    This is slow. It is for operations that no round on a device needs for a whole vector, and for
-    comparisons, as by `use("reference")` on a device.
-
-    Args:
-        operation: its name in the table.
-        call: the operation itself.
-        device: the device of the vectors, and of results that are as long as a vector.
-    """
-    if operation in _CPU_ONLY:
-        return call
-
-    def answer(*given: Any) -> Any:
-        result = call(*(_to_cpu(x) for x in given))
-        if operation in _ANSWERED_ON_CPU:
-            return result
-        if operation == "two_levels":
-            return host.to_device(result[0], device), result[1]
-        if isinstance(result, tuple):
-            return tuple(host.to_device(part, device) for part in result)
-        return host.to_device(result, device)
-
-    def change(*given: Any) -> Any:
-        near = [_to_cpu(x) for x in given]
-        result = call(*near)
-        _write_back(given[0], near[0])
-        return host.to_device(result, device) if isinstance(result, Tensor) else result
-
-    return change if operation in _CHANGING else answer
-
-
-def _to_cpu(given: Any) -> Any:
-    if isinstance(given, PendingUpdate):
-        residual = None if given.residual is None else host.to_cpu(given.residual)
-        return PendingUpdate(
-            host.to_cpu(given.anchor), _to_cpu(given.params), residual, given.decay
-        )
-    if isinstance(given, Entries):
-        return Entries(*(_to_cpu(getattr(given, field.name)) for field in fields(given)))
-    if isinstance(given, tuple | list):
-        return tuple(_to_cpu(part) for part in given)
-    return host.to_cpu(given) if isinstance(given, Tensor) else given
-
-
-def _write_back(far: Any, near: Any) -> None:
-    if isinstance(far, PendingUpdate):
-        _write_back(*((own.anchor, own.params, own.residual) for own in (far, near)))
-    elif isinstance(far, tuple):
-        for a, b in zip(far, near, strict=True):
-            _write_back(a, b)
-    elif far is not None:
-        far.copy_(near)

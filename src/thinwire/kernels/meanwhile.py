@@ -32,6 +32,7 @@ from torch import Tensor
 
 from thinwire.base.warning import log_warning
 from thinwire.kernels.conventions import MarkedVector, PendingUpdate
+from thinwire.kernels.readiness import OF_THIS_PROCESS, Readiness
 
 LOG = logging.getLogger("thinwire")
 PATIENCE = 5.0
@@ -64,15 +65,27 @@ parent does not end it, and a pipe would stay open in children that the parent h
 
 
 class Compiler:
-    """The process that compiles for this one, and whether it is still needed."""
+    """The process that compiles for this one, and whether it is still needed.
 
-    def __init__(self) -> None:
-        self.done = False
-        """Whether this process uses the compiled kernels from now on."""
+    Args:
+        readiness: where it notes that it is done; by default a flag of its own.
+    """
+
+    def __init__(self, readiness: Readiness | None = None) -> None:
+        self._readiness = readiness or Readiness()
         self._process: subprocess.Popen[bytes] | None = None
         self._folder: Path | None = None
         self._temporary = ""
         self._starting = threading.Lock()
+
+    @property
+    def done(self) -> bool:
+        """Whether this process uses the compiled kernels from now on."""
+        return self._readiness.done
+
+    @done.setter
+    def done(self, done: bool) -> None:
+        self._readiness.done = done
 
     def compiled(self) -> bool:
         """Returns whether all kernels are on disk, or can only be compiled in this process."""
@@ -105,7 +118,9 @@ class Compiler:
         return self._process is not None and self._process.poll() is None
 
     def _start(self) -> None:
-        cpu, cache = (import_module(f"thinwire.kernels.cpu{part}") for part in ("", ".cache"))
+        from thinwire.kernels import cpu
+        from thinwire.kernels.cpu import cache
+
         self._folder = self._folder or cache.writable(cache.HOME)
         if self._folder is None:
             # Kernels that are compiled for this process alone are deleted when it ends.
@@ -145,13 +160,13 @@ class Compiler:
             shutil.rmtree(self._temporary, ignore_errors=True)
 
 
-_compiler = Compiler()
+_compiler = Compiler(OF_THIS_PROCESS)
 atexit.register(_compiler.end)
 
 
 def _forked() -> None:
     """Resets a forked child: only the parent may end the process and delete its folder."""
-    vars(_compiler).update(vars(Compiler()) | {"done": _compiler.done})
+    vars(_compiler).update(vars(Compiler(OF_THIS_PROCESS)))
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork.
@@ -166,11 +181,6 @@ def _support() -> Any:
 def compiled() -> bool:
     """Returns whether this process uses the compiled kernels from now on."""
     return _compiler.compiled()
-
-
-def all_loaded() -> None:
-    """Makes this process use the compiled kernels; call it when all are loaded or compiled."""
-    _compiler.done = True
 
 
 @functools.cache

@@ -11,22 +11,19 @@ trials follow, with all that the default's rounds use for groups of other length
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator
-from importlib import import_module
-from subprocess import CalledProcessError
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.flat import starts_of
 from thinwire.errors import ConfigError
-from thinwire.kernels import Entries, PendingUpdate, reference
-from thinwire.kernels.conventions import CHUNK, HELD, PARAM_DTYPES
+from thinwire.kernels import reference
+from thinwire.kernels.conventions import CHUNK, HELD, PARAM_DTYPES, Entries, PendingUpdate
 from thinwire.kernels.masks import mask_of
+from thinwire.kernels.triton_errors import summary, triton_version
 
 Send = Callable[[Tensor], Tensor]
 """Copies a tensor from the host to the device of a table's vectors."""
@@ -188,19 +185,6 @@ def _selections(longest: int) -> Iterator[tuple[str, Trial]]:
     yield f"keep_largest of {longest} entries", keep_largest
 
 
-def usable(device: torch.device) -> torch.device:
-    """Returns the device that runs rounds over vectors on this one: the same, or the host.
-
-    It is the host if a kernel fails on the device; the log says once what is missing. Inside
-    `with thinwire.kernels.use(...)` the caller has chosen the kernels, and none is tested.
-
-    Args:
-        device: where the vectors are.
-    """
-    tried = device.type == "cuda" and kernels._chosen.get() is None
-    return host.CPU if tried and kernels.active(device).name != "gpu" else device
-
-
 def fault(
     table: Any, to: Send, v: Tensor | None = None, starts: Tensor | None = None,
     defined: Any = reference,
@@ -219,7 +203,7 @@ def fault(
         more = variants() if v is None else ()
         for operation, trial in (*trials(v, starts, defined).items(), *more):
             if _bits(trial(table, to)) != _bits(trial(defined, Tensor.clone)):
-                return f"{operation} is not bit-identical to the CPU, {_triton()}"
+                return f"{operation} is not bit-identical to the CPU, {triton_version()}"
     except Exception as error:  # Whatever a compiler, a driver or a full disk may raise.
         # `launch` adds what to do in a round; here the host takes over by itself.
         cause = error.__cause__ if isinstance(error, ConfigError) else None
@@ -227,47 +211,8 @@ def fault(
     return ""
 
 
-@functools.cache
-def failure(device: torch.device) -> str:
-    """Tests every operation on a device, once in a process.
-
-    Args:
-        device: a CUDA device.
-
-    Returns:
-        What fails and what to do about it, or "" if all operations give the CPU's bits.
-    """
-    try:
-        table = kernels._table("gpu", device)
-    except ConfigError as error:
-        return str(error)
-    except Exception as error:
-        return f"Triton fails: {summary(error)}"
-    return fault(table, lambda tensor: tensor.to(device, copy=True))
-
-
 def _bits(answer: Any) -> Any:
     """Returns an answer with its tensors as bytes, in which -0.0 differs from 0.0."""
     if isinstance(answer, tuple | list):
         return [_bits(part) for part in answer]
     return bytes(host.bytes_of(answer)) if isinstance(answer, Tensor) else answer
-
-
-def summary(error: BaseException) -> str:
-    """Returns an error in one line, with a hint at its cause."""
-    text = f"{type(error).__name__}: {' '.join(str(error).split())[:500]}"
-    if isinstance(error, CalledProcessError):
-        return f"{text}. Triton builds with a C compiler and Python's headers: install python3-dev"
-    if isinstance(error, OSError):
-        return (
-            f"{text}. Triton keeps compiled kernels in TRITON_CACHE_DIR: set it to a folder that "
-            "can be written"
-        )
-    return f"{text}, {_triton()}"
-
-
-def _triton() -> str:
-    version = import_module("triton").__version__
-    if tuple(map(int, version.split(".")[:2])) >= (3, 6):
-        return f"with Triton {version}"
-    return f"with Triton {version}: 3.6, which comes with torch 2.11, is the first that does not"

@@ -18,7 +18,7 @@ from thinwire import kernels
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base import flat, host
 from thinwire.base.streams import has_streams, memory_of
-from thinwire.kernels.selfcheck import usable
+from thinwire.kernels import usable
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import is_sharded, local
 

@@ -41,8 +41,8 @@ from thinwire.exchange.updates import Codec
 from thinwire.replica.site import Named, Site, all_in_site, local
 from thinwire.replica.writes import spread
 from thinwire.transport.base import CommCoroutine, Recv, Send
-from thinwire.wire.body import as_tensor
 from thinwire.wire.frame import DRIFT_PART, Address, Kind, seal, unseal
+from thinwire.wire.reader import as_tensor
 
 R = TypeVar("R")
 DRIFT = "drift"

@@ -21,8 +21,8 @@ from thinwire.base import flat, host
 from thinwire.exchange.all_gather import all_gather
 from thinwire.replica.site import Site, blocks_of, packed
 from thinwire.transport.base import CommCoroutine, at_site
-from thinwire.wire.body import as_tensor
 from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
+from thinwire.wire.reader import as_tensor
 
 BITS = host.ints([1 << n for n in range(8)]).to(torch.uint8)
 

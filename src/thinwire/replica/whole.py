@@ -24,9 +24,9 @@ from thinwire.replica.site import (
     real_shape,
 )
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, at_site, sendrecv
-from thinwire.wire.body import Reader, as_tensor
 from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
 from thinwire.wire.parts import Box
+from thinwire.wire.reader import Reader, as_tensor
 
 Cells = tuple[slice, ...]
 """Some entries of a tensor: a slice for each axis."""

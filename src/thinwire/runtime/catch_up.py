@@ -23,8 +23,8 @@ from thinwire.outer import OuterState
 from thinwire.replica.worker import Worker
 from thinwire.runtime.round import Round
 from thinwire.transport import CommCoroutine
-from thinwire.wire.body import Floats, Reader, as_tensor
 from thinwire.wire.frame import HEADER, Address, Kind, header, unseal
+from thinwire.wire.reader import Floats, Reader, as_tensor
 
 STATE_PART = 0xFFE1
 """The part number of the message that brings a worker the whole state when it is behind."""

@@ -30,7 +30,7 @@ from thinwire.exchange.consensus import (
     decide,
     digests,
 )
-from thinwire.kernels.selfcheck import usable
+from thinwire.kernels import usable
 from thinwire.replica.membership import RankInGroup
 from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, all_in_site, fail_together

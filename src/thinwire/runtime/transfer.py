@@ -23,7 +23,7 @@ from thinwire.replica.site import held_as, is_sharded, local
 from thinwire.replica.worker import Worker
 from thinwire.transport import CommCoroutine
 from thinwire.transport.base import at_site
-from thinwire.wire.body import as_tensor
+from thinwire.wire.reader import as_tensor
 
 Trouble = Exception | None
 TENSOR = "thinwire_tensor"

@@ -44,7 +44,7 @@ from thinwire.exchange import (
     Server,
     Sharded,
 )
-from thinwire.exchange.outcome import Streaming
+from thinwire.exchange.base import Streaming
 from thinwire.exchange.statistics import DIRECT, OWNERS
 from thinwire.exchange.traffic import TENSOR, Sizes, TrafficContext
 from thinwire.outer import Average, Evened

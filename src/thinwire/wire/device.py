@@ -22,7 +22,7 @@ from thinwire.compress.layout import Layout
 from thinwire.kernels.cpu.support import threads
 from thinwire.kernels.gpu.index import AFTER, read_index, write_index
 from thinwire.kernels.gpu.quantization import mark_codes_above
-from thinwire.wire.body import VALUE, Reader, as_tensor
+from thinwire.wire.reader import VALUE, Reader, as_tensor
 
 _expected: WeakKeyDictionary[Layout, int] = WeakKeyDictionary()
 """Bytes that a layout's next index section will rarely exceed."""

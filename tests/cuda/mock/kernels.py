@@ -24,7 +24,7 @@ from triton.runtime.interpreter import InterpretedFunction
 from tests.cuda.mock import library, refuse
 from tests.cuda.mock.operations import on_host, wait_for_stream
 from thinwire import kernels
-from thinwire.kernels import cpu, selfcheck
+from thinwire.kernels import cpu, fallback, selfcheck
 
 _interpreting = threading.Lock()  # The interpreter keeps its state in globals.
 
@@ -80,14 +80,14 @@ def _operate(name: str, device: torch.device, on_card: Callable[..., Any], *give
     if _interprets():
         return on_card(*given)
     wait_for_stream(device.index)
-    if name not in kernels._CHANGING:
+    if name not in fallback._CHANGING:
         right = getattr(cpu, name)(*_aliases(given))
         return tree_map(_fill, on_card(*given), right)
     # The card's operation may write garbage into its first argument, so the CPU changes a copy.
     changed = _cloned(_aliases(given[0]))
     right = getattr(cpu, name)(changed, *_aliases(given[1:]))
     garbage = on_card(*given)
-    kernels._write_back(_aliases(given[0]), changed)
+    fallback._write_back(_aliases(given[0]), changed)
     return tree_map(_fill, garbage, right)
 
 

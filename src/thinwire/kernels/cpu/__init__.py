@@ -30,7 +30,7 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.base.files import NoLocks, lock, open_lock_of_machine
 from thinwire.internals.numba import explained
-from thinwire.kernels import meanwhile
+from thinwire.kernels import readiness
 from thinwire.kernels.conventions import BodyShape, Entries, MarkedVector, PendingUpdate
 from thinwire.kernels.cpu.batch_updates import subtract_bodies, topk_marked
 from thinwire.kernels.cpu.cache import HOME, writable
@@ -85,7 +85,7 @@ def warm() -> None:
     with explained(), contextlib.nullcontext() if folder is None else _in_turn(folder):
         compile_all()
     # Also if none could be saved on disk.
-    meanwhile.all_loaded()
+    readiness.OF_THIS_PROCESS.done = True
 
 
 def compile_all() -> None:

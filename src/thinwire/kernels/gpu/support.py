@@ -19,7 +19,7 @@ import triton.language as tl
 from thinwire.base import host
 from thinwire.errors import ConfigError
 from thinwire.kernels import conventions
-from thinwire.kernels.selfcheck import summary
+from thinwire.kernels.triton_errors import summary
 
 # Triton infers the types inside a kernel; as annotations it accepts only its own names.
 Number: TypeAlias = tl.tensor

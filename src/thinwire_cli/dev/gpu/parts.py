@@ -75,7 +75,7 @@ def start(rank: int, N: int, args: Args, emit: Emit) -> None:
         with on(args, number) as device:
             began = time.perf_counter()
             if device.type == "cuda":
-                fault = selfcheck.failure(device)
+                fault = kernels.device_failure(device)
             else:
                 fault = selfcheck.fault(kernels.active(), Tensor.clone)
             seconds = time.perf_counter() - began
@@ -188,7 +188,7 @@ def sanitizer(rank: int, N: int, args: Args, emit: Emit) -> None:
 
 def run_selfcheck() -> None:
     """Ends with an error if a kernel fails on the first card."""
-    if fault := selfcheck.failure(torch.device("cuda", 0)):
+    if fault := kernels.device_failure(torch.device("cuda", 0)):
         raise SystemExit(fault)
 
 

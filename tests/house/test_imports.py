@@ -1,0 +1,121 @@
+"""No module imports itself through others, and join mode loads only what it uses."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from graphlib import CycleError, TopologicalSorter
+
+import pytest
+
+from tests.house.house_source import COMMANDS, PACKAGE, SRC, dotted_name, files, imports, tree_of
+
+Graph = dict[str, set[str]]
+
+MODULES = {
+    ".".join(path.relative_to(SRC).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in files()
+}
+TABLES = {PACKAGE, f"{PACKAGE}.names", f"{PACKAGE}.moved"}
+"""They look up any public or moved name for a program, so they count as importing every module."""
+COMPUTED = {
+    f"{PACKAGE}.kernels": {f"{PACKAGE}.kernels.{name}" for name in ("reference", "cpu", "gpu")},
+}
+"""What a module imports of this project by a name that it computes."""
+COMPUTED_FOREIGN = {
+    "thinwire.internals.torch", "thinwire.internals.numba", "thinwire.runs.log",
+    "thinwire.trainers.lightning", "thinwire.trainers.lightning.strategy",
+    "thinwire.script.libraries.lightning", "thinwire.script.startup.sitecustomize",
+    "thinwire_cli.hub", "thinwire_cli.plan.measure", "thinwire_cli.local_group",
+}  # fmt: skip
+"""Modules that compute the name of another library, or import what their caller names."""
+
+
+def names_in_calls(tree: ast.AST, module: str) -> Iterator[str | None]:
+    """Yields the name in each call of `import_module` or `__import__`; None for a computed one."""
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.Call):
+            continue
+        if dotted_name(node.func).rpartition(".")[2] not in ("import_module", "__import__"):
+            continue
+        name = node.args[0]
+        if isinstance(name, ast.Constant):
+            yield name.value
+        elif isinstance(name, ast.JoinedStr):
+            text = ast.unparse(name)[2:-1].replace("{__name__}", module)
+            yield None if "{" in text else text
+        else:
+            yield None
+
+
+def modules_run_by(name: str, importer: str) -> set[str]:
+    """Returns the modules that an import of this dotted name needs.
+
+    These are the module itself, and the packages on the way to it that the importer is not inside.
+    """
+    parts = name.split(".")
+    prefixes = (".".join(parts[:end]) for end in range(1, len(parts) + 1))
+    found = [prefix for prefix in prefixes if prefix in MODULES]
+    on_the_way = {package for package in found if not f"{importer}.".startswith(f"{package}.")}
+    return (on_the_way | set(found[-1:])) - {importer}
+
+
+def imported_by(module: str, tree: ast.AST) -> set[str]:
+    """Returns what a module imports of this project: anywhere, also only for type checkers."""
+    is_package = MODULES[module].name == "__init__.py"
+    package = module if is_package else module.rpartition(".")[0]
+    names = {*imports(tree, package), *filter(None, names_in_calls(tree, module))}
+    names |= COMPUTED.get(module, set())
+    return {found for name in names for found in modules_run_by(name, module)}
+
+
+def cycle_in(graph: Graph) -> list[str]:
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return error.args[1][::-1]
+    return []
+
+
+@pytest.fixture(scope="module")
+def graph() -> Graph:
+    found = {module: imported_by(module, tree_of(path)) for module, path in MODULES.items()}
+    library = {module for module in MODULES if not module.startswith(COMMANDS)}
+    for table in TABLES:
+        found[table] |= library - TABLES
+    return found
+
+
+def test_no_module_imports_itself_through_others(graph: Graph) -> None:
+    assert len(graph) > 300
+    assert cycle_in(graph) == []
+
+
+def test_every_import_by_a_computed_name_is_accounted_for() -> None:
+    found = {m for m, path in MODULES.items() if None in names_in_calls(tree_of(path), m)}
+    assert found == TABLES | COMPUTED.keys() | COMPUTED_FOREIGN
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def f():\n    import_module('thinwire.research')",
+        "importlib.import_module('thinwire.compress.topk')",
+        "__import__('thinwire.outer')",
+        "def f():\n    from thinwire.exchange import Gather",
+        "if TYPE_CHECKING:\n    from thinwire.outer import Outer",
+        "from . import schedules",
+        "from thinwire import TopK",
+        "from thinwire.moved import BASELINES",
+    ],
+)
+def test_a_cycle_is_seen(graph: Graph, source: str) -> None:
+    module = "thinwire.base.value"
+    assert module in cycle_in(graph | {module: imported_by(module, ast.parse(source))})
+
+
+def test_an_import_runs_the_packages_on_its_way_but_not_those_around_the_importer() -> None:
+    found = modules_run_by("thinwire.kernels.cpu.cache.HOME", "thinwire.kernels.meanwhile")
+    assert found == {"thinwire.kernels.cpu", "thinwire.kernels.cpu.cache"}
+    call = ast.parse('import_module(f"{__name__}.gpu")')
+    assert list(names_in_calls(call, "thinwire.kernels")) == ["thinwire.kernels.gpu"]
