@@ -109,6 +109,7 @@ PRIVATE: dict[str, str] = {
     "replica.frozen": "replica.writes.frozen",
     "replica.room": "replica.devices",
     "runtime.agreed_writes": "replica.writes.since_step",
+    "snapshots.beside": "replica.model_files",
 }
 """Private modules of later releases, and the one that does most of their work today. They can still
 be imported, but have no stubs, and the names inside them may have changed."""

@@ -1,5 +1,8 @@
 """Every public name and its module; `thinwire` imports this when a program first uses one."""
 
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
 from thinwire.algorithm.ledger import Ledger
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.link import Link
@@ -53,8 +56,6 @@ from thinwire.exchange import (
     Staleness,
     Stream,
 )
-from thinwire.hub.group import HubGroup
-from thinwire.hub.join import join
 from thinwire.optimizer import LocalSGD
 from thinwire.outer import Adopt, Average, DelayedNesterov, Evened, Isotropic, Nesterov, Outer
 from thinwire.presets import (
@@ -84,7 +85,6 @@ from thinwire.runs import RunLog, TensorBoard, WeightsAndBiases
 from thinwire.runs.measure import Measured, consensus_distance
 from thinwire.script.wrapper import DistributedDataParallel
 from thinwire.simulate import LockStep
-from thinwire.snapshots import Draws, ResumableLoader, Resumed, Snapshots
 from thinwire.topology import (
     Complete,
     Exponential,
@@ -104,6 +104,28 @@ from thinwire.transport.emulated import Paced
 from thinwire.transport.groups import init_process_group
 from thinwire.transport.private import Private
 from thinwire.version import __version__
+
+LAZY = {
+    "HubGroup": "thinwire.hub.group",
+    "join": "thinwire.hub.join",
+    "Draws": "thinwire.snapshots",
+    "ResumableLoader": "thinwire.snapshots",
+    "Resumed": "thinwire.snapshots",
+    "Snapshots": "thinwire.snapshots",
+}
+"""Names whose module is imported only for them, so that join mode loads no hub and no snapshots."""
+
+if TYPE_CHECKING:
+    from thinwire.hub.group import HubGroup
+    from thinwire.hub.join import join
+    from thinwire.snapshots import Draws, ResumableLoader, Resumed, Snapshots
+else:  # With this function, type checkers would accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name not in LAZY:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(LAZY[name]), name)
+
 
 __all__ = [
     "DPSGD",

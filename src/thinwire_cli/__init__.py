@@ -9,20 +9,20 @@ register it below. Commands and their options are public; the Python names are p
 from __future__ import annotations
 
 import atexit
+import functools
 import gc
 import sys
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from thinwire.base.text import one_line
 from thinwire.errors import ThinwireError
 from thinwire.version import __version__
-from thinwire_cli import doctor, hub, plan, report
+from thinwire_cli import doctor, plan, report
 from thinwire_cli.bucket import bucket_status
 from thinwire_cli.demos import demo
-from thinwire_cli.demos.hub import demo_hub
 from thinwire_cli.dev import bench, chaos
 from thinwire_cli.export import export
 from thinwire_cli.key import key
@@ -32,16 +32,10 @@ from thinwire_cli.signals import Interrupted, interruptible
 from thinwire_cli.status import status, stop
 
 FAILED = 2
-
-app = typer.Typer(
-    help="Train PyTorch models over slow links.",
-    invoke_without_command=True,
-    add_completion=False,
-    pretty_exceptions_enable=False,
-)
+RESEARCH = "For research: compare methods"
+DEVELOPERS = "For developers of thinwire"
 
 
-@app.callback()
 def options(
     context: typer.Context,
     version: Annotated[bool, typer.Option("--version", help="Print the version.")] = False,
@@ -55,33 +49,64 @@ def options(
         raise typer.Exit
 
 
-app.command(context_settings=PARSING)(run)
-app.command()(status)
-app.command()(stop)
-app.command()(demo.demo)
-app.command()(doctor.doctor)
-app.command()(plan.plan)
-app.command()(report.report)
-app.command()(export)
-app.command()(key)
-app.command()(hub.hub)
-app.command("hub-status")(hub.hub_status)
-app.command("demo-hub")(demo_hub)
-app.command("bucket-status")(bucket_status)
+def _app_with_run() -> typer.Typer:
+    """Returns the command line with `run` as its only subcommand."""
+    app = typer.Typer(
+        help="Train PyTorch models over slow links.",
+        invoke_without_command=True,
+        add_completion=False,
+        pretty_exceptions_enable=False,
+    )
+    app.callback()(options)
+    app.command(context_settings=PARSING)(run)
+    return app
 
-RESEARCH, DEVELOPERS = "For research: compare methods", "For developers of thinwire"
-app.command(rich_help_panel=RESEARCH)(simulate.simulate)
-app.command(rich_help_panel=RESEARCH)(topology.topology)
-app.add_typer(train.app, name="train", rich_help_panel=RESEARCH)
-app.command(rich_help_panel=DEVELOPERS)(chaos.chaos)
-app.add_typer(bench.app, name="bench", rich_help_panel=DEVELOPERS)
+
+@functools.cache
+def _whole_app() -> typer.Typer:
+    """Returns the command line with all subcommands."""
+    # Imported here, so that the launcher of `thinwire run` loads nothing of the hub.
+    from thinwire_cli import hub
+    from thinwire_cli.demos.hub import demo_hub
+
+    app = _app_with_run()
+    app.command()(status)
+    app.command()(stop)
+    app.command()(demo.demo)
+    app.command()(doctor.doctor)
+    app.command()(plan.plan)
+    app.command()(report.report)
+    app.command()(export)
+    app.command()(key)
+    app.command()(hub.hub)
+    app.command("hub-status")(hub.hub_status)
+    app.command("demo-hub")(demo_hub)
+    app.command("bucket-status")(bucket_status)
+
+    app.command(rich_help_panel=RESEARCH)(simulate.simulate)
+    app.command(rich_help_panel=RESEARCH)(topology.topology)
+    app.add_typer(train.app, name="train", rich_help_panel=RESEARCH)
+    app.command(rich_help_panel=DEVELOPERS)(chaos.chaos)
+    app.add_typer(bench.app, name="bench", rich_help_panel=DEVELOPERS)
+    return app
+
+
+if TYPE_CHECKING:
+    app: typer.Typer
+else:  # With this function, type checkers would accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name != "app":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _whole_app()
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command line and exits: 0; 2 and one line after an error; 130 after Ctrl-C."""
-    command = typer.main.get_command(app)
-    _hide_types_of_flags(command)
     args = None if arguments is None else list(arguments)
+    words = sys.argv[1:] if args is None else args
+    command = typer.main.get_command(_app_with_run() if words[:1] == ["run"] else _whole_app())
+    _hide_types_of_flags(command)
     try:
         with interruptible():
             sys.exit(command.main(args, prog_name="thinwire", standalone_mode=False))
@@ -116,7 +141,7 @@ def _usage_error(error: Exception, message: str) -> str:
     if errors is not None:
         message = f"{message.rstrip('.')}, not {errors()[0]['input']!r}"
     if message.startswith("No such command"):
-        group = context.command if context is not None else typer.main.get_command(app)
+        group = context.command if context is not None else typer.main.get_command(_whole_app())
         names = sorted(getattr(group, "commands", {}))
         message = f"{message.partition('.')[0]}; choose from {', '.join(names)}"
     return f"{message.rstrip('.')}; see `{path} --help`"

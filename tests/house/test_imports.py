@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import ast
+import sys
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
 
 import pytest
 
+from bench.rented import Run, within
 from tests.house.house_source import COMMANDS, PACKAGE, SRC, dotted_name, files, imports, tree_of
 
 Graph = dict[str, set[str]]
@@ -119,3 +122,69 @@ def test_an_import_runs_the_packages_on_its_way_but_not_those_around_the_importe
     assert found == {"thinwire.kernels.cpu", "thinwire.kernels.cpu.cache"}
     call = ast.parse('import_module(f"{__name__}.gpu")')
     assert list(names_in_calls(call, "thinwire.kernels")) == ["thinwire.kernels.gpu"]
+
+
+NOT_IN_JOIN_MODE = ("thinwire.hub", "thinwire.elastic", "thinwire.snapshots", "thinwire_cli.hub")
+LOG_IMPORTS = """
+import sys
+
+class LogImports:
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        if name.startswith("thinwire"):
+            with open({log!r}, "a") as log:
+                log.write(name + "\\n")
+
+sys.meta_path.insert(0, LogImports)
+"""
+"""A sitecustomize.py that logs the imports of every process, however it ends."""
+SCRIPT = """
+import torch
+import thinwire as tw
+
+tw.TopK  # A script may use public names, too.
+model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for x in torch.utils.data.DataLoader(torch.randn(96, 4), 4, shuffle=True):
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "checkpoint.pt")
+"""
+
+
+@pytest.mark.network
+@pytest.mark.skipif(sys.platform != "linux", reason="process groups")
+def test_join_mode_loads_nothing_of_the_hub_elastic_groups_or_snapshots(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("grpc")
+    log = tmp_path / "imports.log"
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
+    (tmp_path / "sitecustomize.py").write_text(LOG_IMPORTS.format(log=str(log)))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    with Run(tmp_path, 2, port=True, options=("--H", "2")) as run:
+        machines = [run.machine(m, command=[sys.executable, str(script)]) for m in (0, 1)]
+        for machine in machines:
+            machine.start(loops=False)
+        assert within(180, lambda: all(machine.has_ended for machine in machines))
+        assert [machine.codes for machine in machines] == [[0], [0]], machines[0].log
+        assert any((run.folder / "state").iterdir()), "a model checkpoint was stored"
+    loaded = log.read_text().split()
+    # The log has both launchers and both scripts.
+    assert loaded.count("thinwire_cli.run") >= 2
+    assert loaded.count("thinwire.script.joined.world") >= 2
+    assert sorted({name for name in loaded if name.startswith(NOT_IN_JOIN_MODE)}) == []
+
+
+def test_the_modules_of_join_mode_lead_to_no_hub_elastic_group_or_snapshot(graph: Graph) -> None:
+    """This also covers what one run does not reach, such as trainers and error paths."""
+    entries = ("thinwire.script", "thinwire.bucket", "thinwire_cli.run", "thinwire_cli.join")
+    waiting = [module for module in graph if module.startswith(entries)]
+    reached: set[str] = set()
+    while waiting:
+        reached.add(module := waiting.pop())
+        waiting.extend(graph[module] - reached - TABLES)
+    assert "thinwire.trainers.attach" in reached
+    assert sorted(module for module in reached if module.startswith(NOT_IN_JOIN_MODE)) == []

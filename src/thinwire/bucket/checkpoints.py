@@ -21,13 +21,13 @@ from thinwire.bucket.statistics import PostedStatistics
 from thinwire.bucket.whole_model import WholeModel
 from thinwire.errors import FrameError
 from thinwire.internals.torch import saved_buffers
+from thinwire.replica.model_files import files_beside
 from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, is_sharded, local
 from thinwire.replica.whole import Mirror
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import is_quantized
 from thinwire.runtime.catch_up import ReceivedState, StateTransfer
-from thinwire.snapshots.beside import files_beside
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 from thinwire.wire.statistics import split_statistics
 

@@ -40,8 +40,8 @@ from thinwire.bucket.opening import Run, find_run
 from thinwire.errors import ConfigError, FrameError
 from thinwire.exchange import RoundContext
 from thinwire.exchange.partial_gather import outcome_of_listed
+from thinwire.replica.model_files import Exported
 from thinwire.runtime.catch_up import StateTransfer
-from thinwire.snapshots.export import Exported
 from thinwire.wire.statistics import split_statistics
 
 TRIES = 5

@@ -14,8 +14,8 @@ from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.hub.protocol import RejectCode, Rejected
+from thinwire.replica.model_files import KNOWN
 from thinwire.runtime.group import warn_of_twins
-from thinwire.snapshots.beside import KNOWN
 from thinwire.wire.frame import HEADER, address_of
 
 LOG = logging.getLogger("thinwire.hub")

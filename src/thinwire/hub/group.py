@@ -29,6 +29,7 @@ from thinwire.hub.site import HubConnection, HubSite
 from thinwire.outer import Adopt, Average, Evened
 from thinwire.replica.connect import SiteGroup, ranks_within
 from thinwire.replica.membership import Membership
+from thinwire.replica.model_files import files_beside
 from thinwire.replica.parameters import (
     Given,
     check_same,
@@ -45,7 +46,6 @@ from thinwire.replica.writes import Change, quantized_sums
 from thinwire.runtime.catch_up import resumed
 from thinwire.runtime.group import Group, Options, listed
 from thinwire.runtime.round import PendingRound, Round
-from thinwire.snapshots.beside import files_beside
 from thinwire.transport import CommCoroutine
 from thinwire.transport.base import CommStep, Recv, Send
 from thinwire.wire.body import Reader

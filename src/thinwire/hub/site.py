@@ -26,6 +26,7 @@ from thinwire.exchange import Hub, NoFeedback
 from thinwire.hub.settings import HubSettings
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership
+from thinwire.replica.model_files import files_beside
 from thinwire.replica.parameters import Given, named_parameters
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import all_in_site
@@ -37,7 +38,6 @@ from thinwire.runtime.group import GROUP, Group, Options
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import Round
 from thinwire.runtime.state_dict import load, save
-from thinwire.snapshots.beside import files_beside
 from thinwire.transport.base import Alone, CommCoroutine
 
 SPEAKER = "speaker"

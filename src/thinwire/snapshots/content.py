@@ -22,10 +22,10 @@ from thinwire.exchange.consensus import mismatch
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.earlier import mismatch_with_saved
 from thinwire.replica.held import params_of
+from thinwire.replica.model_files import files_beside
 from thinwire.replica.parameters import unwrapped
 from thinwire.replica.site import is_sharded
 from thinwire.replica.writes import quantized_sums
-from thinwire.snapshots.beside import files_beside
 from thinwire.snapshots.folder import File, Folder, RankFiles, Writer
 from thinwire.snapshots.frozen import (
     digest_of,

@@ -26,12 +26,18 @@ from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange import Exchange
 from thinwire.optimizer import LocalSGD
+from thinwire.replica.model_files import (
+    ADAPTER_CONFIG,
+    ADAPTER_WEIGHTS,
+    NOTES,
+    Exported,
+    files_beside,
+)
 from thinwire.replica.site import is_sharded, real_shape
 from thinwire.replica.statistics import STATISTICS
 from thinwire.replica.whole import assembled
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import agreed_by_all
-from thinwire.snapshots.beside import ADAPTER_CONFIG, ADAPTER_WEIGHTS, NOTES, files_beside
 from thinwire.snapshots.content import frozen_of, head_of, state_of
 from thinwire.snapshots.folder import File, Folder, folder_of
 from thinwire.snapshots.frozen import quantized_keys
@@ -43,20 +49,6 @@ Model = dict[str, Tensor]
 State = dict[str, Any]
 NEEDED = {"anchor", "layout", STATISTICS}
 """What an export needs of the saved rounds."""
-
-
-class Exported(Model):
-    """A model's state by name, and the text of the files that belong beside it.
-
-    Args:
-        state: plain tensors by name.
-        files: by name, as `files_beside` returns them.
-        whole: False if the state lacks frozen weights and some buffers, as that of a hub does.
-    """
-
-    def __init__(self, state: Model, files: Mapping[str, str], whole: bool = True) -> None:
-        super().__init__(state)
-        self.files, self.whole = files, whole
 
 
 def export(

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Mapping
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from thinwire.base.flat import unwrapped_name
 from thinwire.internals.torch import COMPILED, own_modules
@@ -17,6 +18,22 @@ NOTES = "thinwire.json"
 KNOWN = ("config.json", "generation_config.json", NOTES)
 """All that `files_beside` may return."""
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+
+
+class Exported(dict[str, Tensor]):
+    """A model's state by name, and the text of the files that belong beside it.
+
+    Args:
+        state: plain tensors by name.
+        files: by name, as `files_beside` returns them.
+        whole: False if the state lacks frozen weights and some buffers, as that of a hub does.
+    """
+
+    def __init__(
+        self, state: dict[str, Tensor], files: Mapping[str, str], whole: bool = True
+    ) -> None:
+        super().__init__(state)
+        self.files, self.whole = files, whole
 
 
 def files_beside(model: nn.Module) -> dict[str, str]:
