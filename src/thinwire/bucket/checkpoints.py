@@ -1,4 +1,4 @@
-"""The model in a store: stores and reads states, and removes what no worker needs any more."""
+"""Model checkpoints in a store: writes and reads them, and removes what no worker needs."""
 
 from __future__ import annotations
 
@@ -31,17 +31,23 @@ from thinwire.runtime.catch_up import ReceivedState, StateTransfer
 from thinwire.wire.frame import BUFFER_PART, Address, Kind, unseal
 from thinwire.wire.statistics import split_statistics
 
-KEPT = 2
-"""States that are kept, with the frames since the older one."""
-LARGE = 4096
-"""Entries from which a buffer is stored with the frozen parameters, until it changes."""
-CHEAP = 1 << 20
-"""Bytes up to which buffers that change are stored in every round."""
+CHECKPOINTS_KEPT = 2
+"""Model checkpoints that are kept, together with the frames since the oldest of them."""
+MIN_FROZEN_BUFFER_ENTRIES = 4096
+"""A buffer of at least this size is stored with the frozen parameters, until it changes."""
+MAX_BUFFER_BYTES_EVERY_ROUND = 1 << 20
+"""Buffers that change are stored in every round if together they are at most this large."""
 
 
 @dataclass(frozen=True, eq=False)
 class StoredCheckpoint:
-    """A state from the store, the rounds that it has done, and its frame of statistics, if any."""
+    """A model checkpoint that was read from the store.
+
+    Args:
+        round: the number of rounds that were done when it was stored.
+        state: the global model and the state of the outer optimizer.
+        statistics: the frame with its running statistics, or empty if it has none.
+    """
 
     round: int
     state: ReceivedState
@@ -51,14 +57,21 @@ class StoredCheckpoint:
 def read_state(
     number: int, like: StateTransfer, run: int
 ) -> StoreCoroutine[StoredCheckpoint | None]:
-    """Returns the state of that round in the shapes of `like`; None if it is lost or damaged."""
+    """Returns a model checkpoint, or None if it is lost or damaged.
+
+    Args:
+        number: the checkpoint's round.
+        like: has the shapes that the checkpoint must have.
+        run: the run's fingerprint.
+    """
     host.make_room()
-    if (frame := (yield from get_whole(f"state/{number}"))) is None:
+    data = yield from get_whole(f"state/{number}")
+    if data is None:
         return None
     # Views, since a slice of bytes would be another copy of the model.
-    first, statistics = split_statistics(memoryview(frame))
+    model_frame, statistics = split_statistics(memoryview(data))
     try:
-        state = like.unseal(first, run, 0)
+        state = like.unseal(model_frame, run, 0)
         if statistics:
             unseal(statistics, Address(run, number, 0, BUFFER_PART), Kind.VECTOR)
         if state.history.get("round") != number:
@@ -70,132 +83,154 @@ def read_state(
 
 
 class Checkpoints:
-    """Stores one worker's model in its run, and finds the newest state there.
+    """Stores one worker's model checkpoints in its run, and finds the newest one there.
 
     Args:
-        site: joins the run.
-        run: its settings.
+        whole: the worker's whole model, which its ranks may hold in shards.
+        run: the run's settings.
         statistics: writes and reads the worker's running statistics.
 
     Attributes:
-        damaged: the rounds of the states that could not be read.
+        damaged: the rounds of the model checkpoints that could not be read.
     """
 
     def __init__(self, whole: WholeModel, run: Run, statistics: PostedStatistics) -> None:
-        self._run, self._number, self._statistics = run, fingerprint(run), statistics
-        self._whole, worker = whole, whole.worker
+        worker = whole.worker
+        self._whole = whole
+        self._run = run
+        self._fingerprint = fingerprint(run)
+        self._statistics = statistics
         self.damaged: set[int] = set()
-        # Beside a late round, FSDP2 puts gathered tensors in the place of its shards.
-        shards = _parameters(worker)
+        # During an overlapped round, FSDP2 replaces its shards with gathered tensors.
+        shards = _named_parameters(worker)
         self._shards = shards if any(is_sharded(p) for _, p in shards) else None
-        self._at_start = {name: _sum(t) for name, t in self._untrained(worker).items()}
+        untrained = self._untrained_tensors(worker)
+        self._initial_checksums = {name: _checksum(t) for name, t in untrained.items()}
         self._changed: set[str] = set()
 
     def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
-        """Returns the newest whole state that is later than a round, or None."""
+        """Returns the newest intact model checkpoint that is later than a round, or None."""
         for number in numbers((yield Names("state")))[::-1]:
-            if number > after and number not in self.damaged:
-                like = self._whole.like_state()
-                if (found := (yield from read_state(number, like, self._number))) is not None:
-                    values = self._statistics.of_state(found.statistics, number)
-                    if values is None:
-                        return found
-                    return replace(found, state=replace(found.state, buffers=values))
+            if number <= after or number in self.damaged:
+                continue
+            found = yield from read_state(number, self._whole.like_state(), self._fingerprint)
+            if found is None:
                 self.damaged.add(number)
+                continue
+            buffers = self._statistics.of_state(found.statistics, number)
+            if buffers is None:
+                return found
+            return replace(found, state=replace(found.state, buffers=buffers))
         return None
 
     def store(self, worker: Worker) -> StoreCoroutine[bool]:
-        """Stores the model as it is after the last round; returns whether nobody else has."""
+        """Stores a checkpoint of the model after the last round.
+
+        Returns:
+            Whether this call created it; False if another worker was first.
+        """
         number = worker.round
-        # Stored first, so that there is no state without them.
+        # The settings are stored first, so that no checkpoint is without them.
         yield write_settings(self._run, f"settings/{number}")
-        self._look(self._untrained(worker))
-        yield self._rest(worker)
-        # Every release reads a history here, though a bucket has its lists for that.
+        self._track_changes(self._untrained_tensors(worker))
+        yield self._create_rest(worker)
+        # Every release expects a history here, although a bucket uses its round manifests instead.
         history = {"round": number, "reigns": [], "stamp": 0, **worker.monitor.to_json()}
-        state = StateTransfer(history, *self._whole.state(), host.empty(0)).pieces(self._number, 0)
-        behind = self._statistics.behind_state(number)
-        created = yield from self._create(f"state/{number}", (*state, behind), f"pieces/{number}")
+        state = StateTransfer(history, *self._whole.state(), host.empty(0)).pieces(
+            self._fingerprint, 0
+        )
+        statistics = self._statistics.behind_state(number)
+        created = yield from self._create(
+            f"state/{number}", (*state, statistics), f"pieces/{number}"
+        )
         del state
         host.make_room()
         if not created:
             return False
-        frozen = {name: t for name, t in self._untrained(worker).items() if _is_frozen(t)}
+        frozen = {name: t for name, t in self._untrained_tensors(worker).items() if _is_frozen(t)}
         if frozen and FROZEN.rpartition("/")[2] not in (yield Names("frozen")):
-            saved = _saved({"rest": _on_host(self._whole.with_whole_shards(frozen))})
+            saved = _serialize({"rest": _to_host(self._whole.with_whole_shards(frozen))})
             yield from self._create(FROZEN, (saved,), "frozen/pieces")
         return True
 
     def store_once(self, worker: Worker) -> StoreCoroutine[None]:
-        """Like `store`, unless a state is at least as new, or another worker has begun this one."""
+        """Like `store`, unless a checkpoint is at least as new, or another worker has begun it."""
         has_newer = any(number >= worker.round for number in numbers((yield Names("state"))))
-        if not has_newer and (yield write_settings(self._run, f"settings/{worker.round}")):
+        if has_newer:
+            return
+        is_first = yield write_settings(self._run, f"settings/{worker.round}")
+        if is_first:
             yield from self.store(worker)
 
     def _create(self, name: str, data: Sequence[Bytes], folder: str) -> StoreCoroutine[bool]:
-        host.make_room()  # For an object store the data are joined.
+        host.make_room()  # An object store needs the data in one piece, which is a copy.
         if self._run.get("format", 1) > WITH_NOTES:
             return (yield from create_in_pieces(name, data, folder))
         return bool((yield Create(name, tuple(data))))
 
     def store_buffers(self, worker: Worker, leaves: bool = False) -> StoreCoroutine[None]:
-        """Stores what training has changed beside the parameters, such as BatchNorm's statistics.
+        """Stores the untrained tensors that have changed, such as BatchNorm's statistics.
 
-        Much of it is stored only after 1, 2, 4, ... rounds, and when the worker leaves.
+        If they are large, they are stored only after 1, 2, 4, ... rounds, and when the worker
+        leaves.
         """
-        untrained = self._untrained(worker)
+        untrained = self._untrained_tensors(worker)
         small = {name: t for name, t in untrained.items() if not _is_frozen(t)}
-        at_times = leaves or not worker.round & (worker.round - 1)
-        self._look(untrained if at_times else small)
+        is_power_of_two = worker.round & (worker.round - 1) == 0
+        includes_large = leaves or is_power_of_two
+        self._track_changes(untrained if includes_large else small)
         size = sum(t.nbytes for n, t in untrained.items() if n in small or n in self._changed)
-        if self._changed and (at_times or size <= CHEAP):
-            yield self._rest(worker)
+        if self._changed and (includes_large or size <= MAX_BUFFER_BYTES_EVERY_ROUND):
+            yield self._create_rest(worker)
 
-    def _untrained(self, worker: Worker) -> dict[str, Tensor]:
-        """Returns the tensors of the model's state that no round moves, by name.
+    def _untrained_tensors(self, worker: Worker) -> dict[str, Tensor]:
+        """Returns the tensors of the model's `state_dict` that no round updates, by name.
 
         Quantized weights are left out: only their own library can read them again.
         """
         if (module := _module_of(worker)) is None:
             return {}
-        trained, named = {id(p) for _, p in worker.named}, self._shards or _parameters(worker)
+        trained = {id(p) for _, p in worker.named}
+        named = self._shards or _named_parameters(worker)
         found = {n: p for n, p in named if id(p) not in trained and not is_quantized(local(p))}
         for prefix, inner in module.named_modules(remove_duplicate=False):
             for name, buffer in saved_buffers(inner).items():
                 found[f"{prefix}.{name}".lstrip(".")] = buffer
         return found
 
-    def _look(self, tensors: dict[str, Tensor]) -> None:
-        """Notes which of these tensors have changed since the worker joined."""
+    def _track_changes(self, tensors: dict[str, Tensor]) -> None:
+        """Records which of these tensors have changed since the worker joined."""
         unchanged = tensors.keys() - self._changed
-        self._changed |= {n for n in unchanged if _sum(tensors[n]) != self._at_start.get(n)}
+        for name in unchanged:
+            if _checksum(tensors[name]) != self._initial_checksums.get(name):
+                self._changed.add(name)
 
-    def _rest(self, worker: Worker) -> Create:
-        """Returns the call that stores what an export needs beside `state` and `frozen`."""
-        module, untrained = _module_of(worker), self._untrained(worker)
+    def _create_rest(self, worker: Worker) -> Create:
+        """Returns the call that stores what an export needs besides `state/` and `frozen/`."""
+        untrained = self._untrained_tensors(worker)
         own = {n: t for n, t in untrained.items() if n in self._changed or not _is_frozen(t)}
-        # Local steps beside a late round have changed the model's own statistics since.
-        agreed = worker.shared.agreed_copies()
-        own = {name: agreed.get(id(tensor), tensor) for name, tensor in own.items()}
-        named = self._shards or _parameters(worker)
-        first = {id(p): name for name, p in named if name in worker.spans.names}
-        while isinstance(inside := module.module if isinstance(module, Part) else module, Mirror):
-            module = inside.original()
+        # Local steps during an overlapped round have changed the model's statistics, so the
+        # global model's copies are stored.
+        global_copies = worker.shared.agreed_copies()
+        own = {name: global_copies.get(id(tensor), tensor) for name, tensor in own.items()}
+        named = self._shards or _named_parameters(worker)
+        trained_names = {id(p): name for name, p in named if name in worker.spans.names}
+        module = _original_module(worker)
         rest = {
-            "rest": _on_host(own),
+            "rest": _to_host(own),
             "frozen": sorted(untrained.keys() - own.keys()),
-            "tied": {name: first[id(p)] for name, p in named if id(p) in first},
+            "tied": {name: trained_names[id(p)] for name, p in named if id(p) in trained_names},
             "files": {} if module is None else files_beside(module),
         }
-        return Create(f"rest/{worker.round}", bytes(_saved(rest)))
+        return Create(f"rest/{worker.round}", bytes(_serialize(rest)))
 
 
 def clean_up() -> StoreCoroutine[None]:
-    """Removes the run's own objects from before its last states; it stops at the first failure."""
-    states = numbers((yield Names("state")))
-    if len(states) < KEPT:
+    """Removes the run's objects from before the kept checkpoints; stops at the first failure."""
+    checkpoints = numbers((yield Names("state")))
+    if len(checkpoints) < CHECKPOINTS_KEPT:
         return
-    oldest = states[-KEPT]
+    oldest = checkpoints[-CHECKPOINTS_KEPT]
     for folder in ("state", "rest", "settings"):
         old = tuple(f"{folder}/{r}" for r in numbers((yield Names(folder))) if r < oldest)
         if old and not (yield Remove(old)):
@@ -203,9 +238,10 @@ def clean_up() -> StoreCoroutine[None]:
     for folder in ("rounds", "ends", "pieces"):
         for name in sorted((yield Names(folder))):
             if any(r < oldest for r in numbers([name.partition(".")[0]])):
-                inside = f"{folder}/{name}"
-                own = [f"{inside}/{n}" for n in (yield Names(inside)) if OF_A_ROUND.fullmatch(n)]
-                if not (yield Remove((*own, f"{inside}/"))):
+                subfolder = f"{folder}/{name}"
+                names = yield Names(subfolder)
+                own = [f"{subfolder}/{n}" for n in names if OF_A_ROUND.fullmatch(n)]
+                if not (yield Remove((*own, f"{subfolder}/"))):
                     return
 
 
@@ -214,31 +250,46 @@ def _module_of(worker: Worker) -> nn.Module | None:
     return worker.given if isinstance(worker.given, nn.Module) else None
 
 
-def _parameters(worker: Worker) -> Named:
+def _original_module(worker: Worker) -> nn.Module | None:
+    """Returns the user's model, if the worker trains a `Mirror` of it; else the worker's model."""
+    module = _module_of(worker)
+    while True:
+        inner = module.module if isinstance(module, Part) else module
+        if not isinstance(inner, Mirror):
+            return module
+        module = inner.original()
+
+
+def _named_parameters(worker: Worker) -> Named:
     """Returns the model's parameters, tied ones under each of their names."""
     module = _module_of(worker)
     return [] if module is None else list(module.named_parameters(remove_duplicate=False))
 
 
 def _is_frozen(tensor: Tensor) -> bool:
-    return isinstance(tensor, nn.Parameter) or is_sharded(tensor) or tensor.numel() >= LARGE
+    """Returns whether an untrained tensor is stored once, in `frozen/`, until it changes."""
+    return (
+        isinstance(tensor, nn.Parameter)
+        or is_sharded(tensor)
+        or tensor.numel() >= MIN_FROZEN_BUFFER_ENTRIES
+    )
 
 
-def _sum(tensor: Tensor) -> int:
+def _checksum(tensor: Tensor) -> int:
     """Returns a checksum; 0 for a tensor whose bytes this rank cannot read."""
     plain = tensor.layout == torch.strided and not tensor.is_meta and not is_quantized(tensor)
     return piecewise.checksum(tensor) if plain and not is_sharded(tensor) else 0
 
 
-def _on_host(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+def _to_host(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     """Returns the tensors on the host; tied ones stay tied, and so are stored once."""
-    moved = {id(t): t for t in tensors.values()}
+    unique = {id(t): t for t in tensors.values()}
     # Not into pinned memory, which rounds need and torch never gives back.
-    moved = {key: t.detach().to(host.CPU) for key, t in moved.items()}
+    moved = {key: t.detach().to(host.CPU) for key, t in unique.items()}
     return {name: moved[id(t)] for name, t in tensors.items()}
 
 
-def _saved(content: dict[str, Any]) -> memoryview:
+def _serialize(content: dict[str, Any]) -> memoryview:
     file = io.BytesIO()
     torch.save(content, file)
     return file.getbuffer()

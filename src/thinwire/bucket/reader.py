@@ -1,4 +1,4 @@
-"""Reads a run's bucket from outside the run: its model, and how far it is."""
+"""Reads a run's bucket from outside the run: its global model, and its progress."""
 
 from __future__ import annotations
 
@@ -44,24 +44,24 @@ from thinwire.replica.model_files import Exported
 from thinwire.runtime.catch_up import StateTransfer
 from thinwire.wire.statistics import split_statistics
 
-TRIES = 5
-"""How often reading starts again if the run removes what is being read."""
-PATIENCE = 30.0
-"""Seconds for which a store that fails is waited for."""
+MAX_ATTEMPTS = 5
+"""How often the model is read at most, if the run removes objects while they are being read."""
+STORE_TIMEOUT = 30.0
+"""Seconds for which a failing call to the store is retried."""
 
 
 @dataclass(frozen=True)
 class Status:
-    """How far a run is.
+    """The progress of a run.
 
     Args:
         settings: the run's settings, as its workers compare them.
-        round: rounds done.
-        listed: the ranks whose updates are in each of the last rounds, the newest last.
+        round: the number of rounds done.
+        listed: the ranks in each of the last round manifests, the newest last.
         posted: the ranks that have written their update of the open round.
         left: the ranks that have left.
-        state: the round of the newest stored state.
-        lives: how often each rank was started.
+        state: the round of the newest model checkpoint.
+        lives: each rank's newest incarnation, which is how often it was started.
     """
 
     settings: dict[str, Any]
@@ -79,100 +79,115 @@ def settings_in(store: Store) -> Run | None:
     Raises:
         ConfigError: the store or the settings cannot be read.
     """
-    return Driver(store, PATIENCE).drive(find_run(str(store)))
+    return Driver(store, STORE_TIMEOUT).drive(find_run(str(store)))
 
 
 def latest_phase(opened: Callable[[str], Store], where: str) -> Store:
-    """Returns the store with the newest model of a run; joined machines may have begun it anew."""
-    names = Driver(store := opened(where), PATIENCE).drive(_folders())
+    """Returns the store with a run's newest model; in join mode, that of its latest phase."""
+    store = opened(where)
+    names = Driver(store, STORE_TIMEOUT).drive(_names_in())
     if others := sorted(name for name in names if name.startswith("optimizer-")):
         log_warning(
             "incomplete-output",
             "%s: this is the run of the script's first optimizer. For a later one, give its "
             "folder inside: %s", store, ", ".join(others),
         )  # fmt: skip
-    for number in numbers(n.removeprefix("phase-") for n in names if n.startswith("phase-"))[::-1]:
-        later = opened(inside_place(where, f"/phase-{number}"))
-        if numbers(Driver(later, PATIENCE).drive(_folders("state"))):
-            return later
+    phases = numbers(name.removeprefix("phase-") for name in names if name.startswith("phase-"))
+    for phase in reversed(phases):
+        phase_store = opened(inside_place(where, f"/phase-{phase}"))
+        checkpoints = numbers(Driver(phase_store, STORE_TIMEOUT).drive(_names_in("state")))
+        if checkpoints:
+            return phase_store
     return store
 
 
-def _folders(inside: str = "") -> StoreCoroutine[list[str]]:
-    return list((yield Names(inside)))
+def _names_in(folder: str = "") -> StoreCoroutine[list[str]]:
+    return list((yield Names(folder)))
 
 
 def progress(store: Store, last: int = 10) -> Status:
-    """Returns how far the run in a store is.
+    """Returns the progress of the run in a store.
 
     Args:
         store: where the run is.
-        last: the number of rounds whose lists are read.
+        last: how many of the last round manifests are read.
 
     Raises:
         ConfigError: there is no run.
     """
-    return Driver(store, PATIENCE).drive(_progress(str(store), last))
+    return Driver(store, STORE_TIMEOUT).drive(_progress(str(store), last))
 
 
 def newest_model(store: Store) -> tuple[int, Exported]:
-    """Returns the rounds done in a run, and the model that its workers then agree on.
+    """Returns the rounds done in a run, and the global model after them.
 
-    That is the newest whole state and the updates since, by the same arithmetic as the workers':
-    the same bits. If an update is lost, it is the model before that round, with a warning. Buffers
-    are the newest that a worker has stored.
+    The updates since the newest intact model checkpoint are applied to it with the workers' own
+    arithmetic, so the result is bit-identical to theirs. If an update is lost, the result is the
+    model before that round, and a warning says so. Buffers are the newest that a worker has stored.
 
     Raises:
         ConfigError: there is no run, or an object is lost without which there is no model.
     """
-    return Driver(store, PATIENCE).drive(_newest_model(str(store)))
+    return Driver(store, STORE_TIMEOUT).drive(_newest_model(str(store)))
 
 
-def _run_in(place: str) -> StoreCoroutine[tuple[Run, list[int]]]:
-    """Returns the run in a store, and the rounds of its states."""
-    run, states = (yield from find_run(place)), numbers((yield Names("state")))
+def _find_run_and_checkpoints(place: str) -> StoreCoroutine[tuple[Run, list[int]]]:
+    """Returns the run in a store, and the rounds of its model checkpoints."""
+    run = yield from find_run(place)
+    checkpoints = numbers((yield Names("state")))
     if run is None:
         raise ConfigError(f"{place}: there is no run of workers with group=tw.Bucket(...)")
-    if not states:
+    if not checkpoints:
         raise ConfigError(
             f"{place}: state/ is empty: no worker has stored the model, or it is lost"
         )
-    return run, states
+    return run, checkpoints
 
 
 def _progress(place: str, last: int) -> StoreCoroutine[Status]:
-    run, (*_, state) = yield from _run_in(place)
-    round, lists = max(0, state - last), []
-    while (text := (yield from get(f"lists/{round}"))) is not None or round < state:
-        lists.append(RoundManifest.read(text, fingerprint(run), round, place))
+    run, checkpoints = yield from _find_run_and_checkpoints(place)
+    newest_checkpoint = checkpoints[-1]
+    round = max(0, newest_checkpoint - last)
+    manifests = []
+    while True:
+        text = yield from get(f"lists/{round}")
+        if text is None and round >= newest_checkpoint:
+            break
+        manifests.append(RoundManifest.read(text, fingerprint(run), round, place))
         round += 1
-    roll = yield from read_membership(round, lists[-1] if lists else None)
-    lives = {}
+    membership = yield from read_membership(round, manifests[-1] if manifests else None)
+    incarnations = {}
     for rank in numbers((yield Names("lives"))):
-        lives[rank] = max(
-            (n for n, _ in incarnations_in((yield Names(f"lives/{rank}")))), default=0
-        )
-    listed = tuple(tuple(each.ranks) for each in lists[-last:] if each)
-    posted, left = tuple(sorted(roll.posted)), tuple(sorted(roll.left))
-    return Status(run, round, listed, posted, left, state, lives)
+        names = yield Names(f"lives/{rank}")
+        incarnations[rank] = max((n for n, _ in incarnations_in(names)), default=0)
+    return Status(
+        settings=run,
+        round=round,
+        listed=tuple(tuple(manifest.ranks) for manifest in manifests[-last:] if manifest),
+        posted=tuple(sorted(membership.posted)),
+        left=tuple(sorted(membership.left)),
+        state=newest_checkpoint,
+        lives=incarnations,
+    )
 
 
 def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
-    for _ in range(TRIES):
-        run, states = yield from _run_in(place)
+    for _ in range(MAX_ATTEMPTS):
+        run, checkpoints = yield from _find_run_and_checkpoints(place)
         tensors = [t for t in run["tensors"] if t[3] == "parameter"]
         shapes = [tuple(int(n) for n in t[1].strip("()").split(",") if n.strip()) for t in tensors]
         spans = Spans(tuple(t[0] for t in tensors), tuple(shapes))
-        done, anchor, fault = yield from _replayed(place, run, spans, states)
+        done, anchor, problem = yield from _replay(place, run, spans, checkpoints)
         rest = yield from _newest_rest(place)
-        if (fault or rest is None) and numbers((yield Names("state"))) != states:
-            continue
+        is_incomplete = bool(problem) or rest is None
+        if is_incomplete and numbers((yield Names("state"))) != checkpoints:
+            continue  # The run may have removed what is missing, after a newer checkpoint.
         if anchor is None or rest is None:
-            lost = fault if anchor is None else "rest/ holds no whole object"
+            lost = problem if anchor is None else "rest/ holds no whole object"
             raise ConfigError(f"{place}: {lost}. Try again when a worker has stored the next state")
-        if fault:
+        if problem:
             log_warning(
-                "damaged-file", "%s: %s, so this is the model after %d rounds", place, fault, done
+                "damaged-file", "%s: %s, so this is the model after %d rounds", place, problem, done
             )
         dtypes = {name: getattr(torch, dtype) for name, _, dtype, *_ in tensors}
         pieces = torch.split(anchor, list(spans.sizes))
@@ -193,13 +208,13 @@ def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
 
 
 def _newest_rest(place: str) -> StoreCoroutine[dict[str, Any] | None]:
-    """Returns the newest whole `rest`, with the frozen tensors that it names."""
+    """Returns the newest intact object in `rest/`, with the frozen tensors that it names."""
     for number in numbers((yield Names("rest")))[::-1]:
-        if (rest := _loaded((yield from get(f"rest/{number}")))) is None:
+        if (rest := _deserialize((yield from get(f"rest/{number}")))) is None:
             log_warning("damaged-file", "%s: rest/%d is damaged, and is not used", place, number)
             continue
         if names := rest.get("frozen"):
-            if (frozen := _loaded((yield from get_whole(FROZEN)))) is None:
+            if (frozen := _deserialize((yield from get_whole(FROZEN)))) is None:
                 raise ConfigError(
                     f"{place}: {FROZEN} is missing or damaged. If it is damaged, remove it; a "
                     "worker that runs stores it again with the next state"
@@ -209,7 +224,7 @@ def _newest_rest(place: str) -> StoreCoroutine[dict[str, Any] | None]:
     return None
 
 
-def _loaded(data: Bytes | None) -> dict[str, Any] | None:
+def _deserialize(data: Bytes | None) -> dict[str, Any] | None:
     """Returns what `torch.save` wrote; None if it is missing or damaged."""
     file = io.BytesIO(data or b"")
     try:
@@ -228,50 +243,56 @@ def _loaded(data: Bytes | None) -> dict[str, Any] | None:
         ) from None
 
 
-def _replayed(
-    place: str, run: Run, spans: Spans, states: list[int]
+def _replay(
+    place: str, run: Run, spans: Spans, checkpoints: list[int]
 ) -> StoreCoroutine[tuple[int, Tensor | None, str]]:
-    """Replays the rounds since the newest intact state.
+    """Replays the rounds since the newest intact model checkpoint.
 
     Returns:
-        The number of rounds done, the anchor, and what is missing, if anything.
+        The number of rounds done, the global model, and what is missing, if anything.
     """
-    own, number = run["settings"], fingerprint(run)
-    compressor, outer = Value.from_json(own["compressor"]), Value.from_json(own["outer"])
-    bound = getattr(Value.from_json(own["exchange"]), "bound", None)
+    settings = run["settings"]
+    run_id = fingerprint(run)
+    compressor = Value.from_json(settings["compressor"])
+    outer = Value.from_json(settings["outer"])
+    bound = getattr(Value.from_json(settings["exchange"]), "bound", None)
     zeros = host.zeros(spans.d)
     state = RoundState(zeros, {}, outer.init(zeros), 0)
     like = StateTransfer({}, state.anchor, state.outer, host.zeros(0))
-    for round in states[::-1]:
-        if (stored := (yield from read_state(round, like, number))) is not None:
+    for round in reversed(checkpoints):
+        stored = yield from read_state(round, like, run_id)
+        if stored is not None:
             break
     else:
-        return 0, None, f"{', '.join(f'state/{n}' for n in states)} is damaged"
-    state, last, stored = stored.state.into(state, outer.by_pieces), None, None
-    ctx = RoundContext(0, 1, round, Key(own["seed"], round, 0), compressor, spans, number)
+        return 0, None, f"{', '.join(f'state/{n}' for n in checkpoints)} is damaged"
+    state = stored.state.into(state, outer.by_pieces)
+    del stored  # It is as large as the model.
+    previous = None
+    ctx = RoundContext(0, 1, round, Key(settings["seed"], round, 0), compressor, spans, run_id)
     while True:
-        # Asked first: a running worker may make this list, and begin the next round, at any time.
-        over = any(n > round for n in numbers((yield Names("rounds"))))
-        if (text := (yield from get(f"lists/{round}"))) is None and not over:
+        # Checked first, since a worker may write this manifest and begin the next round any time.
+        later_round_began = any(n > round for n in numbers((yield Names("rounds"))))
+        text = yield from get(f"lists/{round}")
+        if text is None and not later_round_began:
             return round, state.anchor, ""
-        listed = RoundManifest.read(text, number, round, place)
-        if listed is None or not listed.follows(last):
+        manifest = RoundManifest.read(text, run_id, round, place)
+        if manifest is None or not manifest.follows(previous):
             return round, state.anchor, f"lists/{round} is missing or damaged"
-        got = yield Get(tuple(frame_name(round, rank) for rank in listed.ranks))
-        frames = dict(zip(listed.ranks, got, strict=True))
-        if lost := [
-            frame_name(round, r) for r, frame in frames.items() if not listed.holds(r, frame)
-        ]:
+        contents = yield Get(tuple(frame_name(round, rank) for rank in manifest.ranks))
+        frames = dict(zip(manifest.ranks, contents, strict=True))
+        lost = [frame_name(round, r) for r, frame in frames.items() if not manifest.holds(r, frame)]
+        if lost:
             return round, state.anchor, f"{', '.join(lost)} is missing or damaged"
         try:
-            H = Stages().then(listed.stages) if listed.stages else 1
-            now = replace(ctx, H=H, round=round, key=Key(own["seed"], round, 0))
+            H = Stages().then(manifest.stages) if manifest.stages else 1
+            round_ctx = replace(ctx, H=H, round=round, key=Key(settings["seed"], round, 0))
             updates = {rank: split_statistics(frame)[0] for rank, frame in frames.items()}
-            weights = weights_of(metadata_in(frames, number, round))
-            outcome = outcome_of_listed(updates, now, bound, weights)
+            weights = weights_of(metadata_in(frames, run_id, round))
+            outcome = outcome_of_listed(updates, round_ctx, bound, weights)
         except FrameError as error:
             return round, state.anchor, f"rounds/{round} cannot be read: {error}"
         # The reader has no parameters of its own, and so no pseudo-gradient.
-        nothing = Difference(state.anchor, [state.anchor])
-        state = Exchanged(state, nothing, outcome, outer, now).apply(to_params=False)
-        round, last = round + 1, listed
+        zero_delta = Difference(state.anchor, [state.anchor])
+        state = Exchanged(state, zero_delta, outcome, outer, round_ctx).apply(to_params=False)
+        previous = manifest
+        round += 1
