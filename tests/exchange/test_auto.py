@@ -8,7 +8,7 @@ import copy
 import pytest
 
 import thinwire as tw
-from tests.house.house_source import files, module_of, tree_of
+from tests.house.house_source import files, module_of, nodes_of, tree_of
 from tests.runtime.runtime_cases import Run, backward, net, same_bits, sgd
 
 UNBIASED = tw.QSGD(bits=8, scale="none")
@@ -85,7 +85,7 @@ def test_auto_needs_a_number_of_workers() -> None:
 
 def test_no_error_of_the_library_advises_a_master() -> None:
     def advises(path) -> bool:
-        errors = [n for n in ast.walk(tree_of(path)) if isinstance(n, ast.Raise)]
+        errors = [n for n in nodes_of(tree_of(path)) if isinstance(n, ast.Raise)]
         texts = [n.value for e in errors for n in ast.walk(e) if isinstance(n, ast.Constant)]
         return any("Server(" in str(text) for text in texts)
 

@@ -60,12 +60,18 @@ def tree_of(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
+@functools.cache
+def nodes_of(tree: ast.AST) -> tuple[ast.AST, ...]:
+    """All nodes of a tree. Walking the whole source takes a second, and many tests do it."""
+    return tuple(ast.walk(tree))
+
+
 def imports(tree: ast.AST, package: str) -> Iterator[str]:
     """Every module a tree imports, in functions too, with its full dotted name.
 
     `package` is the dotted package that relative imports start from.
     """
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -90,6 +96,7 @@ def own_imports(path: Path) -> set[str]:
     return found
 
 
+@functools.cache
 def existing(dotted: str) -> str:
     """The module among the leading names of `dotted`: what follows it is a name inside it."""
     parts = dotted.split(".")
@@ -136,7 +143,7 @@ def offences(tree: ast.AST, package: str) -> list[str]:
         for name in imports(tree, package)
         if name.split(".")[0] in FORBIDDEN_MODULES or name.startswith("numpy.random")
     ]
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if not isinstance(node, ast.Call):
             continue
         name = dotted_name(node.func)

@@ -11,7 +11,16 @@ from pathlib import Path
 import pytest
 
 from bench.rented import Run, within
-from tests.house.house_source import COMMANDS, PACKAGE, SRC, dotted_name, files, imports, tree_of
+from tests.house.house_source import (
+    COMMANDS,
+    PACKAGE,
+    SRC,
+    dotted_name,
+    files,
+    imports,
+    nodes_of,
+    tree_of,
+)
 
 Graph = dict[str, set[str]]
 
@@ -36,7 +45,7 @@ COMPUTED_FOREIGN = {
 
 def names_in_calls(tree: ast.AST, module: str) -> Iterator[str | None]:
     """Yields the name in each call of `import_module` or `__import__`; None for a computed one."""
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if not isinstance(node, ast.Call):
             continue
         if dotted_name(node.func).rpartition(".")[2] not in ("import_module", "__import__"):

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.house.house_source import files, imports, module_of, room_of, tree_of
+from tests.house.house_source import files, imports, module_of, nodes_of, room_of, tree_of
 
 PRIVATE = re.compile(r"_[a-z]\w*|f_locals")
 OF_PYTHON = {"_exit", "_getframe", "_current_frames", "_replace", "_asdict", "_fields"}
@@ -18,7 +18,7 @@ PRIVATE_MODULE = re.compile(r"torch\..*\b_|numba\.(core|cpython|misc)\b")
 def defined(tree: ast.AST) -> set[str]:
     """Returns the names that a module's own classes and functions define."""
     found = set()
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             found.add(node.name)
         elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
@@ -31,7 +31,7 @@ def defined(tree: ast.AST) -> set[str]:
 def used(tree: ast.AST) -> set[str]:
     """Returns the private attributes and modules that a module uses, also through `getattr`."""
     found = set()
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Attribute):
             found.add(node.attr)
         elif isinstance(node, ast.Call) and getattr(node.func, "id", "").endswith("attr"):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.house.house_source import SRC, files, module_of, room_of, tree_of
+from tests.house.house_source import SRC, files, module_of, nodes_of, room_of, tree_of
 from thinwire.internals.patches import PATCHES
 
 CALLS = ("setattr", "delattr", "replaced", "patch", "_wrap", "signal", "setsockopt")
@@ -45,7 +45,7 @@ def changes(node: ast.AST, fields: set[str], imported: set[str]) -> bool:
 
 def patching(tree: ast.Module, fields: set[str]) -> Iterator[str]:
     """Yields the functions and methods that may patch something; "" for code outside of them."""
-    imported = {n.asname or n.name for n in ast.walk(tree) if isinstance(n, ast.alias)}
+    imported = {n.asname or n.name for n in nodes_of(tree) if isinstance(n, ast.alias)}
     for top in tree.body:
         for part in top.body if isinstance(top, ast.ClassDef) else [top]:
             if any(changes(node, fields, imported) for node in ast.walk(part)):
@@ -53,7 +53,7 @@ def patching(tree: ast.Module, fields: set[str]) -> Iterator[str]:
 
 
 def fields_of(tree: ast.Module) -> Iterator[str]:
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         stored = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if stored and getattr(node.value, "id", "") == "self":
             yield node.attr

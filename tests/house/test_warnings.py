@@ -8,7 +8,7 @@ import re
 import warnings
 from typing import get_args
 
-from tests.house.house_source import SRC, dotted_name, files, module_of, tree_of
+from tests.house.house_source import SRC, dotted_name, files, module_of, nodes_of, tree_of
 from thinwire.base.warning import WarningName, log_warning, warn
 
 NAMES = set(get_args(WarningName))
@@ -21,12 +21,12 @@ def bypasses(tree: ast.AST) -> list[int]:
     """Returns the lines that could warn without a name."""
     named = {
         node.func
-        for node in ast.walk(tree)
+        for node in nodes_of(tree)
         if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Call)
         if dotted_name(node.args[0].func) == "with_name"
     }
     found = []
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.ImportFrom) and node.module in ("logging", "warnings"):
             found.append(node.lineno)
         elif isinstance(node, ast.Attribute) and node not in named:
@@ -56,7 +56,7 @@ def test_every_name_is_used() -> None:
     used = {
         node.args[0].value
         for path in OTHERS
-        for node in ast.walk(tree_of(path))
+        for node in nodes_of(tree_of(path))
         if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)
         if dotted_name(node.func).rpartition(".")[2] in TAKE_A_NAME
     }

@@ -203,12 +203,13 @@ failure = functools.cache(kernels.device_failure.__wrapped__)
 
 
 @contextmanager
-def impostor(interpreted: bool = True) -> Iterator[list[tuple[int, ...]]]:
+def impostor(interpreted: bool = True, selfcheck: bool = True) -> Iterator[list[tuple[int, ...]]]:
     """Puts the impostor in place; what leaves it is added to the list, by shape.
 
     Args:
         interpreted: if False, kernels are only counted, and the CPU's give their results. All else
             happens as before, so copies, waits and memory can be counted for millions of entries.
+        selfcheck: if False, the kernels are used without the test that a device must pass first.
     """
     with pytest.MonkeyPatch.context() as patch, Impostor():
         for name, module in list(sys.modules.items()):
@@ -218,7 +219,8 @@ def impostor(interpreted: bool = True) -> Iterator[list[tuple[int, ...]]]:
                 )
         patch.setattr(pending, "address_of", lambda tensor: near(tensor).data_ptr())
         # What was found of a device that is not there holds for no impostor, nor the other way.
-        patch.setattr(kernels, "device_failure", failure if interpreted else lambda device: "")
+        is_checked = interpreted and selfcheck
+        patch.setattr(kernels, "device_failure", failure if is_checked else lambda device: "")
         kernels._default.cache_clear()
         if not interpreted:
             take_results_from_the_cpu(patch)

@@ -109,7 +109,7 @@ QUICK = ("topk_qsgd_gather", "sign_server", "thinning", "downlink")
     ],
 )
 def test_a_model_on_a_device_ends_in_the_bits_of_one_on_the_host(settings: dict) -> None:
-    with impostor():
+    with impostor(selfcheck=False):
         far, params = workers(2, True, settings)
         train(far, params, 2)
         on_device = ends(far)
@@ -130,7 +130,7 @@ def test_a_model_on_a_device_ends_in_the_bits_of_one_on_the_host(settings: dict)
 @pytest.mark.slow
 def test_late_rounds_of_a_model_on_a_device_end_in_the_bits_of_the_host(overlap: dict) -> None:
     settings = {**SETTINGS["topk_qsgd_gather"], "H": 2, **overlap}
-    with impostor():
+    with impostor(selfcheck=False):
         far, params = workers(2, True, settings)
         train(far, params, 5)
         on_device = ends(far)
@@ -169,7 +169,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
     settings: dict,
 ) -> None:
-    with impostor():
+    with impostor(selfcheck=False):
         mixed, params = workers(4, True, settings)
         train(mixed, params, 2)
         ended = ends(mixed)
@@ -189,7 +189,7 @@ def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
 def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
     settings = tw.PRESETS[name]()
     settings["H"] = 1
-    with impostor():
+    with impostor(selfcheck=False):
         far, params = workers(4, True, settings)
         train(far, params, 2)
         on_device = ends(far)
@@ -202,7 +202,7 @@ def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
 @pytest.mark.parametrize("table", ["reference", "cpu"])
 def test_another_table_may_be_forced_on_a_device(table: str) -> None:
     settings = SETTINGS["topk_qsgd_gather"]
-    with impostor() as left:
+    with impostor(selfcheck=False) as left:
         with kernels.use(table):
             far, params = workers(2, True, settings)
             train(far, params, 2)
@@ -219,7 +219,7 @@ def test_another_table_may_be_forced_on_a_device(table: str) -> None:
 def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     k = 5
     settings = {"compressor": tw.TopK(k=k, scope="global") >> tw.QSGD(bits=4), **FEEDBACK}
-    with impostor() as left:
+    with impostor(selfcheck=False) as left:
         cluster, params = workers(2, True, settings)
         assert (D,) in left  # Before the first round all ranks compare what they start from.
         left.clear()
@@ -247,7 +247,7 @@ def test_a_round_waits_for_the_device_four_times_at_most(
     C: tw.Compressor, most: dict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lockstep, "decoded_once", nullcontext)  # As ranks of their own do.
-    with impostor():
+    with impostor(selfcheck=False):
         cluster, params = workers(2, True, {"compressor": C, **FEEDBACK})
         train(cluster, params, 2)
         Far.counts.clear()
@@ -273,7 +273,7 @@ def test_masks_slices_and_tiles_of_the_default_end_in_the_bits_of_the_host(
     N: int, round: int
 ) -> None:
     settings = {**DEFAULT, "compressor": DEFAULT["compressor"].in_round(round)}
-    with as_large_models(pieces=1), impostor():
+    with as_large_models(pieces=1), impostor(selfcheck=False):
         far, near = (OneOnDevice(RAGGED, N, settings, there) for there in (True, False))
         counts, _ = far.round(), near.round()
     assert all(map(torch.equal, far.state(), near.state()))
@@ -369,7 +369,7 @@ def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
 
 @pytest.mark.slow
 def test_a_refused_round_has_written_nothing_on_a_device() -> None:
-    with impostor():
+    with impostor(selfcheck=False):
         cluster, params = workers(2, True, SETTINGS["topk_qsgd_gather"])
         train(cluster, params, 1)
         before = ends(cluster)
@@ -386,7 +386,7 @@ def test_a_refused_round_has_written_nothing_on_a_device() -> None:
 def test_half_precision_rounds_in_place_are_those_of_the_host(dtype: torch.dtype) -> None:
     ended = []
     for far in (True, False):
-        with impostor() if far else nullcontext():
+        with impostor(selfcheck=False) if far else nullcontext():
             torch.manual_seed(0)
             tensors = [torch.randn(shape).to(dtype) for shape in SHAPES]
             given = [[Far(t.clone()) if far else t.clone() for t in tensors] for _ in range(2)]
@@ -431,7 +431,7 @@ QUANTIZERS = [
 @pytest.mark.slow
 def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> None:
     spans = Spans(("a", "b"), ((40,), (30,)))
-    with impostor():
+    with impostor(selfcheck=False):
         for C in (Q, tw.TopK(k=4) >> Q):
             ctx = RoundContext(0, 1, 0, tw.Key(0), C, spans, 0, device=CUDA)
             for bad in (torch.nan, torch.inf, -torch.inf):
@@ -457,7 +457,7 @@ def test_what_a_device_finds_broken_is_told_in_the_words_of_the_host() -> None:
             return str(error)
         return ""
 
-    with impostor():
+    with impostor(selfcheck=False):
         for at in range(4, len(body)):
             broken = bytearray(body)
             broken[at] ^= 0x91
@@ -468,7 +468,7 @@ def test_what_a_device_finds_broken_is_told_in_the_words_of_the_host() -> None:
 def test_codes_of_a_device_go_as_they_are_packed_where_the_line_is_fast() -> None:
     C, v = tw.QSGD(bits=4), torch.randn(4000).pow(5)
     near = C.compress(v, tw.Key(0))
-    with impostor():
+    with impostor(selfcheck=False):
         far = C.compress(Far(v.clone()), tw.Key(0))
         slow, fast = (b"".join(in_pieces(far, C, rate)) for rate in (1e6, 1e12))
         spans = Spans.of(len(v))
@@ -496,7 +496,7 @@ def test_differences_are_those_of_the_host_for_tensors_of_every_type(together, m
     draws = torch.Generator().manual_seed(0)
     tensors = [torch.randn(s, generator=draws).to(t) for s, t in zip(shapes, types, strict=True)]
     anchor = torch.randn(52, generator=draws)
-    with impostor():
+    with impostor(selfcheck=False):
         there = flat.difference(Far(anchor), [Far(t) for t in tensors])
         Far.counts.clear()
         far = [Far(t.clone()) for t in tensors]
@@ -511,7 +511,7 @@ def test_differences_are_those_of_the_host_for_tensors_of_every_type(together, m
 
 
 def test_a_vector_on_a_device_does_not_mix_with_one_of_the_host() -> None:
-    with impostor() as left:
+    with impostor(selfcheck=False) as left:
         far = torch.zeros(3, device=CUDA)
         with pytest.raises(RuntimeError, match="same device"):
             far + torch.zeros(3)
@@ -527,7 +527,7 @@ def test_a_checkpoint_of_the_host_goes_on_where_the_model_is() -> None:
     near, params = workers(2, False, settings)
     train(near, params, 1)
     saved = [w.state_dict() for w in near.workers]
-    with impostor():
+    with impostor(selfcheck=False):
         far, params = workers(2, True, settings)
         for worker, state in zip(far.workers, saved, strict=True):
             worker.load_state_dict(state)
@@ -577,7 +577,7 @@ def test_conversations_beside_local_steps_follow_the_streams_of_who_began_them(
 def test_a_device_evens_out_its_update_nearly_as_the_host_does(monkeypatch) -> None:
     monkeypatch.setitem(globals(), "SHAPES", ((48, 32), (48, 32), (3,)))
     starts = ends(workers(2, False, {})[0])
-    with impostor():
+    with impostor(selfcheck=False):
         far, params = workers(2, True, {"outer": tw.Evened()})
         train(far, params, 2)
         there = ends(far)
