@@ -101,11 +101,13 @@ def test_gossip_on_a_complete_graph_trains_as_local_sgd_does() -> None:
     near(coded.shells[1].anchor, exact.shells[1].anchor, 0.02)
 
 
+@pytest.mark.slow
 def test_d_psgd_on_a_complete_graph_is_vanilla_but_for_ones_own_last_step() -> None:
     mean = torch.stack([s.anchor for s in Cluster(tw.d_psgd(tw.Complete())).run().shells]).mean(0)
     near(mean, Cluster(tw.vanilla()).run().shells[0].anchor, 0.01)
 
 
+@pytest.mark.slow
 def test_marsit_with_every_round_a_full_one_is_vanilla() -> None:
     vanilla, always = Cluster(tw.vanilla()).run(), Cluster(tw.marsit(K=1)).run()
     near(always.shells[0].anchor, vanilla.shells[0].anchor, 1e-5)

@@ -59,6 +59,7 @@ def test_workers_start_from_rank_0_and_each_sends_the_model_once(N: int) -> None
     assert sent == [run.shells[1].stats.received["VECTOR"]] * (N - 1) + [0]
 
 
+@pytest.mark.quick("*-2")
 @pytest.mark.usefixtures("_pieces")
 @pytest.mark.parametrize("N", [2, 3, 5])
 @pytest.mark.parametrize("all_wrote", [True, False])

@@ -78,6 +78,7 @@ def test_bytes_are_counted_by_class_and_add_up() -> None:
 able = [e for e in (*EXCHANGES, *PEERS) if not isinstance(e, (tw.AllReduce, tw.Marsit, tw.Hub))]
 
 
+@pytest.mark.quick("Auto*")
 @pytest.mark.in_ci(
     "Auto(feedback=Feedback())",
     "Sharded(feedback=Feedback())",

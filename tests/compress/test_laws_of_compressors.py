@@ -6,13 +6,23 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.exchange.law_cases import COMPRESSORS, SPANS, each_case, same_bits, vector
+from tests.exchange.law_cases import COMPRESSORS, DEFAULT, SPANS, each_case, same_bits, vector
 from thinwire import Key, kernels
 from thinwire.base.flat import Spans
 from thinwire.compress import ByTensor, Codes, Compressor, Payload
 from thinwire.wire.body import Reader, pack, unpack
 
 KEY = Key(seed=5, round=3, rank=2)
+ONE_OF_EACH = (
+    repr(DEFAULT),
+    "Identity()",
+    "Sign()",
+    "RandK(k=3)",
+    "QSGD(bits=4)",
+    "Levels()",
+    "Rotated()",
+    "Ternary()",
+)
 compressors = pytest.mark.parametrize("C", COMPRESSORS, ids=repr)
 of_halves = pytest.mark.parametrize(
     "C", [C for C in COMPRESSORS if not isinstance(C, ByTensor)], ids=repr
@@ -41,7 +51,7 @@ def same_payload(a: Payload, b: Payload, what: object) -> None:
         same_bits(a.values, b.values, what)
 
 
-@pytest.mark.quick("*TwoLevel*", "*Sign()")
+@pytest.mark.quick(repr(DEFAULT), "Sign()")
 @compressors
 def test_the_message_is_a_function_of_vector_and_key(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -51,7 +61,7 @@ def test_the_message_is_a_function_of_vector_and_key(C: Compressor) -> None:
         same_bits(u, before, what)
 
 
-@pytest.mark.quick("*TwoLevel*", "*Sign()")
+@pytest.mark.quick(repr(DEFAULT), "Sign()")
 @compressors
 def test_sender_and_every_receiver_decode_the_same_bits(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -61,6 +71,7 @@ def test_sender_and_every_receiver_decode_the_same_bits(C: Compressor) -> None:
         same_bits(C.decompress(arrived), C.decompress(payload), what)
 
 
+@pytest.mark.quick(*ONE_OF_EACH)
 @compressors
 def test_the_body_is_as_long_as_the_price_says(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -70,7 +81,7 @@ def test_the_body_is_as_long_as_the_price_says(C: Compressor) -> None:
             assert len(body) == C.nbytes(spans), what
 
 
-@pytest.mark.quick("*TwoLevel*", "*Sign()")
+@pytest.mark.quick(repr(DEFAULT), "Sign()")
 @compressors
 def test_accumulating_is_adding_what_is_decompressed(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -81,6 +92,7 @@ def test_accumulating_is_adding_what_is_decompressed(C: Compressor) -> None:
         same_bits(total, expected, what)
 
 
+@pytest.mark.quick(*ONE_OF_EACH)
 @compressors
 def test_finite_in_finite_out(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -89,6 +101,7 @@ def test_finite_in_finite_out(C: Compressor) -> None:
         assert bool(said.isfinite().all()), what
 
 
+@pytest.mark.quick(*ONE_OF_EACH)
 @compressors
 def test_a_zero_is_said_as_zero(C: Compressor) -> None:
     for name in ("all_zero", "negative_zeros"):
@@ -97,7 +110,7 @@ def test_a_zero_is_said_as_zero(C: Compressor) -> None:
             same_bits(said, torch.zeros(spans.d), (name, spans))
 
 
-@pytest.mark.quick("TopK*TwoLevel*", "*Sign()")
+@pytest.mark.quick(repr(DEFAULT), "Sign()")
 @compressors
 def test_the_definition_and_the_fast_kernels_agree_on_whole_messages(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -112,6 +125,7 @@ def test_the_definition_and_the_fast_kernels_agree_on_whole_messages(C: Compress
             same_bits(C.decompress(arrived), said, what)
 
 
+@pytest.mark.quick(*ONE_OF_EACH)
 @of_halves
 def test_what_is_kept_is_what_the_layout_announces(C: Compressor) -> None:
     for what, spans, u in each_case(C):

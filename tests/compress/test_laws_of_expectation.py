@@ -91,6 +91,7 @@ def check_contraction(drawn: Tensor, u: Tensor, gamma: float) -> None:
     assert float(lost.mean()) <= bound + margin, (float(lost.mean()), bound, margin)
 
 
+@pytest.mark.in_ci("TopK(k=9, scope='global')", "TwoLevel(*", "RandK(density=0.3, scope='global')")
 @pytest.mark.parametrize("C", [C for C in COMPRESSORS if by_tensor(C) != C], ids=repr)
 def test_one_tensor_is_said_in_the_same_bits_by_tensor_and_as_a_whole(C: Compressor) -> None:
     for u in INPUTS.values():
@@ -99,6 +100,7 @@ def test_one_tensor_is_said_in_the_same_bits_by_tensor_and_as_a_whole(C: Compres
             same_bits(said, own, key)
 
 
+@pytest.mark.quick("Identity()", "QSGD(bits=4, scale='none')", "RandK(density=0.5, rescale=True)")
 @pytest.mark.parametrize("C", unbiased, ids=repr)
 def test_unbiased_operators_are_right_on_average(C: Compressor) -> None:
     for name in ("normal", "one_hot", "one_sided", "two_scale"):
@@ -134,6 +136,15 @@ def test_biased_operators_are_called_biased_and_are(C: Compressor) -> None:
         check_unbiased(samples(C, INPUTS["normal"], 1600), INPUTS["normal"])
 
 
+@pytest.mark.quick(
+    "TopK(density=0.05, thinning=0.75) >> TwoLevel()",
+    "Sign()",
+    "RandK(k=3)",
+    "QSGD(bits=4)",
+    "Levels()",
+    "Rotated()",
+    "Ternary()",
+)
 @compressors
 def test_the_contraction_holds(C: Compressor) -> None:
     gamma = C.contraction(N_ENTRIES)
@@ -181,6 +192,7 @@ RESCALED = [
 ]
 
 
+@pytest.mark.quick("RandK(k=4, rescale=True) >> QSGD*")
 @pytest.mark.parametrize(("C", "d", "most"), RESCALED, ids=repr)
 def test_rescaling_never_claims_more_contraction_than_it_has(
     C: Compressor, d: int, most: float
@@ -220,6 +232,7 @@ QUANTIZERS = [
 ]
 
 
+@pytest.mark.quick("QSGD(levels=2)")
 @pytest.mark.in_ci("QSGD(levels=2)", "Levels(levels=3)", "Rotated(levels=3)", "Ternary()")
 @pytest.mark.parametrize("C", QUANTIZERS, ids=repr)
 def test_the_fitted_scale_is_never_worse_on_the_same_codes(C) -> None:

@@ -89,6 +89,7 @@ def test_bounds_hold_in_every_round() -> None:
         assert not C.exact
 
 
+@pytest.mark.quick("Gather(feedback=Feedback())-TopK*")
 @pytest.mark.parametrize(("exchange", "C"), CASES, ids=repr)
 def test_sizes_follow_the_round(exchange: tw.Exchange, C: tw.Compressor) -> None:
     N, rounds = 4, 9

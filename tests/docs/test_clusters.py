@@ -56,6 +56,7 @@ def run(script: str, folder: Path, **more: str) -> tuple[int, str, Namespace]:
     return done.returncode, done.stdout, options
 
 
+@pytest.mark.quick("1-0-*")
 @pytest.mark.parametrize(
     ("status", "restarts", "printed"), [(0, 0, ""), (1, 0, "requeue 42\n"), (1, 20, "")]
 )

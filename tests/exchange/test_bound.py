@@ -52,6 +52,7 @@ def train(together, workers, times, rounds=4):
     return [worker.anchor.clone() for worker in workers]
 
 
+@pytest.mark.quick("topk")
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=["dense", "topk", "codes", "by_tensor"])
 def test_a_bound_that_nobody_reaches_changes_no_bit(compressor):
     times = (1.0, 0.5, 2.0, 1.0, 3.0)
@@ -62,6 +63,7 @@ def test_a_bound_that_nobody_reaches_changes_no_bit(compressor):
     assert torch.equal(torch.stack(plain), torch.stack(bounded))
 
 
+@pytest.mark.quick("topk-*")
 @pytest.mark.parametrize("exchange", BOUNDED, ids=repr)
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=["dense", "topk", "codes", "by_tensor"])
 def test_no_update_moves_the_anchor_by_more_than_its_bound(exchange, compressor):
@@ -79,6 +81,7 @@ def test_no_update_moves_the_anchor_by_more_than_its_bound(exchange, compressor)
         )
 
 
+@pytest.mark.quick("topk")
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=["dense", "topk", "codes", "by_tensor"])
 def test_a_server_ends_in_the_bits_of_a_gather(compressor):
     times = (1.0, 3.0, -100.0, 1.0, 1.0)
@@ -118,6 +121,7 @@ def test_what_is_cut_is_not_sent_later():
     assert float(plain[2].residual.norm()) > 30 * left[2]
 
 
+@pytest.mark.quick("feedback0-*")
 @pytest.mark.parametrize("kind", [tw.Gather, tw.Server])
 @pytest.mark.parametrize(
     "feedback", [tw.Feedback(), tw.Feedback(decay=0.9), tw.NoFeedback("biased")]
@@ -129,6 +133,7 @@ def test_the_ledger_holds_if_updates_are_left_out(kind, feedback):
     assert conservation_error([worker.books() for worker in workers]) < 1e-6
 
 
+@pytest.mark.quick("topk-Gather")
 @pytest.mark.in_ci("*-Gather", "topk-Server")
 @pytest.mark.parametrize("kind", [tw.Gather, tw.Server])
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=["dense", "topk", "codes", "by_tensor"])
@@ -151,6 +156,7 @@ def test_a_worker_counts_again_some_rounds_after_one_accident():
     assert workers[0].stats.shares == [1] * N
 
 
+@pytest.mark.quick("feedback0-*")
 @pytest.mark.parametrize("kind", [tw.Gather, tw.Server])
 @pytest.mark.parametrize(
     "feedback", [tw.Feedback(), tw.Feedback(decay=0.9), tw.NoFeedback("biased")]

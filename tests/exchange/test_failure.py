@@ -97,8 +97,12 @@ def same_refusal(ends: Sequence[End], found: list[tuple[int, str]], round: int) 
         assert str(end.error) == str(ends[0].error)
 
 
-@pytest.mark.quick("QSGD(bits=8, norm='max', scale='none', bucket=8)-nan-two-phase")
-@pytest.mark.in_ci("QSGD*-nan-*", "Identity()-inf-two-phase")
+@pytest.mark.slow
+@pytest.mark.in_ci(
+    "QSGD(bits=8, norm='max', scale='none', bucket=8)-nan-two-phase",
+    "QSGD*-nan-*",
+    "Identity()-inf-two-phase",
+)
 @forms
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("C", [UNBIASED, Identity()], ids=repr)
@@ -121,8 +125,8 @@ def test_all_ranks_name_every_rank_whose_values_are_not_finite(form: str) -> Non
         same_refusal(ends, [(0, "w"), (1, "b"), (N - 1, "w")], 3)
 
 
-@pytest.mark.in_ci("False-ring")
-@pytest.mark.quick("True-two-phase")
+@pytest.mark.slow
+@pytest.mark.in_ci("True-two-phase", "False-ring")
 @pytest.mark.parametrize("form", ["ring", "two-phase"])
 @pytest.mark.parametrize("held_back", [False, True])
 def test_each_rank_is_named_with_its_first_tensor_however_late_a_piece_shows_it(

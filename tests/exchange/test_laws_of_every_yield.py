@@ -307,6 +307,7 @@ def test_an_anchor_with_one_other_bit_would_be_noticed() -> None:
         check_anchors(other, calm)
 
 
+@pytest.mark.quick("gossip")
 @pytest.mark.parametrize("name", MENDING[:4])
 def test_a_loss_that_is_never_made_good_would_be_noticed(name: str, monkeypatch) -> None:
     monkeypatch.setattr(ReplicaRepair, "pleads", False)

@@ -63,6 +63,17 @@ whole_updates = pytest.mark.parametrize(
 WHOLE_IN_CI = ("*TwoLevel()", "Gather(feedback=Feedback())-*", "AllReduce()-*")
 IN_CI = (*WHOLE_IN_CI, "Sharded(feedback=Feedback())-*")
 """Every exchange with the default's compressor, and the default's exchanges with every one."""
+WHOLE_QUICK = (
+    "Gather(feedback=Feedback())-*TwoLevel()",
+    "Server(feedback=Feedback())-*TwoLevel()",
+    "AllReduce()-*",
+)
+QUICK = (
+    *WHOLE_QUICK,
+    "Auto(feedback=Feedback())-*TwoLevel()",
+    "Sharded(feedback=Feedback())-*TwoLevel()",
+)
+"""Each kind of exchange once, with the default's compressor where it takes one."""
 
 
 def deltas_of(N: int, round: int, d: int = SPANS.d) -> list[torch.Tensor]:
@@ -92,7 +103,7 @@ def sent_by(outcomes: list[End], at: list[RoundContext]) -> list[torch.Tensor]:
     return said
 
 
-@pytest.mark.quick("*-TopK(density=0.05) >> TwoLevel()")
+@pytest.mark.quick(*QUICK)
 @pytest.mark.in_ci(*IN_CI)
 @tables
 def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
@@ -104,6 +115,7 @@ def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) ->
                     assert bool(outcome.direction.isfinite().all())
 
 
+@pytest.mark.quick(*WHOLE_QUICK)
 @pytest.mark.in_ci(*WHOLE_IN_CI)
 @whole_updates
 def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
@@ -131,7 +143,7 @@ def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
             same_values(books, learned[rank], scale, (N, rank))
 
 
-@pytest.mark.quick("*-TopK(density=0.05) >> TwoLevel()")
+@pytest.mark.quick(*QUICK)
 @pytest.mark.in_ci(*IN_CI)
 @tables
 def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
@@ -161,6 +173,7 @@ def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
             same_values(left, total(u) + N * down, float(total(v.abs() for v in u).max() + 1), N)
 
 
+@pytest.mark.quick(*WHOLE_QUICK)
 @pytest.mark.in_ci(*WHOLE_IN_CI)
 @whole_updates
 def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Compressor) -> None:
@@ -175,6 +188,7 @@ def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Co
             same_bits(outcomes[0].direction, folded / N + 0.0, N)
 
 
+@pytest.mark.quick("Feedback()-*TwoLevel()")
 @pytest.mark.in_ci("*TwoLevel()", "Feedback()-Identity()")
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 @pytest.mark.parametrize(
@@ -195,6 +209,7 @@ def test_gather_and_an_exact_server_on_any_rank_end_in_the_same_bits(feedback, C
                         )
 
 
+@pytest.mark.quick(*QUICK)
 @pytest.mark.in_ci(*IN_CI)
 @tables
 def test_the_library_driver_ends_in_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
@@ -223,6 +238,7 @@ def came(outcome: End, rank: int) -> list[int]:
     return [len(frame) for source, frame in outcome.received if source != rank]
 
 
+@pytest.mark.quick(*WHOLE_QUICK)
 @pytest.mark.in_ci(*WHOLE_IN_CI)
 @whole_updates
 def test_the_price_is_what_the_docstring_says(exchange: tw.Exchange, C: Compressor) -> None:
@@ -268,6 +284,7 @@ def test_the_price_is_what_the_docstring_says(exchange: tw.Exchange, C: Compress
                     assert reply <= HEADER + 4 * N * bounded + 1 + exchange.downlink.nbytes(SPANS)
 
 
+@pytest.mark.quick("*TwoLevel()", "Identity()", "TopK(density=0.2)")
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 def test_an_exact_reply_is_the_smallest_of_dense_union_and_bundle(C: Compressor) -> None:
     for N in (2, 3, 5):
@@ -292,6 +309,7 @@ IN_COMMON = [
 """Every kind of exchange whose ranks run a round together, rings and gossips included."""
 
 
+@pytest.mark.quick(*QUICK)
 @pytest.mark.in_ci(*IN_CI, *(each.id for each in IN_COMMON))
 @pytest.mark.parametrize(("exchange", "C"), TABLES + IN_COMMON)
 def test_a_round_leaves_its_input_as_it_was(exchange: tw.Exchange, C: Compressor) -> None:
@@ -321,6 +339,13 @@ def test_nothing_learned_is_nothing_moved(exchange: tw.Exchange) -> None:
                 same_bits(outcome.direction, torch.zeros(SPANS.d))
 
 
+@pytest.mark.in_ci(
+    "*-Auto(*",
+    "*-Gather(feedback=Feedback())",
+    "*-Sharded(feedback=Feedback())",
+    "*-Server(feedback=Feedback())",
+    "*-AllReduce()",
+)
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=repr)
 @pytest.mark.parametrize("spans", [Spans.of(0), Spans(("a", "b"), ((0,), (2, 0)))], ids=repr)
 def test_an_empty_model_makes_its_rounds_too(exchange: tw.Exchange, spans: Spans) -> None:

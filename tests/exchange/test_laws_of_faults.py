@@ -130,6 +130,12 @@ def check_named(outcomes: list[End], found: list[tuple[int, str]], round: int) -
         assert f"round {round}" in str(error)
 
 
+@pytest.mark.quick(
+    "*-Auto(*",
+    "nan-Sharded(feedback=Feedback())",
+    "nan-Server(feedback=Feedback())",
+    "nan-AllReduce()",
+)
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=repr)
 @pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
 def test_a_nan_on_any_rank_is_named_on_every_rank(exchange: tw.Exchange, bad: float) -> None:
@@ -201,6 +207,7 @@ LOUD = [
 ]
 
 
+@pytest.mark.quick("Gather(feedback=Feedback(permit='any'))-*")
 @pytest.mark.parametrize("operator", LOUD, ids=repr)
 @pytest.mark.parametrize(
     "exchange",
@@ -291,6 +298,7 @@ def test_an_alarm_of_the_all_reduce_has_four_bytes_and_no_more() -> None:
         assert type(outcomes[0].error) is tw.NonFiniteError
 
 
+@pytest.mark.quick("Auto(*", "Sharded(feedback=Feedback())", "Server(feedback=Feedback())")
 @framed
 def test_a_group_goes_on_after_a_refused_round(exchange: tw.Exchange) -> None:
     deltas, mems, at = start(exchange)

@@ -59,8 +59,8 @@ def test_small_thresholds_change_no_bit(name: str, N: int, dtype: torch.dtype, m
         assert above == digests(name, N, dtype)
 
 
-@pytest.mark.quick("*.LEAST_TILE")
-@pytest.mark.in_ci("*.slices.*", "*.RING_ABOVE", "*.MOST_AHEAD")
+@pytest.mark.slow
+@pytest.mark.in_ci("*.LEAST_TILE", "*.slices.*", "*.RING_ABOVE", "*.MOST_AHEAD")
 @pytest.mark.parametrize("threshold", MEMORY | WIRE)
 def test_each_threshold_alone_changes_no_bit(threshold: str) -> None:
     for name, N in (("default", 2), ("default", 5), ("qprsgd_ring", 3)):
@@ -77,6 +77,7 @@ def test_the_default_of_few_workers_has_the_bits_of_the_papers_master(N: int) ->
         assert digests("default", N) == digests("server", N)
 
 
+@pytest.mark.quick("*-2", "few parts-5")
 @pytest.mark.parametrize("N", WORKERS)
 @pytest.mark.parametrize("small", [PIECES, PIECES | FEW_PARTS], ids=["pieces", "few parts"])
 def test_many_pieces_balance_the_books(N: int, small: dict) -> None:
@@ -136,6 +137,7 @@ def decoded(body: bytes, codec: Codec, cuts: list[int]) -> torch.Tensor:
     return out
 
 
+@pytest.mark.quick("*TwoLevel()-*", "Identity()-*")
 @pytest.mark.parametrize(
     ("C", "spans"), [*((C, SHORT) for C in COMPRESSORS), *((C, LONG) for C in DENSE)], ids=repr
 )
@@ -167,6 +169,7 @@ def test_a_long_dense_update_has_several_slices_and_no_index() -> None:
     assert all(part.layout.d < slices.LONG for part in made.slices if not part.is_dense)
 
 
+@pytest.mark.quick("TopK(density=0.6) >> TwoLevel()")
 @pytest.mark.parametrize("C", [DENSE[0], DENSE[4], DENSE[8]], ids=repr)
 def test_broken_bytes_are_refused_in_slices_as_in_the_whole(C: tw.Compressor) -> None:
     def outcome(read) -> object:
@@ -189,6 +192,7 @@ def test_broken_bytes_are_refused_in_slices_as_in_the_whole(C: tw.Compressor) ->
             assert found == outcome(lambda broken=broken: whole(broken))
 
 
+@pytest.mark.quick("100-default")
 @pytest.mark.in_ci("*-default", "100-sharded")
 @pytest.mark.parametrize("name", ["default", "by tensor", "sharded", "diloco"])
 @pytest.mark.parametrize("round", [0, 1, 100])

@@ -34,6 +34,7 @@ def test_a_frame_is_what_its_golden_file_holds(name: str, rewrite: bool) -> None
     check_golden(FRAMES[name], path)
 
 
+@pytest.mark.slow
 def test_the_definition_writes_the_golden_files_too() -> None:
     with kernels.use("reference"):
         for name, frame in frames().items():

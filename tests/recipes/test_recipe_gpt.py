@@ -115,6 +115,7 @@ def test_workers_read_different_parts_and_the_held_out_text_is_apart() -> None:
     assert x.shape == (5, 8)
 
 
+@pytest.mark.slow
 def test_the_standard_library_is_there_without_its_tests() -> None:
     names = {file.name for file in gpt_data.standard_library()}
     assert {"argparse.py", "typing.py"} <= names

@@ -97,6 +97,7 @@ def test_master_weights_change_no_bit(method) -> None:
     assert [torch.equal(plain, each) for each in others] == [True] * 3
 
 
+@pytest.mark.quick("default", "late")
 @pytest.mark.parametrize("method", METHODS)
 def test_steps_that_undo_the_rounds_stop_the_run(method) -> None:
     with pytest.raises(tw.ConfigError, match="the step of HiddenMasters undoes each round"):

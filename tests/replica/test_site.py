@@ -80,6 +80,7 @@ def test_what_loses_nothing_ends_in_the_bits_of_ranks_that_hold_all(exchange, S)
     assert sum(w.stats.uplink for w in workers[:S]) == one.stats.uplink + headers
 
 
+@pytest.mark.quick("gather", "sharded")
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_ranks_of_a_site_hold_one_model_after_rounds_of_every_exchange(name: str) -> None:
     exchange, compressor = EXCHANGES[name]

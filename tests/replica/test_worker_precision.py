@@ -73,6 +73,7 @@ def test_without_a_gradient_nothing_is_said_and_nothing_is_owed(dtype, method) -
     assert run.shells[0].round == 4
 
 
+@pytest.mark.quick("*-Gather(*")
 @pytest.mark.parametrize("exchange", [tw.Gather(), tw.Sharded(), tw.Server()], ids=repr)
 @pytest.mark.parametrize("dtype", HALVES)
 def test_the_rounding_of_an_anchor_between_two_halves_is_not_said(dtype, exchange) -> None:

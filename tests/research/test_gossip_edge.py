@@ -102,6 +102,7 @@ def test_what_is_kept_is_two_vectors_for_each_worker_ever_met(graph) -> None:
             assert vectors == {"start", *pairs}
 
 
+@pytest.mark.quick("RandomMatching()")
 @graphs
 def test_exact_messages_and_a_whole_step_make_it_d_psgd(graph) -> None:
     seen = library(graph, Identity(), gamma=1.0)

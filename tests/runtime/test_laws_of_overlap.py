@@ -83,6 +83,7 @@ def all_equal(run: Run) -> bool:
     return all(torch.equal(first, other) for other in others)
 
 
+@pytest.mark.quick("gather", "sharded")
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_neither_late_nor_in_turns_gives_the_bits_of_plain_rounds(name, monkeypatch) -> None:
     exchange, compressor = EXCHANGES[name]
@@ -96,6 +97,7 @@ def test_neither_late_nor_in_turns_gives_the_bits_of_plain_rounds(name, monkeypa
     assert [w.stats.as_dict() for w in plain.workers] == [w.stats.as_dict() for w in same.workers]
 
 
+@pytest.mark.quick("gather-1-1", "gather-3-2", "sharded-3-2")
 @pytest.mark.in_ci(
     "gather-*",
     "sharded-3-2",
@@ -154,6 +156,7 @@ def test_a_late_mean_is_taken_up_as_the_formula_says() -> None:
     assert {worker.round for worker in run.workers} == {1}
 
 
+@pytest.mark.quick("3-2-2")
 @pytest.mark.in_ci("1-1-2", "0-2-3", "3-2-2")
 @pytest.mark.parametrize("S", [2, 3])
 @every
@@ -165,6 +168,7 @@ def test_ranks_that_hold_one_replica_stay_alike(S: int, late: int, F: int) -> No
     assert torch.equal(parted.vectors()[0], whole.vectors()[0])
 
 
+@pytest.mark.quick("5-1-1", "7-3-2")
 @pytest.mark.in_ci("5-*", "7-3-2", "8-4-4")
 @every
 @pytest.mark.parametrize("steps", [5, 7, 8])
@@ -186,6 +190,7 @@ def test_a_saved_state_goes_on_in_the_same_bits(late: int, F: int, steps: int) -
         assert torch.equal(one, other)
 
 
+@pytest.mark.quick("2-1-*")
 @pytest.mark.parametrize("policy", ["raise", "skip", "drop"])
 @pytest.mark.parametrize(("late", "F"), [(2, 1), (0, 2), (3, 2)])
 def test_a_nan_that_comes_late_is_heard_by_all(policy: str, late: int, F: int) -> None:
@@ -303,7 +308,7 @@ def run_all(name: str, N: int, each: int = 1) -> int:
     return count
 
 
-@pytest.mark.quick("gather")
+@pytest.mark.slow
 @pytest.mark.in_ci("gather")
 @pytest.mark.parametrize("name", OVERLAPPED)
 def test_no_fault_with_two_fragments_on_their_way_does_harm(name: str) -> None:

@@ -12,7 +12,18 @@ from thinwire import ConfigError
 from thinwire.base.value import Value
 from thinwire.topology import Static, Topology
 
-over_cases = pytest.mark.parametrize(("topology", "N"), CASES, ids=identify)
+
+def is_quick(topology: Topology, N: int) -> bool:
+    """Whether `make test` has this case: each topology's default weights, and the ring's others."""
+    is_ring = type(topology).__name__ == "RingGraph"
+    return N in (2, 8) and (is_ring or "weights" not in repr(topology))
+
+
+over_cases = pytest.mark.parametrize(
+    ("topology", "N"),
+    [pytest.param(*case, marks=() if is_quick(*case) else pytest.mark.slow) for case in CASES],
+    ids=identify,
+)
 
 
 def test_the_cases_reach_every_size_and_every_topology():

@@ -193,6 +193,7 @@ def test_fastest_finds_the_known_optima():
         assert optimum[name] - 1e-4 <= gap <= optimum[name] + 1e-9, name
 
 
+@pytest.mark.quick("4-*", "8-*")
 @pytest.mark.parametrize("kind", [RingGraph, Hypercube, Complete, Star])
 @pytest.mark.parametrize("N", [4, 8, 16])
 def test_the_constant_weight_is_the_optimum_where_edges_are_alike(kind, N):

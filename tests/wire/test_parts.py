@@ -74,6 +74,7 @@ def sent(C, sharding):
     return UpdateParts(sharding, bodies).seal(HERE), meant
 
 
+@pytest.mark.quick("TopK(density=0.05) >> TwoLevel()-*", "Identity()-*")
 @pytest.mark.parametrize("sliced", [False, True])
 @pytest.mark.parametrize("C", COMPRESSORS, ids=repr)
 def test_each_rank_decodes_its_own_entries_of_any_other_sharding(C, sliced) -> None:

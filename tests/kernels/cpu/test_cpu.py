@@ -12,7 +12,7 @@ from tests.kernels.kernel_cases import CASES, KEY, SIZES, same
 from thinwire.kernels import cpu, reference
 
 
-@pytest.mark.quick("*-normal-*", "*-1000-ragged_with_empty")
+@pytest.mark.quick("*-normal-7-*", "*-1000-ragged_with_empty")
 @pytest.mark.parametrize(("v", "starts"), CASES)
 @pytest.mark.parametrize("comparison", [*COMPARISONS, rotations])
 def test_operations_agree(comparison, v: torch.Tensor, starts: torch.Tensor) -> None:
@@ -30,6 +30,7 @@ def test_words_agree(n: int) -> None:
     same(cpu.words(n, KEY), reference.words(n, KEY))
 
 
+@pytest.mark.quick("*-4096", "*-65536")
 @pytest.mark.parametrize("n", [4095, 4096, 65535, 65536, 200_000])
 @pytest.mark.parametrize("distinct", [1, 2, 300, 1 << 30])
 def test_selections_agree_for_every_size_of_histogram(n: int, distinct: int) -> None:
@@ -59,6 +60,7 @@ def test_decoding_agrees_for_any_scales_a_frame_may_hold() -> None:
                 )
 
 
+@pytest.mark.quick("*-1", "*-2", "*-4", "*-15")
 @pytest.mark.parametrize("width", range(1, 17))
 @pytest.mark.parametrize("n", [*range(10), 1000, 4096, 5003, 8192])
 def test_packing_agrees(n: int, width: int) -> None:

@@ -237,8 +237,8 @@ def test_long_groups_are_sifted_and_where_that_fails_all_is_compared(
     assert fine == [[True, False, True, False, True]] * 2
 
 
-@pytest.mark.quick("True-torch.float32")
-@pytest.mark.in_ci("False-torch.bfloat16")
+@pytest.mark.slow
+@pytest.mark.in_ci("True-torch.float32", "False-torch.bfloat16")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("few", [True, False])
 def test_pending_updates_agree(
