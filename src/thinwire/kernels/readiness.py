@@ -13,3 +13,8 @@ class Readiness:
 
 
 OF_THIS_PROCESS = Readiness()
+
+
+def all_loaded() -> None:
+    """Makes this process use the compiled kernels; call it when all are loaded or compiled."""
+    OF_THIS_PROCESS.done = True

@@ -85,7 +85,7 @@ def warm() -> None:
     with explained(), contextlib.nullcontext() if folder is None else _in_turn(folder):
         compile_all()
     # Also if none could be saved on disk.
-    readiness.OF_THIS_PROCESS.done = True
+    readiness.all_loaded()
 
 
 def compile_all() -> None:
