@@ -29,7 +29,7 @@ LIVE = (
     "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.group",
     "hub", "port", "port.connection", "port.listener",
     "base.network", "elastic.address",
-    "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "bucket.driver",
+    "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "base.system",
     "transport.work", "transport.groups", "transport.places", "transport.waits",
     "transport.process_group", "transport.board", "transport.lanes", "transport.lines",
     "transport.emulated", "base.network",

@@ -93,7 +93,7 @@ PATCHES = {
         Patch(
             "the script's handlers of signals to stop",
             "tell a preempted machine from a finished one",
-            "script.joined.reporter:_note_signals",
+            "script.joined.reporter:_wrap_signal_handlers",
         ),
         Patch(
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",
