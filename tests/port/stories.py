@@ -44,7 +44,7 @@ def work(root: Path, url: str, rank: int, wait: float | None) -> None:
         optimizer.zero_grad()
         (model(rows) - 1).square().mean().backward()
         optimizer.step()
-        last = group._lists.last
+        last = group._manifests.last
         if end.exists() and last.of[1] >= int(end.read_text()) and len(last.ranks) == N:
             break
         if rank == 1 and len(rows) == 8:
