@@ -21,7 +21,6 @@ NO_PATCHES = {
     "replica.miniature:miniature", "snapshots.loader:__init__",
     "topology.changing:matching", "trainers.patch:replaced", "transport.process_group:_all_reduce",
     "script.libraries.torch:patch", "script.libraries.deepspeed.engine:make_optimizer",
-    "script.libraries.deepspeed.engine:__init__", "script.joined.world:before_step",
     "port.store:_connected", "replica.whole:__init__", "moved:find_spec",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""

@@ -99,7 +99,9 @@ def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
     last = [
         (machine.number, script) for machine in cluster.machines for script in machine.scripts[-1:]
     ]
-    saved = [(n, script.saved) for n, script in last if script.saved and history.is_of_run(script)]
+    # After SIGTERM a script may have given up its last round, and its launcher says so.
+    finished = [(n, script) for n, script in last if script.saved and not script.got_sigterm]
+    saved = [(n, script.saved) for n, script in finished if history.is_of_run(script)]
     if not cluster.is_done:
         return
     if not cluster.struck and len(saved) < len(cluster.machines):
