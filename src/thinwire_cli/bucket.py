@@ -32,7 +32,10 @@ def bucket_status(
     run = progress(store := latest_phase(lambda place: open_place(place, key=key), place_of(where)))
     own, N = run.settings["settings"], int(run.settings["settings"]["N"])
     tensors = sum(t[3] == "parameter" for t in run.settings["tensors"])
-    typer.echo(f"{store}: {run.round} rounds done; the newest stored state is of round {run.state}")
+    stored = f"the newest stored state is of round {run.state}"
+    if run.state is None:
+        stored = "no model is stored, since every machine has it"
+    typer.echo(f"{store}: {run.round} rounds done; {stored}")
     typer.echo(f"{tensors} tensors, H = {own['H']}, {next(iter(own['compressor']))}")
     last = run.listed[-1] if run.listed else ()
     for rank in range(N):

@@ -20,6 +20,7 @@ from thinwire_cli.output import echo
 from thinwire_cli.place import Key, Place, place_of
 
 if TYPE_CHECKING:
+    from thinwire.script.joined.channel import Transfer
     from thinwire_cli.join.heartbeat import Heartbeat
     from thinwire_cli.join.registry import Registry
 
@@ -223,6 +224,7 @@ class Overview:
             said += ["takes no steps now, as in an evaluation"] * (
                 heartbeat.state == "training" and heartbeat.idle_at > 0
             )
+            said += [str(transfer) for transfer in _transfers(heartbeat)]
             said += [f"started {heartbeat.start} times"] * (heartbeat.start > 1)
             said += [f"last error: {heartbeat.error}"] * bool(heartbeat.error)
             if said:
@@ -259,6 +261,7 @@ class Overview:
                 "waiting": heartbeat.waiting if trains else None,
                 "seconds_waited": heartbeat.waited,
                 "seconds_since_seen": self.ages.get(machine),
+                "transfers": [_transfer_json(each) for each in _transfers(heartbeat)],
                 "starts": heartbeat.start,
                 "last_error": heartbeat.error or None,
             })  # fmt: skip
@@ -272,6 +275,23 @@ class Overview:
             "seconds_left": None if left is None or left > 1e9 else round(left, 1),
             "machines": machines,
         }
+
+
+def _transfers(heartbeat: Heartbeat) -> list[Transfer]:
+    """Returns the long transfers of a machine that is alive."""
+    from thinwire.script.joined.channel import RUNNING, Transfer
+
+    both = (heartbeat.transfer, heartbeat.upload) if heartbeat.state in RUNNING else ()
+    return [Transfer(*data) for data in both if data]
+
+
+def _transfer_json(transfer: Transfer) -> dict[str, Any]:
+    return {
+        "kind": transfer.kind,
+        "bytes": transfer.done,
+        "total_bytes": transfer.total,
+        "seconds_left": transfer.seconds_left or None,
+    }
 
 
 def _local(seconds_from_now: float) -> time.struct_time:

@@ -469,7 +469,8 @@ def machine(folder: Path, number: int, seed: int = 0) -> Worker:
     store = open_store(folder)
     store.restarts = True
     identity = protocol.MachineId(number, 2)
-    group = protocol.JoinProtocol(identity, Phase(), Driver(store, 3600.0), None, lambda: None)
+    environment = protocol.Environment(Driver(store, 3600.0), lambda: Driver(store, 0.0))
+    group = protocol.JoinProtocol(identity, Phase(), environment)
     return Worker(folder, seed=seed, group=group)
 
 

@@ -31,7 +31,9 @@ def run(tmp_path, monkeypatch):
     def beat() -> None:
         for number in range(1, 2000):
             for machine in (0, 1):
-                write(machine, number, losses=[1.0 + machine] * 6, time=time.time() - 0.5)
+                transfer = ["model", 12_000_000, 48_000_000, 90.0] if machine else []
+                losses = [1.0 + machine] * 6
+                write(machine, number, losses=losses, time=time.time() - 0.5, transfer=transfer)
             if ended.wait(0.02):
                 return
 
@@ -60,9 +62,19 @@ def test_the_table_shows_each_machine_and_the_end(run, capsys) -> None:
     assert lines[0].split()[:6] == ["0", "training", "400", "1", "2", "25%"]
     assert [line.split()[1] for line in lines[1:5]] == ["training", "failed", "silent", "not"]
     assert lines[2].endswith("24 h ago")
-    assert lines[5] == r"machine 2: last error: \x1b[2J<script>alert(1)</script>\n$x^$"
-    assert lines[6].startswith("the loss of machine 1 stays far from the others': 2 against 1")
+    assert lines[6] == r"machine 2: last error: \x1b[2J<script>alert(1)</script>\n$x^$"
+    assert lines[7].startswith("the loss of machine 1 stays far from the others': 2 against 1")
     assert "\x1b" not in text
+
+
+def test_a_long_transfer_shows_its_progress(run, capsys) -> None:
+    line = "machine 1: receives the run's model: 12.0 MB of 48.0 MB (25 %), 90 s left"
+    assert line in printed(capsys, "status", run)
+    machines = json.loads(printed(capsys, "status", run, "--json"))["machines"]
+    assert [machine["transfers"] for machine in machines[:2]] == [
+        [],
+        [{"kind": "model", "bytes": 12_000_000, "total_bytes": 48_000_000, "seconds_left": 90.0}],
+    ]
 
 
 def test_json_has_the_same(run, capsys) -> None:

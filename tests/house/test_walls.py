@@ -28,7 +28,7 @@ IDS = [str(path.relative_to(SRC)) for path in files()]
 LIVE = (
     "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.group",
     "hub", "port", "port.connection", "port.listener",
-    "base.network", "elastic.address",
+    "base.network", "elastic.address", "bucket.cache_folder",
     "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "base.system",
     "transport.work", "transport.groups", "transport.places", "transport.waits",
     "transport.process_group", "transport.board", "transport.lanes", "transport.lines",

@@ -300,6 +300,29 @@ def ends_behind(me):
     return {"end": end}
 
 
+def with_other_tensors(me, sizes, inside):
+    """The last machine has loaded other values of one frozen tensor, and of one that trains."""
+    machine, _ = enter(me, sizes)
+    model = net()
+    model[0].requires_grad_(False)
+    if machine == len(sizes) - 1:
+        with torch.no_grad():
+            model[0].weight.add_(1.0)
+            model[3].bias.add_(1.0)
+    if dist.is_initialized() and inside == "ddp":
+        model = nn.parallel.DistributedDataParallel(model)
+    elif dist.is_initialized():
+        mesh = dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),))
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(model, mesh=mesh)
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.01)
+    for rows in islice(batches("sampler"), 12):
+        step(model, optimizer, rows)
+    follower().end(60.0)
+    return {"end": saved(model)}
+
+
 def comes_after_the_end(me):
     enter(me, (2, 1), H=None)
     step(model := wrapped("ddp"), torch.optim.AdamW(model.parameters()), torch.arange(BATCH))

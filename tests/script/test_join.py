@@ -73,6 +73,16 @@ def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) ->
     assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
 
 
+@pytest.mark.parametrize(
+    ("sizes", "inside"), [((1, 2), "fsdp2"), pytest.param((2, 2), "ddp", marks=rare)]
+)
+def test_a_machine_with_other_tensors_gets_the_runs_on_all_ranks(machines, sizes, inside) -> None:
+    ends = (run := machines(sizes)).values(jobs.with_other_tensors, sizes=sizes, inside=inside)
+    model = one_model(run, ends)
+    assert torch.equal(model[0].weight, jobs.net()[0].weight)
+    assert "1 frozen tensors differ from the run's" in run.logs[sizes[0]]
+
+
 @rare
 def test_one_rank_scores_what_it_would_save_and_that_changes_nothing(tmp_path) -> None:
     ends = []

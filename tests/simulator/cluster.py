@@ -20,8 +20,12 @@ from tests.simulator.scheduler import Scheduler
 from tests.simulator.script import PARAMETERS
 from tests.simulator.stores import UPDATE, Objects, Weights
 from thinwire.base.log import LOG
-from thinwire.bucket import large
+from thinwire.bucket import chunks, large, reader
+from thinwire.bucket.cache import DiskCache
+from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import RoundManifest
+from thinwire.replica.model_files import Exported
+from thinwire.script.joined.model import download, provider
 
 _WARNING = re.compile(r"\[([a-z-]+)\]$")
 
@@ -124,7 +128,7 @@ class Cluster:
 
     def _created(self, name: str, data: bytes) -> None:
         if found := UPDATE.fullmatch(name):
-            self.machines[int(found[2])].has_posted(name, data)
+            self.machines[int(found[2])].has_posted(name, self._whole_update(name))
         elif name.startswith("lists/"):
             round = int(name.removeprefix("lists/"))
             manifest = RoundManifest(**json.loads(data))
@@ -135,11 +139,24 @@ class Cluster:
         elif name.startswith(("state/", "machines/run")):
             self.timeline.add("store", f"{name} is stored")
 
+    def _whole_update(self, name: str) -> bytes:
+        return Driver(self.store, 0.0).drive(large.get_updates([name]))[0]
+
     def run(self, until: float = math.inf) -> None:
         """Runs until all machines are done, or until that virtual time."""
         with self._product_set_up():
             self.scheduler.run(until)
             self.network.update()
+
+    def export(self) -> Exported:
+        """Returns what `thinwire export` writes on a machine that still has its cache."""
+
+        def caches_of(run: int) -> list[DiskCache]:
+            disks = (machine.disk for machine in self.machines)
+            return [DiskCache(disk.caches[run], run) for disk in disks if run in disk.caches]
+
+        with self._product_set_up(), mock.patch.object(reader, "caches_of", caches_of):
+            return reader.newest_model(self.store)[1]
 
     def close(self) -> None:
         """Unwinds all threads."""
@@ -155,10 +172,15 @@ class Cluster:
 
     @contextmanager
     def _product_set_up(self) -> Iterator[None]:
-        # The small model is stored in as many pieces as the large one.
-        piece = max(1, int(large.PIECE / self.weights.scale))
+        # The small model travels in pieces, too, though in fewer.
+        scale = self.weights.scale
+        entries = max(PARAMETERS // 16, int(chunks.MIN_ENTRIES / scale))
+        small = max(1, int((1 << 20) / scale))
         with (
-            mock.patch.object(large, "PIECE", piece),
+            mock.patch.object(large, "UPDATE_PIECE", max(512, int(large.UPDATE_PIECE / scale))),
+            mock.patch.multiple(chunks, MIN_ENTRIES=entries, FROZEN_ENTRIES=2 * entries),
+            mock.patch.object(download, "MIN_SAVED_BYTES", small),
+            mock.patch.object(provider, "MIN_CACHED_BYTES", small),
             mock.patch.multiple(LOG, handlers=[self.timeline], propagate=False),
         ):
             level = LOG.level

@@ -10,7 +10,6 @@ from tests.simulator.cluster import Cluster, Decided
 from tests.simulator.machine import Machine
 from tests.simulator.script import Attempt, Script
 from thinwire.base.schedules import H_at, Stages
-from thinwire.bucket.reader import newest_model
 from thinwire.errors import ConfigError
 
 RETURN_SECONDS = 120.0
@@ -108,7 +107,7 @@ def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
         yield f"only machines {[number for number, _ in saved]} have saved a model"
     reference = saved[0][1] if saved else {}
     try:
-        reference = newest_model(cluster.store)[1]
+        reference = cluster.export()
     except ConfigError as error:
         # A listener that is lost at the very end takes the only stored model with it.
         if cluster.store.names("state") or not _has_lost_store(cluster):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from tests.simulator.network import Link
@@ -37,10 +37,14 @@ SLOWDOWN = 5.0
 
 @dataclass
 class Disk:
-    """What survives a machine's processes: the script's checkpoint, and a listener's folder."""
+    """What survives a machine's processes: a listener's folder, a checkpoint, and caches."""
 
     folder: Objects
     checkpoint: ScriptCheckpoint | None = None
+    caches: dict[int, Objects] = field(default_factory=dict)
+
+    def cache_of(self, run: int) -> Objects:
+        return self.caches.setdefault(run, Objects(lambda name, data: None))
 
 
 class MemoryChannel(Channel):
@@ -127,6 +131,9 @@ class Command:
     def kill(self) -> None:
         if self.script is not None:
             self.script.process.kill()
+
+    def count_traffic(self) -> None:
+        """The links count by themselves."""
 
     def training_has_failed(self) -> bool:
         return bool(self._error)
@@ -300,6 +307,10 @@ class Machine:
         self.scripts[-1].attempts[-1].updates.append((int(UPDATE.fullmatch(name)[1]), data))
 
     # Faults.
+
+    def arm(self, fault: Fault) -> None:
+        """Adds a fault to a run that is under way."""
+        self._faults.append(fault)
 
     def _on_call(self, process: Process, kind: str, name: str, is_after: bool) -> None:
         if self._scheduler.now < self._outage_until and not self.listens:

@@ -76,6 +76,7 @@ class Scenario:
         frozen: frozen parameters for each one that trains.
         dtype: of the weights.
         same_weights: whether all scripts begin with the same weights.
+        same_frozen: the same for the frozen ones.
         H: as `--H` takes it.
         save_every: steps between two checkpoints of a script; 0 for none.
         handles_sigterm: whether a script then saves and exits; else it dies.
@@ -91,6 +92,7 @@ class Scenario:
     frozen: int = 0
     dtype: str = "float32"
     same_weights: bool = True
+    same_frozen: bool = True
     H: int | str = "auto"
     save_every: int = 0
     handles_sigterm: bool = True
@@ -114,20 +116,20 @@ class Scenario:
 
 QUICK_SEEDS = 200
 """`make test` runs so many seeds."""
-MAX_CROSSING_SECONDS = 8.0
-"""Seeds stay below this; test_real_size.py has the faults that longer transfers meet."""
+CROSSING_SECONDS = (0.3, 3.0, 3.0, 30.0, 30.0, 300.0)
+"""About how long a seed's model takes on the slowest link; 1 B parameters at 100 Mbit/s: 320."""
 
 
 def from_seed(seed: int) -> Scenario:
     """Returns a short run with up to three faults."""
     draw = random.Random(seed)
     N = draw.choice((2, 2, 2, 3, 3, 4))
-    parameters = draw.choice((14e6, 135e6, 1e9, 7e9))
-    mbit = 32 * parameters / 1e6 / draw.uniform(0.2, MAX_CROSSING_SECONDS)
+    parameters = draw.choice((14e6, 135e6, 1e9, 8e9))
+    mbit = 32 * parameters / 1e6 / (draw.choice(CROSSING_SECONDS) * draw.uniform(0.5, 2))
     step_seconds = draw.choice((0.25, 0.5, 1.0, 2.0))
     machines = tuple(
         Hardware(
-            mbit=round(mbit * draw.choice((1, 1, 2, 10))),
+            mbit=round(mbit * draw.choice((1, 1, 2, 10)), 1),
             step_seconds=round(step_seconds * draw.uniform(1.0, 1.1), 3),
             latency=draw.choice((0.0002, 0.005, 0.04)),
             starts_at=round(draw.choice((0, 0, 20)) * draw.random(), 1),
@@ -149,7 +151,7 @@ def from_seed(seed: int) -> Scenario:
         seed=seed,
     )
     faults = (_fault(draw, scenario) for _ in range(draw.choice((0, 1, 1, 1, 2, 2, 3))))
-    return replace(scenario, faults=tuple(faults))
+    return replace(scenario, faults=tuple(faults), same_frozen=draw.random() < 0.6)
 
 
 def _fault(draw: random.Random, scenario: Scenario) -> Fault:

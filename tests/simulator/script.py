@@ -13,13 +13,15 @@ import thinwire as tw
 from tests.simulator.network import Link
 from tests.simulator.scheduler import Process
 from thinwire.base.schedules import H_at
+from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.driver import Driver, followed
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.script.joined.channel import Channel
 from thinwire.script.joined.data.loaders import MachineShape
+from thinwire.script.joined.environment import Environment, MachineId
 from thinwire.script.joined.phases import Phase
-from thinwire.script.joined.protocol import JoinProtocol, MachineId
+from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.rendezvous import exchange_shapes
 from thinwire.script.joined.speeds.first import SpeedInfo
 from thinwire.script.joined.status import StatusTracker
@@ -87,7 +89,9 @@ class Script:
         self._machine = machine
         self._scenario = scenario = machine.scenario
         self._channel = channel
-        self._identity = MachineId(machine.number, len(scenario.machines), admission.incarnation)
+        self._identity = MachineId(
+            machine.number, len(scenario.machines), admission.incarnation, machine.listens
+        )
         self._tracker = StatusTracker(channel, process)
         self._tracker.reports = True
         self._loaded = machine.disk.checkpoint
@@ -147,27 +151,37 @@ class Script:
         seed = 0 if scenario.same_weights else self._machine.number
         model.trained = nn.Parameter(weights(seed, WIDTH))
         if scenario.frozen:
-            model.frozen = nn.Parameter(weights(99, scenario.frozen * WIDTH), requires_grad=False)
+            seed = 99 if scenario.same_frozen else 99 + self._machine.number
+            model.frozen = nn.Parameter(weights(seed, scenario.frozen * WIDTH), requires_grad=False)
         if self._loaded is not None:
             model.load_state_dict(self._loaded.weights)
         return model
 
-    def _driver(self, follows: bool = False) -> Driver:
+    def _driver(self, follows: bool = False, timeout: float = DEFAULT_STORE_TIMEOUT) -> Driver:
         follow = followed(self._identity.machines) if follows else None
         store = self._machine.open_store(self.process, follow)
-        return Driver(store, DEFAULT_STORE_TIMEOUT, self._channel, self.process)
+        return Driver(store, timeout, self._channel, self.process)
+
+    def _open_cache(self, run: int, model_bytes: int) -> DiskCache | None:
+        if self._machine.listens:
+            return None
+        return DiskCache(self._machine.disk.cache_of(run), run)
 
     # The rounds, as `JoinedWorld` and `StateInStore` run them.
 
     def _join(self) -> None:
-        protocol = self.protocol = JoinProtocol(
-            self._identity, Phase(), self._driver(follows=True), self._channel, lambda: None
+        environment = Environment(
+            driver=self._driver(follows=True),
+            connect=lambda: self._driver(timeout=0.0),
+            channel=self._channel,
+            open_cache=self._open_cache,
         )
+        protocol = self.protocol = JoinProtocol(self._identity, Phase(), environment)
         protocol.skip_first_checksum()
         protocol.metadata = RoundMetadata(step=self.step + 1)
         protocol.origin = self._loaded.origin if self._loaded else None
         self._tracker.status.step = self.step
-        self._tracker.joins(self.step)
+        self._tracker.joins(protocol, self.step)
         inner = torch.optim.SGD([self._model.trained], lr=LEARNING_RATE)
         settings = tw.isoloco(self._scenario.H)
         self.optimizer = tw.LocalSGD(self._model, inner, group=protocol, **settings)

@@ -18,11 +18,11 @@ from thinwire.base.store import Store
 from thinwire.bucket.large import INDEX_PREFIX
 from thinwire.bucket.metadata import frames_in
 from thinwire.port.connection import SILENCE
-from thinwire.port.messages import Follow
+from thinwire.port.messages import Follow, is_piece
 from thinwire.wire.frame import HEADER
 
 UPDATE = re.compile(r"rounds/(\d+)/(\d+)")
-_OF_MODEL_SIZE = ("state/", "pieces/", "frozen/")
+_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|rounds/.*-\d+")
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,9 @@ class Weights:
     def of(self, name: str, data: bytes | None) -> float:
         if data is None:
             return 0.0
-        if name.startswith(_OF_MODEL_SIZE) and not data.startswith(INDEX_PREFIX):
+        if data.startswith(INDEX_PREFIX):
+            return len(data)
+        if _OF_MODEL_SIZE.fullmatch(name):
             return self.scale * len(data)
         if UPDATE.fullmatch(name):
             body = len(frames_in(data)[0]) - HEADER
@@ -239,9 +241,9 @@ class _Session:
         if top not in self.follow.names:
             return
         if pushes and self.credit and top in self.follow.objects:
-            self.credit -= 1
+            self.credit -= not is_piece(name)
             self.unread[name] = (data, self.download(self._client.weights.of(name, data)))
-            if len(self.unread) > self.follow.ahead:
+            while sum(not is_piece(each) for each in self.unread) > self.follow.ahead:
                 del self.unread[next(iter(self.unread))]
         self._changes.set()
         self._client.process.node.notify()

@@ -44,7 +44,7 @@ SAFEGUARDS = {
         ("kill", "crash", "empty disk"), "another model",
     ),
     "a lost store is restored": Safeguard(
-        JoinProtocol, "_restore_store", "yield from self._checkpoints.store_once(worker)", "pass",
+        JoinProtocol, "_restore_store", "yield from self._incarnation.put_back()", "pass",
         ("lost listener",), "",
     ),
 }  # fmt: skip

@@ -9,6 +9,7 @@ from typing import Any
 
 from thinwire.base.busiest import SharedLink, fewer_or_more, format_times, ring_bytes, times_fewer
 from thinwire.base.host import Bytes
+from thinwire.base.traffic import LinkMeter
 from thinwire.base.units import format_size
 from thinwire.base.warning import log_warning
 from thinwire.exchange.bound import HELD
@@ -31,6 +32,7 @@ NOT_SUMS = (
     "shares",
     "held",
     "witness",
+    "link_meter",
     "shared",
     "speaks",
     "_others",
@@ -83,6 +85,7 @@ class Stats:
         held: by rank, the rounds in a row in which its update counted less than half.
         witness: called with each frame this worker makes, once, and each that it receives; None to
             call nothing.
+        link_meter: in join mode, counts all that crosses the machine's link, not only the frames.
     """
 
     def __init__(self) -> None:
@@ -100,6 +103,7 @@ class Stats:
         self.shares: list[float] = []
         self.held: Counter[int] = Counter()
         self.witness: Callable[[Bytes, bool], None] | None = None
+        self.link_meter: LinkMeter | None = None
         self._d = self._N = self._model = 0
 
     def count_round(
@@ -182,6 +186,8 @@ class Stats:
 
     def on_link(self) -> list[int]:
         """Returns `crossed` of all ranks together that share this one's link."""
+        if self.link_meter is not None:
+            return [*self.link_meter.since_last_report(), self.crossed()[-1]]
         return [a + b for a, b in zip(self.crossed(), self._others, strict=True)]
 
     @property

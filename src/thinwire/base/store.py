@@ -267,10 +267,13 @@ class FolderStore(Backend):
 
     Args:
         path: made at the first write, and never again: if it vanishes later, its disk is gone.
+        is_durable: False if `create` need not wait for the disk, since readers verify each object.
     """
 
-    def __init__(self, path: Path) -> None:
-        self.path, self._made = path, False
+    def __init__(self, path: Path, is_durable: bool = True) -> None:
+        self.path = path
+        self._is_durable = is_durable
+        self._made = False
 
     def __str__(self) -> str:
         return str(self.path)
@@ -291,8 +294,9 @@ class FolderStore(Backend):
         try:
             with open(part, "wb") as file:
                 file.writelines(pieces)
-                file.flush()
-                os.fsync(file.fileno())
+                if self._is_durable:
+                    file.flush()
+                    os.fsync(file.fileno())
             # A link fails if the name exists, on network disks, too; and it shows a whole file.
             os.link(part, path)
         except FileExistsError:
@@ -306,7 +310,8 @@ class FolderStore(Backend):
             raise
         finally:
             part.unlink(missing_ok=True)
-        sync_folder(path.parent)
+        if self._is_durable:
+            sync_folder(path.parent)
         return True
 
     def get(self, name: str) -> bytes | None:

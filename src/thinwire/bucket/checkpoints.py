@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from thinwire.base import host, piecewise
 from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine
+from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
+from thinwire.bucket.chunks import INDEX_PREFIX, CheckpointIndex, ModelCopy, long_vectors
 from thinwire.bucket.large import create_in_pieces, get_whole
 from thinwire.bucket.layout import FROZEN, OF_A_ROUND, WITH_NOTES, fingerprint, numbers
 from thinwire.bucket.opening import Run, write_settings
@@ -68,10 +69,15 @@ def read_state(
     data = yield from get_whole(f"state/{number}")
     if data is None:
         return None
-    # Views, since a slice of bytes would be another copy of the model.
-    model_frame, statistics = split_statistics(memoryview(data))
     try:
-        state = like.unseal(model_frame, run, 0)
+        statistics: Bytes
+        if data[: len(INDEX_PREFIX)] == INDEX_PREFIX:
+            index = CheckpointIndex.read(data, run, number)
+            state, statistics = yield from _read_chunks(index, like)
+        else:
+            # Views, since a slice of bytes would be another copy of the model.
+            model_frame, statistics = split_statistics(memoryview(data))
+            state = like.unseal(model_frame, run, 0)
         if statistics:
             unseal(statistics, Address(run, number, 0, BUFFER_PART), Kind.VECTOR)
         if state.history.get("round") != number:
@@ -80,6 +86,21 @@ def read_state(
         log_warning("damaged-file", "state/%d is damaged, and is not used: %s", number, error)
         return None
     return StoredCheckpoint(number, state, bytes(statistics))
+
+
+def _read_chunks(
+    index: CheckpointIndex | None, like: StateTransfer
+) -> StoreCoroutine[tuple[ReceivedState, bytes]]:
+    """Returns a checkpoint in chunks, and its statistics; raises a FrameError if it is damaged."""
+    vectors = {name: host.empty(len(like.anchor)) for name in long_vectors(like.anchor, like.outer)}
+    if index is None or not index.fits(vectors):
+        raise FrameError("its index is damaged, or describes another model")
+    for number, chunk in enumerate(index.chunks):
+        data = yield from get(f"{index.folder}/{number}")
+        if data is None or not chunk.is_in(data):
+            raise FrameError(f"{index.folder}/{number} is missing or damaged")
+        chunk.write(data, vectors)
+    return index.unpack(vectors, like)
 
 
 class Checkpoints:
@@ -117,10 +138,7 @@ class Checkpoints:
             if found is None:
                 self.damaged.add(number)
                 continue
-            buffers = self._statistics.of_state(found.statistics, number)
-            if buffers is None:
-                return found
-            return replace(found, state=replace(found.state, buffers=buffers))
+            return self.with_statistics(found)
         return None
 
     def store(self, worker: Worker) -> StoreCoroutine[bool]:
@@ -131,12 +149,8 @@ class Checkpoints:
         """
         number = worker.round
         # The settings are stored first, so that no checkpoint is without them.
-        yield write_settings(self._run, f"settings/{number}")
-        self._track_changes(self._untrained_tensors(worker))
-        yield self._create_rest(worker)
-        # Every release expects a history here, although a bucket uses its round manifests instead.
-        history = {"round": number, "reigns": [], "stamp": 0, **worker.monitor.to_json()}
-        state = StateTransfer(history, *self._whole.state(), host.empty(0)).pieces(
+        yield from self.store_beside(worker)
+        state = StateTransfer(_history(worker), *self._whole.state(), host.empty(0)).pieces(
             self._fingerprint, 0
         )
         statistics = self._statistics.behind_state(number)
@@ -147,20 +161,44 @@ class Checkpoints:
         host.make_room()
         if not created:
             return False
-        frozen = {name: t for name, t in self._untrained_tensors(worker).items() if _is_frozen(t)}
-        if frozen and FROZEN.rpartition("/")[2] not in (yield Names("frozen")):
-            saved = _serialize({"rest": _to_host(self._whole.with_whole_shards(frozen))})
+        if self.frozen_bytes(worker) and FROZEN.rpartition("/")[2] not in (yield Names("frozen")):
+            saved = _serialize({"rest": _to_host(self.frozen(worker))})
             yield from self._create(FROZEN, (saved,), "frozen/pieces")
         return True
 
-    def store_once(self, worker: Worker) -> StoreCoroutine[None]:
-        """Like `store`, unless a checkpoint is at least as new, or another worker has begun it."""
-        has_newer = any(number >= worker.round for number in numbers((yield Names("state"))))
-        if has_newer:
-            return
-        is_first = yield write_settings(self._run, f"settings/{worker.round}")
-        if is_first:
-            yield from self.store(worker)
+    def copy(self, worker: Worker, after: int | None) -> ModelCopy:
+        """Returns a copy of the global model, given the `digest` of its last round's manifest."""
+        host.make_room()
+        anchor, outer = self._whole.copy_state()
+        vectors = long_vectors(anchor, outer)
+        small = {name: value for name, value in outer.items() if name not in vectors}
+        state = StateTransfer(_history(worker), host.empty(0), small, host.empty(0))
+        head = state.seal(self._fingerprint, 0) + self._statistics.behind_state(worker.round)
+        dtypes = [str(p.dtype).removeprefix("torch.") for _, p in worker.named]
+        sizes = worker.whole_spans.sizes
+        return ModelCopy(self._fingerprint, worker.round, after, head, vectors, sizes, dtypes)
+
+    def store_beside(self, worker: Worker) -> StoreCoroutine[None]:
+        """Stores the small objects that belong to a checkpoint of the model as it is now."""
+        yield write_settings(self._run, f"settings/{worker.round}")
+        self._track_changes(self._untrained_tensors(worker))
+        yield self._create_rest(worker)
+
+    def frozen_bytes(self, worker: Worker) -> int:
+        """Returns the size of what `frozen` returns."""
+        return sum(t.nbytes for t in self._untrained_tensors(worker).values() if _is_frozen(t))
+
+    def frozen(self, worker: Worker) -> dict[str, Tensor]:
+        """Returns the frozen parameters and the large buffers; sharded ones are gathered."""
+        frozen = {name: t for name, t in self._untrained_tensors(worker).items() if _is_frozen(t)}
+        return self._whole.with_whole_shards(frozen) if frozen else {}
+
+    def with_statistics(self, found: StoredCheckpoint) -> StoredCheckpoint:
+        """Returns a checkpoint whose state has the running statistics of its frame."""
+        buffers = self._statistics.of_state(found.statistics, found.round)
+        if buffers is None:
+            return found
+        return replace(found, state=replace(found.state, buffers=buffers))
 
     def _create(self, name: str, data: Sequence[Bytes], folder: str) -> StoreCoroutine[bool]:
         host.make_room()  # An object store needs the data in one piece, which is a copy.
@@ -243,6 +281,11 @@ def clean_up() -> StoreCoroutine[None]:
                 own = [f"{subfolder}/{n}" for n in names if OF_A_ROUND.fullmatch(n)]
                 if not (yield Remove((*own, f"{subfolder}/"))):
                     return
+
+
+def _history(worker: Worker) -> dict[str, Any]:
+    # Every release expects these keys, although a bucket uses its round manifests instead.
+    return {"round": worker.round, "reigns": [], "stamp": 0, **worker.monitor.to_json()}
 
 
 def _module_of(worker: Worker) -> nn.Module | None:

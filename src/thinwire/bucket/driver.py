@@ -42,6 +42,7 @@ NOT_RETRIED = (ConfigError, AttributeError, LookupError, NameError, ArithmeticEr
 """Errors that mean a mistake, not an outage."""
 STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
+MAY_BE_LARGE = ("rounds/", "pieces/", "frozen/", "state/", "rest/", "ends/")
 STOPPED = "this machine was told to stop while it waited for the run"
 
 
@@ -57,7 +58,7 @@ class Signals(Protocol):
 
 def followed(N: int) -> Follow:
     """Returns what a listener pushes to each of N workers, so that a round waits only to write."""
-    names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends")
+    names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends", "wants")
     # `Bucket` refuses a wrong N only after it has opened its store.
     return Follow(names, ("rounds", "lists"), ahead=3 * (N + 1) if isinstance(N, int) else 0)
 
@@ -102,6 +103,7 @@ class Driver:
         has_joined: whether the worker has joined. Until then a refused call is not retried.
         failed: whether the last call has ended with an error.
         outages: how often the store has answered again after it had failed.
+        on_transfer: is told when a call begins that may move many bytes, and when it ends or fails.
     """
 
     def __init__(
@@ -113,6 +115,7 @@ class Driver:
         self.has_joined = False
         self.failed = False
         self.outages = 0
+        self.on_transfer: Callable[[bool], None] = lambda is_moving: None
         self._launcher = launcher
         self._has_reached_store = False
         self._warned_of_removal = False
@@ -190,15 +193,29 @@ class Driver:
         if isinstance(request, Create):
             pieces = (request.data,) if isinstance(request.data, bytes) else request.data
             create = partial(store.create_of, request.name, pieces)
-            return self._retried(f"write {request.name}", create)
+            return self._retried(
+                f"write {request.name}", partial(self._moving, request.name, create)
+            )
         if isinstance(request, Names):
             return self._retried(f"list {request.folder}/", partial(store.names, request.folder))
         if isinstance(request, Remove):
             return self._remove(request.names)
         objects: dict[str, bytes | None] = {}
         read = partial(self._read, request.names, objects)
-        self._retried(f"read {', '.join(request.names[:3])}", read)
+        self._retried(
+            f"read {', '.join(request.names[:3])}",
+            partial(self._moving, request.names[-1] if request.names else "", read),
+        )
         return [objects[name] for name in request.names]
+
+    def _moving(self, name: str, call: Callable[[], R]) -> R:
+        if not name.startswith(MAY_BE_LARGE):
+            return call()
+        self.on_transfer(True)
+        try:
+            return call()
+        finally:
+            self.on_transfer(False)
 
     def _pause(self, seconds: float) -> None:
         """Waits for so many seconds, or until the store reports a new object."""

@@ -13,6 +13,7 @@ If the same workers finish again after the same round, they meet in `ends/130.1`
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 
 from torch import Tensor
@@ -56,7 +57,12 @@ class FinalAveraging:
         self._last_finish: tuple[int, str] | None = None
 
     def average_loaded_weights(
-        self, whole: WholeModel, last: RoundManifest | None, N: int, select_awaited: Expected
+        self,
+        whole: WholeModel,
+        last: RoundManifest | None,
+        N: int,
+        select_awaited: Expected,
+        is_transferring: Callable[[int], bool],
     ) -> StoreCoroutine[None]:
         """Writes the mean of the workers that finish now into the model, or warns if it cannot."""
         round = whole.worker.round
@@ -73,7 +79,7 @@ class FinalAveraging:
             # This worker arrived after the manifest was written.
             may_differ |= {rank for rank, other in checksums.items() if other != checksum}
         elif len(set(checksums.values())) > 1:
-            mean, missing = yield from self._average(folder, checksums, weights)
+            mean, missing = yield from self._average(folder, checksums, weights, is_transferring)
             may_differ |= missing
             if not missing:
                 whole.write_model(mean)
@@ -154,7 +160,11 @@ class FinalAveraging:
         return folder, manifest
 
     def _average(
-        self, folder: str, checksums: Checksums, local_weights: Tensor
+        self,
+        folder: str,
+        checksums: Checksums,
+        local_weights: Tensor,
+        is_transferring: Callable[[int], bool],
     ) -> StoreCoroutine[tuple[Tensor, set[int]]]:
         """Averages the weights of the workers in the manifest, summing in rank order.
 
@@ -176,6 +186,8 @@ class FinalAveraging:
                     frame = yield from get(f"{folder}/{rank}.weights")
                     weights = transfer.unseal(frame or b"", self._run, rank).anchor[:]
                     break
+                if is_transferring(rank):
+                    start = yield Pause(0)
                 waited = (yield Pause(next(backoff))) - start
                 if waited > min(self._timeout, 10 * self._wait):
                     return local_weights, checksums.keys() - {self._rank}
@@ -188,6 +200,7 @@ class FinalAveraging:
                         rank,
                     )
             total += weights
+            start = yield Pause(0)  # A download is no wait.
         return total.div_(divisor(len(checksums), total)), set()
 
 

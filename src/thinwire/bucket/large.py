@@ -11,18 +11,27 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
 import numpy as np
+from isal.isal_zlib import crc32
 
 from thinwire.base.host import Bytes
-from thinwire.bucket.calls import Create, Names, StoreCoroutine, get
+from thinwire.bucket.calls import Create, Get, Names, StoreCoroutine, get
 from thinwire.errors import FrameError
 from thinwire.wire.frame import length
 
 PIECE = 1 << 24
 """The size of a piece in bytes. Pieces are larger if there would be more than `MAX_PIECES`."""
 MAX_PIECES = 64
+UPDATE_PIECE = 1 << 26
+"""The same for an update in join mode. Each piece waits for a round trip, so these are larger."""
+MAX_UPDATE_PIECES = 1 << 16
+Progress = Callable[[int, int], None]
+"""Gets the bytes that have crossed the link, and those of the whole transfer."""
+_UPDATE_PREFIX = re.compile(r"rounds/\d+/\d+\.[0-9a-f]{8}-")
 INDEX_PREFIX = b'{"pieces"'
 """The first bytes of an index. No frame and no archive begins with them."""
 
@@ -52,6 +61,51 @@ def create_in_pieces(name: str, data: Sequence[Bytes], folder: str) -> StoreCoro
         if str(number) not in stored:
             yield Create(f"{folder}/{number}", piece)
     return True
+
+
+def create_update(name: str, data: bytes, on_progress: Progress) -> StoreCoroutine[bool]:
+    """Like `create_in_pieces`, with the pieces beside the object, so a listener pushes them."""
+    if len(data) <= UPDATE_PIECE:
+        return bool((yield Create(name, data)))
+    # An earlier incarnation may have left the pieces of another update.
+    prefix = f"{name}.{crc32(data):08x}-"
+    for number, piece in enumerate(_split([data], UPDATE_PIECE)):
+        on_progress(number * UPDATE_PIECE, len(data))
+        yield Create(f"{prefix}{number}", piece)
+    index = {"pieces": prefix, "size": len(data), "each": UPDATE_PIECE}
+    return bool((yield Create(name, json.dumps(index).encode())))
+
+
+def get_updates(
+    names: Sequence[str], on_progress: Progress = lambda done, total: None
+) -> StoreCoroutine[list[bytes | None]]:
+    """Like `Get`, also for what `create_update` has stored; b"" if a piece is missing."""
+    objects: list[bytes | None] = list((yield Get(tuple(names))))
+    indices = {at: _update_pieces(data) for at, data in enumerate(objects) if _is_index(data)}
+    total = sum(size for _, size in indices.values())
+    done = 0
+    for at, (piece_names, size) in indices.items():
+        pieces = []
+        for name in piece_names:
+            on_progress(done, total)
+            pieces.append((yield from get(name)) or b"")
+            done += len(pieces[-1])
+        objects[at] = b"".join(pieces) if sum(map(len, pieces)) == size else b""
+    return objects
+
+
+def _is_index(data: bytes | None) -> bool:
+    return data is not None and data.startswith(INDEX_PREFIX)
+
+
+def _update_pieces(data: bytes | None) -> tuple[list[str], int]:
+    """Returns the names of an update's pieces, and its size; no names if its index is damaged."""
+    with suppress(ValueError, TypeError, KeyError, ZeroDivisionError):
+        index = json.loads(data or b"")
+        count = -(-int(index["size"]) // int(index["each"]))
+        if _UPDATE_PREFIX.fullmatch(index["pieces"]) and count <= MAX_UPDATE_PIECES:
+            return [f"{index['pieces']}{number}" for number in range(count)], int(index["size"])
+    return [], 0
 
 
 def _split(data: Sequence[Bytes], piece_size: int) -> Iterator[tuple[Bytes, ...]]:

@@ -16,9 +16,11 @@
 
 The format of a new run depends on the features that it needs:
 
-- Format 7 is used under `thinwire run --join`. Each update's object ends with round metadata
+- Format 8 is used under `thinwire run --join`. Each update's object ends with round metadata
   (metadata.py). `machines/` holds each machine's heartbeat, its ranks and batches, and the plans
-  for the ratio of the machines' steps.
+  for the ratio of the machines' steps. Checkpoints and frozen tensors are stored in chunks
+  (chunks.py), and a run need not have any: `wants/` holds the requests for them, and `start` the
+  running statistics of round 0. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
 - Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and
@@ -26,9 +28,10 @@ The format of a new run depends on the features that it needs:
 
 Workers also add statistics, and updates in parts, to a run of an earlier format.
 
-Earlier releases wrote other formats in join mode. Format 6 has an older kind of heartbeat in place
-of `machines/records`, and no plans. In format 5 the round metadata does not describe the data, and
-`machines/` does not describe batches. Format 4 is format 5 without pieces.
+Earlier releases wrote other formats in join mode. Format 7 always has `state/0`, and stores models
+and updates whole; today's machines add chunks to such a run. Format 6 has an older heartbeat in
+place of `machines/records`, and no plans. In format 5 the round metadata does not describe the
+data, and `machines/` does not describe batches. Format 4 is format 5 without pieces.
 
 Runs of format 1 have no `settings`, `frozen` or `ends`. Their incarnations have no name, their
 `left` markers have no number, and their manifests have only `ranks`, `left` and `anchor`.
@@ -47,7 +50,8 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 7
+FORMAT = 8
+WITH_CHUNKS = 8
 WITH_PARTS = 5
 WITH_NOTES = 4
 WITHOUT_NOTES = 3
@@ -58,7 +62,7 @@ FOLDERS = ("lives", "rounds", "lists", "state", "settings", "rest", "frozen", "e
 """If any of these folders exists, the location is already in use."""
 UNBOUND = (SETTINGS, "settings/")
 """The objects that are read before the run's name is known, and so cannot be bound to it."""
-OF_A_ROUND = re.compile(r"\d+(\.first|\.weights|(\.\d+)?\.(left|here))?|list")
+OF_A_ROUND = re.compile(r"\d+(\.first|\.weights|\.[0-9a-f]+-\d+|(\.\d+)?\.(left|here))?|list")
 """Matches the names that workers write in a folder of `rounds` or `ends`."""
 _MARKER_NAME = re.compile(r"(\d+)(?:\.(\d+))?\.(left|here)")
 _INCARNATION_NAME = re.compile(r"(\d+)(?:\.([0-9a-f]+))?")
@@ -126,6 +130,7 @@ class RoundManifest:
         anchor: a digest of the global model before the round, if `Watch` compares replicas then.
         front: the most advanced machine, if the run has round metadata; see `MostAdvanced`.
         stages: the schedule that H="auto" has chosen so far.
+        total: in join mode, the bytes of all updates that have counted so far, with this round's.
     """
 
     ranks: list[int]
@@ -137,6 +142,7 @@ class RoundManifest:
     anchor: str | None = None
     front: list[Any] | None = None
     stages: list[list[int]] | None = None
+    total: int | None = None
 
     @staticmethod
     def read(text: bytes | None, run: int, round: int, place: str) -> RoundManifest | None:

@@ -25,14 +25,13 @@ from thinwire.bucket.calls import (
     REMINDER_INTERVAL,
     VISIBILITY_TIMEOUT,
     Create,
-    Get,
     Names,
     Pause,
     StoreCoroutine,
     get,
     now,
 )
-from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint
+from thinwire.bucket.checkpoints import StoredCheckpoint
 from thinwire.bucket.layout import RoundManifest, frame_checksum, frame_name, numbers
 from thinwire.bucket.membership import Incarnation, RoundMembership, read_membership
 from thinwire.bucket.metadata import frames_in, read_metadata
@@ -93,8 +92,32 @@ class Decision:
     checkpoint: StoredCheckpoint | None = None
 
 
+class CheckpointSource(Protocol):
+    """Where a worker finds a later model, if it cannot apply a round."""
+
+    damaged: set[int]
+
+    def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
+        """Returns an intact model checkpoint that is later than a round, or None."""
+
+
 class RoundPolicy(Protocol):
     """What a protocol adds to the decision of a round."""
+
+    waits_for_transfers: bool
+    """Whether the timeout of a round starts anew after each transfer."""
+
+    def get_updates(self, names: Sequence[str]) -> StoreCoroutine[list[bytes | None]]:
+        """Returns these objects of a round."""
+
+    def before_replay(self, round: int) -> StoreCoroutine[Frames | StoredCheckpoint]:
+        """Returns the frames of a missed round that are at hand, or a cheaper checkpoint."""
+
+    def attend(self, round: int, silent: Sequence[int], waited: float) -> StoreCoroutine[bool]:
+        """Does what is due amid a wait; returns whether a silent worker is busy with a transfer."""
+
+    def holds_back(self) -> bool:
+        """Returns whether a round that is complete must still wait."""
 
     def expected(self, ranks: set[int], members: RoundMembership, waited: float) -> set[int]:
         """Returns whom to wait for, given the known ranks and the seconds waited."""
@@ -104,6 +127,53 @@ class RoundPolicy(Protocol):
 
     def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
         """Returns a new manifest with all else that the workers must agree on."""
+
+
+class _Timers:
+    """What is due when in one wait for a round; all times count from its start.
+
+    Args:
+        wait: seconds after which the round continues without silent workers; None for never.
+        extra: seconds before these begin to count.
+
+    Attributes:
+        deadline: when that is.
+        reminder: when the log next says whom the worker waits for.
+    """
+
+    def __init__(self, wait: float | None, extra: float) -> None:
+        self._wait = wait
+        self.deadline = 0.0
+        self.reminder = 0.0
+        self._next_listing = 0.0
+        self._complete_since: float | None = None
+        self.restart(extra)
+
+    def restart(self, time: float) -> None:
+        """Counts the timeout from this time on, unless it ends later anyway."""
+        self.deadline = max(self.deadline, math.inf if self._wait is None else time + self._wait)
+        self.reminder = max(self.reminder, time + (self._wait or DEFAULT_WAIT) / 2)
+
+    def listing_is_due(self, time: float) -> bool:
+        """Returns whether to list the round's folder, which costs as much as a dozen reads."""
+        if time < self._next_listing:
+            return False
+        self._next_listing = time + min(15.0, max(0.25, time))
+        return True
+
+    def complete_for(self, time: float, is_complete: bool) -> float:
+        """Returns for how long all expected updates have been there; below 0 if they are not."""
+        if not is_complete:
+            self._complete_since = None
+            return -1.0
+        if self._complete_since is None:
+            self._complete_since = time
+        return time - self._complete_since
+
+    def pause(self, time: float) -> float:
+        """Returns the seconds until the next poll."""
+        longest = min(MAX_POLL, (self._wait or DEFAULT_WAIT) / 4)
+        return max(MIN_POLL, min(longest, POLL_FRACTION * time))
 
 
 class Manifests:
@@ -120,7 +190,7 @@ class Manifests:
         self,
         config: WorkerConfig,
         incarnation: Incarnation,
-        checkpoints: Checkpoints,
+        checkpoints: CheckpointSource,
         site: WholeWorker,
     ) -> None:
         self._config = config
@@ -140,17 +210,24 @@ class Manifests:
     def _parsed(self, text: bytes | None, round: int) -> RoundManifest | None:
         return RoundManifest.read(text, self._config.run, round, self._config.place)
 
-    def if_decided(self, worker: Worker, may_be_lost: bool) -> StoreCoroutine[Decision | None]:
+    def if_decided(
+        self, worker: Worker, may_be_lost: bool, policy: RoundPolicy
+    ) -> StoreCoroutine[Decision | None]:
         """Returns the decision of the worker's round; None if the round is still open.
 
         Args:
             worker: may be behind.
             may_be_lost: whether to consider that the store has lost the round's manifest.
+            policy: of the worker's protocol.
         """
         text = yield from get(f"lists/{worker.round}")
         if text is None and not (may_be_lost and (yield from _run_is_past(worker.round))):
             return None
-        return (yield from self._collect(worker, self._parsed(text, worker.round), {}))
+        manifest = self._parsed(text, worker.round)
+        at_hand = yield from policy.before_replay(worker.round)
+        if isinstance(at_hand, StoredCheckpoint):
+            return Decision(manifest, {}, at_hand)
+        return (yield from self._collect(worker, manifest, at_hand, policy))
 
     def decide(
         self, worker: Worker, frames: Frames, took: float, extra: float, policy: RoundPolicy
@@ -172,60 +249,58 @@ class Manifests:
         round = worker.round
         began = yield from now()
         known = yield from self._known_ranks(round)
-        deadline = math.inf if config.wait is None else config.wait + extra
-        max_poll = min(MAX_POLL, (config.wait or DEFAULT_WAIT) / 4)
+        timers = _Timers(config.wait, extra)
         members = RoundMembership.of([], self.last)
-        next_listing = 0.0
-        next_reminder = extra + (config.wait or DEFAULT_WAIT) / 2
-        complete_since: float | None = None
         while True:
             waited = (yield from now()) - began
             yield from self._incarnation.check_amid_wait()
-            if waited >= next_listing:
-                # To list a folder costs as much as a dozen reads.
+            if timers.listing_is_due(waited):
                 members = yield from read_membership(round, self.last)
-                next_listing = waited + min(15.0, max(0.25, waited))
                 self.left = members.left
             expected = policy.expected((known | members.arrived) - members.left, members, waited)
             expected = expected | {config.rank}
             wanted = sorted((expected | members.posted) - frames.keys())
-            text, *got = yield Get((f"lists/{round}", *(frame_name(round, r) for r in wanted)))
+            names = [f"lists/{round}", *(frame_name(round, rank) for rank in wanted)]
+            text, *got = yield from policy.get_updates(names)
             frames |= self._intact(round, wanted, got)
             if text is not None:
-                return (yield from self._collect(worker, self._parsed(text, round), frames))
+                return (yield from self._collect(worker, self._parsed(text, round), frames, policy))
 
             silent = sorted(expected - frames.keys() - members.posted)
-            if silent:
-                complete_since = None
-            elif complete_since is None:
-                complete_since = waited
+            is_busy = yield from policy.attend(round, silent, waited)
+            if is_busy or (any(got) and policy.waits_for_transfers):
+                # After a transfer, a worker may still have to take its local steps.
+                timers.restart((yield from now()) - began + (took if is_busy else 0.0))
             lower = {rank for rank in frames if rank < config.rank}
             turn = TURN_DELAY * len(lower & policy.expected(lower, members, waited))
-            is_own_turn = complete_since is not None and waited - complete_since >= turn
-            is_due = is_own_turn or waited >= deadline
+            is_overdue = waited >= timers.deadline
+            is_due = timers.complete_for(waited, not silent) >= turn or is_overdue
             if is_due:
                 policy.check_round_is_needed(round, frames, members)
+                is_due = not policy.holds_back()
 
             decides = is_due and config.may_decide and bool(frames)
-            if decides or waited >= next_reminder:
+            if decides or waited >= timers.reminder:
                 yield from self._incarnation.check(config.timeout)
                 if (yield from _run_is_past(round)):
-                    return (yield from self._collect(worker, None, frames))
+                    return (yield from self._collect(worker, None, frames, policy))
             if decides:
                 members = yield from read_membership(round, self.last)
+                # A heartbeat may have ended the wait before a listing showed who has left.
+                policy.check_round_is_needed(round, frames, members)
                 # With wait=None a worker that has just returned is waited for, too.
                 returned = members.arrived & policy.expected(members.arrived, members, waited)
-                if waited >= deadline or not returned - members.posted - frames.keys():
+                if is_overdue or not returned - members.posted - frames.keys():
                     return (yield from self._write(worker, frames, members, took, policy))
             if is_due and not frames and waited >= self.visibility_timeout:
                 raise ConfigError(
                     f"{config.place}: {frame_name(round, config.rank)} is damaged, and no other "
                     "worker ends the round. Remove that object, and start this worker again"
                 )
-            if waited >= next_reminder:
-                next_reminder = waited + REMINDER_INTERVAL
-                self._remind(round, silent, waited - deadline)
-            woken = yield Pause(max(MIN_POLL, min(max_poll, POLL_FRACTION * waited)))
+            if waited >= timers.reminder:
+                timers.reminder = waited + REMINDER_INTERVAL
+                self._remind(round, silent, waited - timers.deadline)
+            woken = yield Pause(timers.pause(waited))
             self.waited_ms.update(dict.fromkeys(silent, int(1e3 * (woken - began - waited))))
 
     def _known_ranks(self, round: int) -> StoreCoroutine[set[int]]:
@@ -263,7 +338,7 @@ class Manifests:
         """Writes the manifest, with all frames that are there now; another worker may be first."""
         round = worker.round
         if new := sorted(members.posted - frames.keys()):
-            got = yield Get(tuple(frame_name(round, rank) for rank in new))
+            got = yield from policy.get_updates([frame_name(round, rank) for rank in new])
             frames |= self._intact(round, new, got)
         ranks = sorted(frames)
         manifest = RoundManifest(
@@ -280,10 +355,10 @@ class Manifests:
             manifest = replace(manifest, anchor=self._site.whole.digest())
         if (yield Create(f"lists/{round}", manifest.to_bytes())):
             return Decision(manifest, frames)
-        return (yield from self._collect(worker, None, frames))
+        return (yield from self._collect(worker, None, frames, policy))
 
     def _collect(
-        self, worker: Worker, manifest: RoundManifest | None, frames: Frames
+        self, worker: Worker, manifest: RoundManifest | None, frames: Frames, policy: RoundPolicy
     ) -> StoreCoroutine[Decision]:
         """Reads a round that is over.
 
@@ -293,7 +368,7 @@ class Manifests:
         config = self._config
         round = worker.round
         timeout = self.visibility_timeout
-        began = yield from now()
+        waited = 0.0
         pauses = doubling(MIN_POLL, min(MAX_POLL, timeout / 10))
         has_warned = False
         while True:
@@ -307,7 +382,7 @@ class Manifests:
             else:
                 frames = {r: frame for r, frame in frames.items() if manifest.holds(r, frame)}
                 if missing := [rank for rank in manifest.ranks if rank not in frames]:
-                    got = yield Get(tuple(frame_name(round, rank) for rank in missing))
+                    got = yield from policy.get_updates([frame_name(round, r) for r in missing])
                     frames |= self._intact(round, missing, got, manifest.holds)
                 lost = [frame_name(round, rank) for rank in missing if rank not in frames]
                 if not lost:
@@ -316,15 +391,22 @@ class Manifests:
             checkpoint = yield from self._checkpoints.newest(after=round)
             if checkpoint is not None:
                 return Decision(manifest, frames, checkpoint)
-            waited = (yield Pause(next(pauses))) - began
+            # Only pauses count, however long the transfers between them take.
+            paused_at = yield from now()
+            waited += (yield Pause(next(pauses))) - paused_at
             if waited > timeout:
                 later = [number for number in self._checkpoints.damaged if number > round]
                 damaged = "".join(f", state/{number} is damaged" for number in later)
+                advice = (
+                    f"Workers that still run store a state every {config.checkpoint_interval} "
+                    "rounds: start this one again after the next"
+                )
+                if config.noun == "machine":
+                    advice = "Start this one again while another machine of the run trains"
                 raise ConfigError(
                     f"{config.place}: {fault}{damaged}, so this worker cannot apply round {round}. "
-                    f"Workers that still run store a state every {config.checkpoint_interval} "
-                    "rounds: start this one again after the next. If none runs, `thinwire export` "
-                    "writes the newest model that can be read; start a new run from it"
+                    f"{advice}. If none runs, `thinwire export` writes the newest model that can "
+                    "be read; start a new run from it"
                 )
             if waited > timeout / 4 and not has_warned:
                 has_warned = True

@@ -44,7 +44,7 @@ class Incarnation:
     def __init__(self, rank: int, place: str, run: Run, token: str) -> None:
         self._rank = rank
         self._place = place
-        self._run = run
+        self.run = run
         self._folder = f"lives/{rank}"
         self._token = token
         self._number = 0
@@ -75,7 +75,7 @@ class Incarnation:
         if self._own in claims:
             return claims[-1] > self._own
         run = yield from find_run(self._place)
-        return run is None or fingerprint(run) != fingerprint(self._run)
+        return run is None or fingerprint(run) != fingerprint(self.run)
 
     def check(self, timeout: float) -> StoreCoroutine[bool]:
         """Returns once the store holds this run, with whether it has lost objects meanwhile.
@@ -90,7 +90,7 @@ class Incarnation:
         pauses = doubling(MIN_POLL, MAX_POLL)
         while not (yield from self._has_claim()):
             run = yield from find_run(self._place)
-            if run is not None and fingerprint(run) != fingerprint(self._run):
+            if run is not None and fingerprint(run) != fingerprint(self.run):
                 raise ConfigError(
                     f"{self._place} now holds another run than the one that this worker has "
                     "joined. Start the worker again to join it, and give each run its own folder"
@@ -122,7 +122,7 @@ class Incarnation:
 
     def put_back(self) -> StoreCoroutine[None]:
         """Stores the run's settings and this claim again."""
-        yield write_settings(self._run)
+        yield write_settings(self.run)
         yield self._claim()
 
     def _has_manifests(self) -> StoreCoroutine[bool]:
@@ -131,7 +131,7 @@ class Incarnation:
         if not rounds:
             return False
         text = yield from get(f"lists/{rounds[-1]}")
-        return RoundManifest.read(text, fingerprint(self._run), rounds[-1], self._place) is not None
+        return RoundManifest.read(text, fingerprint(self.run), rounds[-1], self._place) is not None
 
     def _has_claim(self) -> StoreCoroutine[bool]:
         """Returns whether the store has this claim; raises a ConfigError if it has a later one."""

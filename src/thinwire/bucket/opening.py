@@ -159,6 +159,9 @@ def compare(run: Run, own: Run, place: str) -> None:
         {**r, "thinwire": r["thinwire"].removesuffix(MARK), "tensors": unwrapped(r["tensors"])}
         for r in (run, own)
     )
+    if _is_of_join_mode(run):  # A machine receives the frozen tensors in which it differs.
+        for side in (theirs, ours):
+            side["tensors"] = [t[:4] if t[3] == "frozen" else t for t in side["tensors"]]
     if (found := difference(theirs, ours, 1)) is not None:
         found = found.removeprefix("rank 1 differs from rank 0 ")
         raise ConfigError(
@@ -173,6 +176,11 @@ def compare(run: Run, own: Run, place: str) -> None:
             "folder"
         )
     note_releases(ours, {f"the run in {place}": theirs})
+
+
+def frozen_checksums(run: Run) -> list[int]:
+    """Returns the CRC-32 of each frozen parameter, in the order of `Worker.frozen`."""
+    return [int(tensor[4], 16) for tensor in run["tensors"] if tensor[3] == "frozen"]
 
 
 def _is_of_join_mode(run: Run) -> bool:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from thinwire.base.arguments import in_range, whole
+from thinwire.base.backoff import doubling
 from thinwire.base.log import LOG
-from thinwire.bucket.calls import StoreCoroutine
-from thinwire.bucket.manifests import WorkerConfig
+from thinwire.bucket.calls import MIN_POLL, VISIBILITY_TIMEOUT, Names, Pause, StoreCoroutine, now
+from thinwire.bucket.checkpoints import clean_up
+from thinwire.bucket.layout import numbers
+from thinwire.bucket.manifests import TURN_DELAY, Decision, Manifests, WorkerConfig
 from thinwire.bucket.membership import Incarnation
 from thinwire.bucket.opening import bucket_format, run_or_nothing
 from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT, StoreRounds
+from thinwire.errors import ConfigError
 from thinwire.exchange import Auto
 from thinwire.replica.worker import Worker
 from thinwire.runtime.round import Round
@@ -54,8 +58,35 @@ class BucketProtocol(StoreRounds):
         opened = yield from self._open(self._proposal(found, bucket_format(worker)), found)
         token = self.system.random_bytes(4).hex()
         incarnation = Incarnation(self.rank, place, opened.settings, token)
-        yield from self._enter(worker, opened, incarnation, self._delay_in_rank_order())
+        self._set_up(worker, opened.settings, incarnation)
+        self._manifests = Manifests(self._config, incarnation, self._checkpoints, self._site)
+        yield from self._load_newest_checkpoint(worker, opened.is_created)
+        yield from self._replay_and_claim()
         yield from self._arrive(worker, opened.is_created, opened.has_other_weights)
+
+    def _load_newest_checkpoint(self, worker: Worker, is_created: bool) -> StoreCoroutine[None]:
+        """Loads the newest checkpoint. If the run has none yet, stores the first one."""
+        config = self._config
+        began = yield from now()
+        pauses = doubling(MIN_POLL, 1.0)
+        while (checkpoint := (yield from self._checkpoints.newest(after=-1))) is None:
+            waited = (yield from now()) - began
+            damaged = sorted(self._checkpoints.damaged)
+            has_begun = bool(damaged or (yield Names("lists")))
+            if waited > (VISIBILITY_TIMEOUT if has_begun else config.timeout):
+                names = ", ".join(f"state/{number}" for number in damaged)
+                fault = f"{names} is damaged" if names else "state/ is empty"
+                raise ConfigError(
+                    f"{config.place}: {fault}, so the run's model cannot be read. Start this "
+                    "worker again when one that still runs has stored a state. If none runs, put a "
+                    "state back, or start a new run in another folder"
+                )
+            is_own_turn = is_created or waited > TURN_DELAY * (1 + self.rank)
+            may_store = is_own_turn and config.may_decide and not has_begun
+            if may_store and (yield from self._checkpoints.store(worker)):
+                return
+            yield Pause(next(pauses))
+        yield from self._load(checkpoint)
 
     def rounds(self, round: Round) -> StoreCoroutine[None]:
         worker = round.worker
@@ -71,3 +102,19 @@ class BucketProtocol(StoreRounds):
             counts = yield from self._take_part(round, has_missed=worker.round > number)
         self._warn_if_alone(worker.round - 1, excused=set())
         yield from self._end_round(round, number, before)
+
+    def _store_if_expired(self, worker: Worker) -> StoreCoroutine[None]:
+        """Stores a checkpoint if the store has let all of them expire."""
+        if not numbers((yield Names("state"))):
+            yield from self._checkpoints.store(worker)
+
+    def _maintain_store(
+        self, worker: Worker, decision: Decision, has_posted: bool
+    ) -> StoreCoroutine[None]:
+        assert decision.manifest is not None
+        if not has_posted or self.rank != decision.manifest.ranks[0]:
+            return
+        if worker.round % self.every:
+            yield from self._checkpoints.store_buffers(worker)
+        elif (yield from self._checkpoints.store(worker)):
+            yield from clean_up()

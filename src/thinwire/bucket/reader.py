@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import json
 import pickle
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 from zipfile import BadZipFile, ZipFile
@@ -13,7 +15,7 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm.one_round import Exchanged, RoundState
-from thinwire.base import host
+from thinwire.base import host, piecewise
 from thinwire.base.flat import Difference, Spans, as_dtype, unwrapped_name
 from thinwire.base.host import Bytes
 from thinwire.base.rng import Key
@@ -21,12 +23,15 @@ from thinwire.base.schedules import Stages
 from thinwire.base.store import Store
 from thinwire.base.value import Value
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import Get, Names, StoreCoroutine, get
-from thinwire.bucket.checkpoints import read_state
+from thinwire.bucket.cache_folder import caches_of
+from thinwire.bucket.calls import Names, StoreCoroutine, get
+from thinwire.bucket.checkpoints import StoredCheckpoint, read_state
+from thinwire.bucket.chunks import FROZEN_INDEX, frozen_pieces, write_piece
 from thinwire.bucket.driver import Driver
-from thinwire.bucket.large import get_whole
+from thinwire.bucket.large import get_updates, get_whole
 from thinwire.bucket.layout import (
     FROZEN,
+    WITH_CHUNKS,
     RoundManifest,
     fingerprint,
     frame_name,
@@ -60,7 +65,7 @@ class Status:
         listed: the ranks in each of the last round manifests, the newest last.
         posted: the ranks that have written their update of the open round.
         left: the ranks that have left.
-        state: the round of the newest model checkpoint.
+        state: the round of the newest model checkpoint; None if the store has none.
         lives: each rank's newest incarnation, which is how often it was started.
     """
 
@@ -69,7 +74,7 @@ class Status:
     listed: tuple[tuple[int, ...], ...]
     posted: tuple[int, ...]
     left: tuple[int, ...]
-    state: int
+    state: int | None
     lives: dict[int, int]
 
 
@@ -95,8 +100,8 @@ def latest_phase(opened: Callable[[str], Store], where: str) -> Store:
     phases = numbers(name.removeprefix("phase-") for name in names if name.startswith("phase-"))
     for phase in reversed(phases):
         phase_store = opened(inside_place(where, f"/phase-{phase}"))
-        checkpoints = numbers(Driver(phase_store, STORE_TIMEOUT).drive(_names_in("state")))
-        if checkpoints:
+        driver = Driver(phase_store, STORE_TIMEOUT)
+        if numbers(driver.drive(_names_in("state")) + driver.drive(_names_in("lists"))):
             return phase_store
     return store
 
@@ -137,7 +142,7 @@ def _find_run_and_checkpoints(place: str) -> StoreCoroutine[tuple[Run, list[int]
     checkpoints = numbers((yield Names("state")))
     if run is None:
         raise ConfigError(f"{place}: there is no run of workers with group=tw.Bucket(...)")
-    if not checkpoints:
+    if not checkpoints and run.get("format", 1) < WITH_CHUNKS:
         raise ConfigError(
             f"{place}: state/ is empty: no worker has stored the model, or it is lost"
         )
@@ -146,7 +151,8 @@ def _find_run_and_checkpoints(place: str) -> StoreCoroutine[tuple[Run, list[int]
 
 def _progress(place: str, last: int) -> StoreCoroutine[Status]:
     run, checkpoints = yield from _find_run_and_checkpoints(place)
-    newest_checkpoint = checkpoints[-1]
+    # A new listener has only the rounds since it came, and perhaps no checkpoint yet.
+    newest_checkpoint = max(checkpoints or numbers((yield Names("rest")))[:1], default=0)
     round = max(0, newest_checkpoint - last)
     manifests = []
     while True:
@@ -166,7 +172,7 @@ def _progress(place: str, last: int) -> StoreCoroutine[Status]:
         listed=tuple(tuple(manifest.ranks) for manifest in manifests[-last:] if manifest),
         posted=tuple(sorted(membership.posted)),
         left=tuple(sorted(membership.left)),
-        state=newest_checkpoint,
+        state=newest_checkpoint if checkpoints else None,
         lives=incarnations,
     )
 
@@ -178,7 +184,7 @@ def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
         shapes = [tuple(int(n) for n in t[1].strip("()").split(",") if n.strip()) for t in tensors]
         spans = Spans(tuple(t[0] for t in tensors), tuple(shapes))
         done, anchor, problem = yield from _replay(place, run, spans, checkpoints)
-        rest = yield from _newest_rest(place)
+        rest = yield from _newest_rest(place, run)
         is_incomplete = bool(problem) or rest is None
         if is_incomplete and numbers((yield Names("state"))) != checkpoints:
             continue  # The run may have removed what is missing, after a newer checkpoint.
@@ -203,24 +209,66 @@ def _newest_model(place: str) -> StoreCoroutine[tuple[int, Exported]]:
             unwrapped_name(n): trained[unwrapped_name(first)].clone() for n, first in tied.items()
         }
         model |= {unwrapped_name(name): tensor.clone() for name, tensor in rest["rest"].items()}
-        return done, Exported(model, rest["files"])
+        return done, Exported(model, rest["files"], whole=not rest.get("lacks_frozen"))
     raise ConfigError(f"{place}: the run removes its objects faster than they can be read")
 
 
-def _newest_rest(place: str) -> StoreCoroutine[dict[str, Any] | None]:
+def _newest_rest(place: str, run: Run) -> StoreCoroutine[dict[str, Any] | None]:
     """Returns the newest intact object in `rest/`, with the frozen tensors that it names."""
     for number in numbers((yield Names("rest")))[::-1]:
         if (rest := _deserialize((yield from get(f"rest/{number}")))) is None:
             log_warning("damaged-file", "%s: rest/%d is damaged, and is not used", place, number)
             continue
         if names := rest.get("frozen"):
-            if (frozen := _deserialize((yield from get_whole(FROZEN)))) is None:
+            stored = yield from get_whole(FROZEN)
+            if stored is None and run.get("notes"):
+                return (yield from _with_frozen_in_pieces(place, rest))
+            if (frozen := _deserialize(stored)) is None:
                 raise ConfigError(
                     f"{place}: {FROZEN} is missing or damaged. If it is damaged, remove it; a "
                     "worker that runs stores it again with the next state"
                 )
             rest["rest"] |= {name: frozen["rest"][name] for name in names}
         return rest
+    return None
+
+
+def _with_frozen_in_pieces(place: str, rest: dict[str, Any]) -> StoreCoroutine[dict[str, Any]]:
+    """Adds the frozen tensors of a run of joined machines, if one of them has stored these."""
+    text = yield from get(FROZEN_INDEX)
+    if text is None:
+        log_warning(
+            "incomplete-output",
+            "%s: no machine has stored the frozen tensors, so the export has only those that "
+            "train. Load it into the model from which the run began", place,
+        )  # fmt: skip
+        return {**rest, "lacks_frozen": True}
+    frozen: dict[str, Tensor] = {}
+    with suppress(ValueError, TypeError, KeyError, AttributeError):
+        for entry in json.loads(text):
+            tensor = torch.empty(
+                entry["shape"], dtype=getattr(torch, entry["dtype"]), device=host.CPU
+            )
+            for name, piece in frozen_pieces(entry["names"][0], tensor):
+                write_piece((yield from get(name)), piece)
+            if piecewise.checksum(tensor) == entry["crc"]:
+                frozen |= {unwrapped_name(name): tensor for name in entry["names"]}
+    if lost := [name for name in rest["frozen"] if unwrapped_name(name) not in frozen]:
+        raise ConfigError(
+            f"{place}: the frozen tensor {lost[0]!r} is missing or damaged. Remove frozen/; a "
+            "machine that starts stores it again"
+        )
+    rest["rest"] |= {name: frozen[unwrapped_name(name)] for name in rest["frozen"]}
+    return rest
+
+
+def _cached_checkpoint(like: StateTransfer, run: int) -> StoredCheckpoint | None:
+    """Returns a checkpoint that a machine of the run has left on this computer's disk."""
+    for cache in caches_of(run):
+        if (index := cache.checkpoint()) is not None:
+            found = Driver(cache.store, STORE_TIMEOUT).drive(read_state(index.round, like, run))
+            if found is not None:
+                return found
     return None
 
 
@@ -264,7 +312,15 @@ def _replay(
         if stored is not None:
             break
     else:
-        return 0, None, f"{', '.join(f'state/{n}' for n in checkpoints)} is damaged"
+        if checkpoints:
+            return 0, None, f"{', '.join(f'state/{n}' for n in checkpoints)} is damaged"
+        if (stored := _cached_checkpoint(like, run_id)) is None:
+            raise ConfigError(
+                f"{place} has the run's updates, but no model: that would have taken long to "
+                "upload, and every machine had it. Run this command on one of the machines, or "
+                "take the model that its script has saved"
+            )
+        round = stored.round
     state = stored.state.into(state, outer.by_pieces)
     del stored  # It is as large as the model.
     previous = None
@@ -278,9 +334,10 @@ def _replay(
         manifest = RoundManifest.read(text, run_id, round, place)
         if manifest is None or not manifest.follows(previous):
             return round, state.anchor, f"lists/{round} is missing or damaged"
-        contents = yield Get(tuple(frame_name(round, rank) for rank in manifest.ranks))
-        frames = dict(zip(manifest.ranks, contents, strict=True))
-        lost = [frame_name(round, r) for r, frame in frames.items() if not manifest.holds(r, frame)]
+        contents = yield from get_updates([frame_name(round, rank) for rank in manifest.ranks])
+        read = zip(manifest.ranks, contents, strict=True)
+        frames = {rank: frame for rank, frame in read if frame and manifest.holds(rank, frame)}
+        lost = [frame_name(round, rank) for rank in manifest.ranks if rank not in frames]
         if lost:
             return round, state.anchor, f"{', '.join(lost)} is missing or damaged"
         try:

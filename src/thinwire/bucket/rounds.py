@@ -19,35 +19,30 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import median_low
 from typing import Any, NamedTuple, TypeVar, cast
 
 from thinwire.algorithm.one_round import RoundState
-from thinwire.base.backoff import doubling
 from thinwire.base.log import for_own_code
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
-    MIN_POLL,
     VISIBILITY_TIMEOUT,
     Create,
     Get,
-    Names,
-    Pause,
     Probe,
     StoreCoroutine,
     get,
     now,
     unless_stopped,
 )
-from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint, clean_up
+from thinwire.bucket.checkpoints import Checkpoints, StoredCheckpoint
 from thinwire.bucket.ending import FinalAveraging
-from thinwire.bucket.layout import RoundManifest, fingerprint, frame_name, numbers
+from thinwire.bucket.layout import RoundManifest, fingerprint, frame_name
 from thinwire.bucket.manifests import (
     DEFAULT_WAIT,
-    TURN_DELAY,
     Decision,
     Frames,
     Manifests,
@@ -152,7 +147,40 @@ class StoreRounds(Group):
             TransportError: the run has been gone for `timeout` seconds.
         """
 
+    @abstractmethod
+    def _maintain_store(
+        self, worker: Worker, decision: Decision, has_posted: bool
+    ) -> StoreCoroutine[None]:
+        """Stores what is due after a round that the worker has applied."""
+
     # What a protocol may add.
+
+    waits_for_transfers = False
+
+    def get_updates(self, names: Sequence[str]) -> StoreCoroutine[list[bytes | None]]:
+        """Returns these objects of a round."""
+        return list((yield Get(tuple(names))))
+
+    def _create_update(self, name: str, frame: bytes) -> StoreCoroutine[bool]:
+        return bool((yield Create(name, frame)))
+
+    def before_replay(self, round: int) -> StoreCoroutine[Frames | StoredCheckpoint]:
+        """Returns the frames of a missed round that are at hand, or a cheaper checkpoint."""
+        yield from ()
+        return {}
+
+    def attend(self, round: int, silent: Sequence[int], waited: float) -> StoreCoroutine[bool]:
+        """Does what is due amid a wait; returns whether a silent worker is busy with a transfer."""
+        yield from ()
+        return False
+
+    def holds_back(self) -> bool:
+        """Returns whether a round that is complete must still wait."""
+        return False
+
+    def is_transferring(self, rank: int) -> bool:
+        """Returns whether another worker is known to be moving bytes."""
+        return False
 
     def expected(self, ranks: set[int], members: RoundMembership, waited: float) -> set[int]:
         """Returns whom a round waits for, given the known ranks and the seconds waited."""
@@ -248,7 +276,9 @@ class StoreRounds(Group):
 
     def _end_with_loaded(self) -> StoreCoroutine[None]:
         last = self._manifests.last
-        return self._ending.average_loaded_weights(self._site.whole, last, self.N, self.expected)
+        return self._ending.average_loaded_weights(
+            self._site.whole, last, self.N, self.expected, self.is_transferring
+        )
 
     def leave(self, worker: Worker) -> None:
         """Tells the others not to wait for this worker any more."""
@@ -320,64 +350,23 @@ class StoreRounds(Group):
         self._config = replace(self._config, exclusive=exclusive, run=fingerprint(run))
         return OpenedRun(run, run["name"] == own["name"], run["start"] != own["start"])
 
-    def _enter(
-        self, worker: Worker, opened: OpenedRun, incarnation: Incarnation, delay: float
-    ) -> StoreCoroutine[None]:
-        """Gives the worker the run's newest model, and claims its rank.
-
-        Args:
-            worker: joins.
-            opened: its run.
-            incarnation: its claim.
-            delay: seconds after which it stores the first checkpoint if the run's creator has not.
-        """
+    def _set_up(self, worker: Worker, run: Run, incarnation: Incarnation) -> None:
+        """Makes the parts with which a worker takes part in a run that it has opened."""
         config = self._config
         self._incarnation = incarnation
         self._statistics = PostedStatistics(worker, self.rank, config.run)
-        self._checkpoints = Checkpoints(self._site.whole, opened.settings, self._statistics)
-        self._manifests = Manifests(config, incarnation, self._checkpoints, self._site)
+        self._checkpoints = Checkpoints(self._site.whole, run, self._statistics)
         wait = config.wait or DEFAULT_WAIT
         self._ending = FinalAveraging(
             self.rank, config.run, wait, config.timeout, config.may_decide
         )
-        yield from self._load_newest_checkpoint(worker, None if opened.is_created else delay)
+
+    def _replay_and_claim(self) -> StoreCoroutine[None]:
+        """Applies the rounds since the model that a new worker holds, and claims its rank."""
         if (yield from self._catch_up(self._site.begin_empty_round(), may_be_lost=True)):
             self._site.end_empty_round()
         # Only now: a process that cannot join must not end the one that has this rank.
-        yield from incarnation.begin()
-
-    def _load_newest_checkpoint(self, worker: Worker, delay: float | None) -> StoreCoroutine[None]:
-        """Loads the newest checkpoint. If the run has none yet, stores the first one.
-
-        Args:
-            worker: gets it.
-            delay: seconds for which it leaves the first one to others; None if it created the run.
-        """
-        config = self._config
-        began = yield from now()
-        pauses = doubling(MIN_POLL, 1.0)
-        while (checkpoint := (yield from self._checkpoints.newest(after=-1))) is None:
-            waited = (yield from now()) - began
-            damaged = sorted(self._checkpoints.damaged)
-            has_begun = bool(damaged or (yield Names("lists")))
-            if waited > (VISIBILITY_TIMEOUT if has_begun else config.timeout):
-                names = ", ".join(f"state/{number}" for number in damaged)
-                fault = f"{names} is damaged" if names else "state/ is empty"
-                raise ConfigError(
-                    f"{config.place}: {fault}, so the run's model cannot be read. Start this "
-                    "worker again when one that still runs has stored a state. If none runs, put a "
-                    "state back, or start a new run in another folder"
-                )
-            is_own_turn = delay is None or waited > delay
-            may_store = is_own_turn and config.may_decide and not has_begun
-            if may_store and (yield from self._checkpoints.store(worker)):
-                return
-            yield Pause(next(pauses))
-        yield from self._load(checkpoint)
-
-    def _delay_in_rank_order(self) -> float:
-        """Returns the seconds for which this worker leaves a task of the creator to lower ranks."""
-        return TURN_DELAY * (1 + self.rank)
+        yield from self._incarnation.begin()
 
     def _load(self, checkpoint: StoredCheckpoint) -> StoreCoroutine[None]:
         """Gives the worker a checkpoint; the local steps of its round go into the residual."""
@@ -446,17 +435,12 @@ class StoreRounds(Group):
                 self.name, missed, _rounds(missed),
             )  # fmt: skip
 
-    def _store_if_expired(self, worker: Worker) -> StoreCoroutine[None]:
-        """Stores a checkpoint if the store has let all of them expire."""
-        if not numbers((yield Names("state"))):
-            yield from self._checkpoints.store(worker)
-
     def _catch_up(self, round: Round, may_be_lost: bool) -> StoreCoroutine[int]:
         """Applies all rounds that were decided without this worker, and returns their number."""
         worker = round.worker
         first = worker.round
         while (
-            decision := (yield from self._manifests.if_decided(worker, may_be_lost))
+            decision := (yield from self._manifests.if_decided(worker, may_be_lost, self))
         ) is not None:
             may_be_lost = True
             if decision.checkpoint is not None:
@@ -507,7 +491,7 @@ class StoreRounds(Group):
         self._posted_in = round
         if self._first_checksum is not None:
             yield Create(f"{name}.first", str(self._first_checksum).encode())
-        return bool((yield Create(name, frame)))
+        return (yield from self._create_update(name, frame))
 
     def _step_time_of_others(self, worker: Worker, own: float) -> float:
         """Returns the seconds of the others' local steps, if this worker's own take `own`."""
@@ -543,8 +527,7 @@ class StoreRounds(Group):
         self.note_workers(worker, len(manifest.ranks))
         if update:
             yield from self._compare_first_updates(number, manifest)
-            if self.rank == manifest.ranks[0]:
-                yield from self._maintain_store(worker)
+        yield from self._maintain_store(worker, decision, has_posted=bool(update))
         return counts
 
     def _apply_frames(
@@ -590,13 +573,6 @@ class StoreRounds(Group):
         self._first_checksum = None
         by_rank = zip(manifest.ranks, checksums, strict=True)
         warn_of_twins({rank: checksum for rank, checksum in by_rank if checksum})
-
-    def _maintain_store(self, worker: Worker) -> StoreCoroutine[None]:
-        """Stores what is due after a round; the first worker on its manifest does this."""
-        if worker.round % self._config.checkpoint_interval:
-            yield from self._checkpoints.store_buffers(worker)
-        elif (yield from self._checkpoints.store(worker)):
-            yield from clean_up()
 
     def _check_releases(self, manifest: RoundManifest) -> StoreCoroutine[None]:
         """Raises a ConfigError if the workers of a round can never count this worker's update."""

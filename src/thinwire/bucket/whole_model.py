@@ -189,6 +189,26 @@ class WholeModel:
         anchor, *outer = self._gather_state()
         return anchor, dict(zip(state.outer, outer, strict=True))
 
+    def copy_state(self) -> tuple[Tensor, dict[str, Tensor]]:
+        """Like `state`, but on the host, in memory that no round overwrites."""
+        anchor, outer = self.state()
+        is_shared = self.worker.site.size == 1 or self._full_state is not None
+        copies = {name: value.to(host.CPU, copy=is_shared) for name, value in outer.items()}
+        return anchor.to(host.CPU, copy=is_shared), copies
+
+    def write_statistics(self, values: Tensor | None = None) -> None:
+        """Gives all ranks these running statistics, before the first round."""
+        worker = self.worker
+        with self._calls.on_all_ranks(self.write_statistics):
+            own = worker.shared.common if values is None else values
+            worker.shared.write(self._calls.run(self.broadcast_statistics(own)))
+            self._calls.run(worker.broadcast_in_site())
+
+    def keep_alive(self) -> None:
+        """Tells the other ranks that the first one still works, so that their wait starts anew."""
+        with self._calls.on_all_ranks(self.keep_alive):
+            pass
+
     def _gather_state(self) -> list[Tensor]:
         state = self.worker.state
         with self._calls.on_all_ranks(self._gather_state):
@@ -228,6 +248,26 @@ class WholeModel:
         """Returns these frozen tensors, with the sharded ones gathered in host memory."""
         full_by_id = self._gather_frozen() if self._frozen_sharded else {}
         return {name: full_by_id.get(id(tensor), tensor) for name, tensor in tensors.items()}
+
+    def write_frozen(self, number: int, full: Tensor | None = None) -> None:
+        """Overwrites one of the worker's `frozen` tensors on all ranks, before the first round."""
+        worker = self.worker
+        named = worker.frozen[number : number + 1]
+        tensor = named[0][1]
+        with self._calls.on_all_ranks(self.write_frozen, number=number), torch.no_grad():
+            if worker.site.size == 1:
+                assert full is not None
+                local(tensor).detach().copy_(full)
+            else:
+                parts = self._calls.run(Parts.of(named, worker.site, worker.at_site))
+                wholes = None if full is None else [full]
+                self._calls.run(parts.scatter(wholes, worker.site.pieces(named), worker.at_site))
+                self._calls.run(worker.site.broadcast_in_site([tensor], worker.at_site))
+
+    def accept_frozen(self) -> None:
+        """Takes the frozen tensors as they are now for those of the run."""
+        with self._calls.on_all_ranks(self.accept_frozen):
+            self.worker.writes.frozen.accept()
 
     def _gather_frozen(self) -> dict[int, Tensor]:
         """Returns on the first rank each frozen sharded tensor in full, by that tensor's `id`."""

@@ -14,7 +14,8 @@ from typing import Any
 
 from thinwire.base.encryption import read_key_file
 from thinwire.base.location import locate
-from thinwire.base.store import EncryptedStore, Store, open_store
+from thinwire.base.store import EncryptedStore, Store, open_backend, open_store
+from thinwire.base.traffic import CountedStore, Traffic
 from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME, Address
 from thinwire.port.messages import Follow
@@ -37,6 +38,8 @@ def open_place(
     options: Mapping[str, Any] | None = None,
     key: str | Path | None = None,
     follow: Follow | None = None,
+    traffic: Traffic | None = None,
+    is_own: bool = False,
 ) -> Store:
     """Returns the store at "thinwire://host:port", or else what `open_store` returns.
 
@@ -45,13 +48,18 @@ def open_place(
         options: for fsspec.
         key: a key file; a port needs one.
         follow: what a listener sends without being asked.
+        traffic: counts the bytes of all calls.
+        is_own: whether the listener runs on this machine, so that no byte crosses a link.
 
     Raises:
         ConfigError: it cannot be opened, or the key is missing.
     """
     place = locate(where)
     if not (isinstance(place, str) and place.startswith(SCHEME)):
-        return open_store(where, options, key)
+        if traffic is None:
+            return open_store(where, options, key)
+        counted = CountedStore(open_backend(where, options), traffic, isinstance(place, Path))
+        return counted if key is None else EncryptedStore(counted, read_key_file(key))
     address = Address.of(place)
     if options:
         raise ConfigError(f"{address} is a port, and takes no options; leave them out")
@@ -60,4 +68,4 @@ def open_place(
     with loading_grpc():
         from thinwire.port.store import PortStore
     shared = read_key_file(key)
-    return EncryptedStore(PortStore(address, shared, follow), shared)
+    return EncryptedStore(PortStore(address, shared, follow, traffic, is_own), shared)

@@ -16,10 +16,11 @@ from thinwire.base.encryption import SharedKey
 from thinwire.base.forks import left_to_parent
 from thinwire.base.network import is_loopback, is_own
 from thinwire.base.text import brief
+from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError, FrameError
 from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, prove
 from thinwire.port.address import Address
-from thinwire.port.lanes import LANE, SESSION, Turns, in_turn
+from thinwire.port.lanes import IS_OWN, LANE, SESSION, Turns, in_turn
 from thinwire.port.messages import (
     METHOD,
     OPTIONS,
@@ -28,8 +29,10 @@ from thinwire.port.messages import (
     Kind,
     Message,
     Outbox,
+    counted,
     decrypted,
     encrypted,
+    is_piece,
     pieces,
 )
 from thinwire.port.view import View
@@ -60,6 +63,7 @@ class Connection:
         follow: what it is to send without being asked.
         changes: is set whenever a name is added to the view.
         lanes: how many connections it has.
+        traffic: counts its messages; None if the listener must not count them either.
 
     Attributes:
         trip: seconds that its first request took.
@@ -76,6 +80,7 @@ class Connection:
         follow: Follow,
         changes: threading.Event,
         lanes: int = 1,
+        traffic: Traffic | None = None,
     ) -> None:
         self._address, self._ahead, self._changes = address, follow.ahead, changes
         self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
@@ -96,10 +101,17 @@ class Connection:
         except BaseException:
             self._close_channels()
             raise
-        self._turns = Turns(encrypted(self._outbox, key, b"up " + b"".join(proofs)), lanes)
+        self._traffic = traffic or Traffic()
+        outgoing = counted(self._outbox, lambda size: (traffic or Traffic()).add(sent=size))
+        self._turns = Turns(encrypted(outgoing, key, b"up " + b"".join(proofs)), lanes)
         self._calls, session = [], os.urandom(16)
         for lane, call in enumerate(methods):
-            headers = (PROOF, proofs[lane]), (SESSION, session), (LANE, bytes([lane, lanes]))
+            headers = (
+                (PROOF, proofs[lane]),
+                (SESSION, session),
+                (LANE, bytes([lane, lanes])),
+                (IS_OWN, bytes([traffic is None])),
+            )
             self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
         self._heard = began = time.monotonic()
         received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
@@ -192,6 +204,7 @@ class Connection:
         try:
             for message in received:
                 self._heard = time.monotonic()
+                self._traffic.add(received=message.size)
                 with self._lock:
                     self._take(message)
         except grpc.RpcError as error:
@@ -220,7 +233,7 @@ class Connection:
                 self._view.add(name + rest)
             if kind == Kind.COMING:
                 self._unread[name] = self._awaited[number] = _Answer()
-                if len(self._unread) > self._ahead:
+                while sum(not is_piece(each) for each in self._unread) > self._ahead:
                     del self._unread[next(iter(self._unread))]
             self._changes.set()
 

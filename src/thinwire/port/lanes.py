@@ -13,6 +13,8 @@ from queue import SimpleQueue
 LANES = 4
 SESSION, LANE = "session-bin", "lane-bin"
 """Headers: random bytes that a session's lanes share; and the lane's number, then their count."""
+IS_OWN = "own-bin"
+"""A header whose one byte says whether the client runs on the listener's own machine."""
 
 
 class Turns:

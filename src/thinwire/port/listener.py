@@ -19,11 +19,22 @@ from thinwire.base.files import NoLocks, lock, open_lock_of_machine
 from thinwire.base.forks import check_not_forked, left_to_parent
 from thinwire.base.network import family_of
 from thinwire.base.store import FolderStore
+from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError, FrameError
 from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, VALID, Gate
 from thinwire.port.address import Address
-from thinwire.port.lanes import LANE, SESSION, Turns, in_turn
-from thinwire.port.messages import METHOD, OPTIONS, SERVICE, Message, Outbox, decrypted, encrypted
+from thinwire.port.lanes import IS_OWN, LANE, SESSION, Turns, in_turn
+from thinwire.port.messages import (
+    ENVELOPE,
+    METHOD,
+    OPTIONS,
+    SERVICE,
+    Message,
+    Outbox,
+    counted,
+    decrypted,
+    encrypted,
+)
 from thinwire.port.served import ServedFolder
 
 CONNECTIONS = 512
@@ -51,6 +62,7 @@ class Listener:
         folder: holds the objects; it is made if it is missing.
         address: where to listen; port 0 takes a free one.
         key: what a client must have.
+        traffic: counts what it exchanges with other machines.
 
     Attributes:
         port: on which it listens.
@@ -59,8 +71,11 @@ class Listener:
         ConfigError: the port or the folder cannot be used, or another listener has it.
     """
 
-    def __init__(self, folder: Path, address: Address, key: SharedKey) -> None:
+    def __init__(
+        self, folder: Path, address: Address, key: SharedKey, traffic: Traffic | None = None
+    ) -> None:
         check_not_forked()
+        self._traffic = traffic or Traffic()
         store = FolderStore(folder)
         self._key, self._gate, self._folder = key, Gate(key), ServedFolder(store)
         self._sessions: WeakValueDictionary[bytes, _Session] = WeakValueDictionary()
@@ -98,9 +113,10 @@ class Listener:
             context.set_code(grpc.StatusCode.UNAUTHENTICATED)
             return iter(())
         lane, lanes = headers.get(LANE, (0, 1))
+        traffic = Traffic() if headers.get(IS_OWN) == b"\1" else self._traffic
         with self._lock:
             session = self._sessions.setdefault(
-                headers.get(SESSION, proof), _Session(self._folder, self._key, lanes)
+                headers.get(SESSION, proof), _Session(self._folder, self._key, lanes, traffic)
             )
         return session.enter(lane, proof, received, context)
 
@@ -108,7 +124,8 @@ class Listener:
 class _Session:
     """Serves one client, once all its lanes are there."""
 
-    def __init__(self, folder: ServedFolder, key: SharedKey, lanes: int) -> None:
+    def __init__(self, folder: ServedFolder, key: SharedKey, lanes: int, traffic: Traffic) -> None:
+        self._traffic = traffic
         self._folder, self._key, self._outbox = folder, key, Outbox()
         self._lanes: dict[int, tuple[bytes, Iterator[bytes]]] = {}
         self._complete = threading.Barrier(lanes, timeout=VALID)
@@ -128,14 +145,17 @@ class _Session:
     def _answers(self) -> Iterator[bytes]:
         proofs, received = zip(*(self._lanes[lane] for lane in sorted(self._lanes)), strict=True)
         requests = decrypted(in_turn(received), self._key, b"up " + b"".join(proofs))
+        requests = counted(requests, lambda size: self._traffic.add(received=size))
         threading.Thread(target=self._serve, args=(requests,), daemon=True).start()
-        yield from encrypted(self._outbox, self._key, b"down " + b"".join(proofs))
+        # `ServedFolder` counts the data.
+        answers = counted(self._outbox, lambda _: self._traffic.add(sent=ENVELOPE))
+        yield from encrypted(answers, self._key, b"down " + b"".join(proofs))
 
     def _serve(self, requests: Iterator[Message]) -> None:
         try:
             # The client reports a broken session, and opens another.
             with suppress(grpc.RpcError, EOFError, FrameError):
-                self._folder.serve(requests, self._outbox)
+                self._folder.serve(requests, self._outbox, self._traffic)
         finally:
             self._close()
 

@@ -33,6 +33,8 @@ OPTIONS = (
     ("grpc.http2.ping_timeout_ms", 3_600_000),
     ("grpc.http2.settings_timeout", 3_600_000),
 )
+ENVELOPE = 140
+"""About what encryption, gRPC and a packet of its own add to a message."""
 _HEAD = struct.Struct("<BqH")
 
 
@@ -67,6 +69,11 @@ class Message(NamedTuple):
     name: str = ""
     data: bytes | memoryview = b""
 
+    @property
+    def size(self) -> int:
+        """Its bytes on a link."""
+        return ENVELOPE + len(self.name) + len(self.data)
+
 
 class Follow(NamedTuple):
     """What a listener sends to a client without being asked.
@@ -81,6 +88,18 @@ class Follow(NamedTuple):
     names: tuple[str, ...] = ()
     objects: tuple[str, ...] = ()
     ahead: int = 0
+
+
+def is_piece(name: str) -> bool:
+    """Returns whether an object is a piece of a larger one; `Follow.ahead` does not count those."""
+    return "-" in name.rpartition("/")[2]
+
+
+def counted(messages: Iterable[Message], count: Callable[[int], None]) -> Iterator[Message]:
+    """Yields the messages, and gives `count` the size of each."""
+    for message in messages:
+        count(message.size)
+        yield message
 
 
 def pieces_read(

@@ -16,9 +16,19 @@ from pathlib import Path
 
 from thinwire.base.encryption import START
 from thinwire.base.store import FolderStore
+from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError
 from thinwire.port.address import checked_name
-from thinwire.port.messages import PIECE, Follow, Kind, Message, Outbox, pieces, pieces_read
+from thinwire.port.messages import (
+    PIECE,
+    Follow,
+    Kind,
+    Message,
+    Outbox,
+    is_piece,
+    pieces,
+    pieces_read,
+)
 
 BACKLOG = 1 << 16
 """Messages that may wait for one client; then its session ends, and it connects again."""
@@ -29,7 +39,8 @@ NAMES_AT_ONCE = PIECE // 256
 class _Client:
     """One session, and what it follows."""
 
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: Outbox, traffic: Traffic) -> None:
+        self.traffic = traffic
         self.outbox, self.follow, self.credit, self.numbers = outbox, Follow(), 0, count(-1, -1)
 
 
@@ -41,9 +52,10 @@ class ServedFolder:
         self._followers: set[_Client] = set()
         self._lock = threading.Lock()
 
-    def serve(self, received: Iterator[Message], outbox: Outbox) -> None:
-        """Answers one client's requests, in order, until they end."""
-        client, requests = _Client(outbox), (m for m in received if m.kind != Kind.PING)
+    def serve(self, received: Iterator[Message], outbox: Outbox, traffic: Traffic) -> None:
+        """Answers one client's requests, in order, until they end; counts the objects it sends."""
+        client = _Client(outbox, traffic)
+        requests = (message for message in received if message.kind != Kind.PING)
         try:
             for request in requests:
                 data = _data_of(request, requests)
@@ -61,9 +73,10 @@ class ServedFolder:
     ) -> None:
         name, yes = checked_name(request.name), Message(Kind.YES, request.number)
         if request.kind == Kind.GET:
-            client.outbox.transfer(self._object(request.number, name))
+            client.outbox.transfer(self._object(client, request.number, name))
         elif request.kind == Kind.NAMES:
             names = json.dumps(self._store.names(name)).encode()
+            client.traffic.add(sent=len(names))
             client.outbox.transfer(pieces(yes._replace(data=names)))
         elif request.kind == Kind.FOLLOW:
             self._follow(client, name, Follow(*json.loads(bytes(request.data))))
@@ -89,9 +102,11 @@ class ServedFolder:
             self._report(name, client if created else None)
         return created
 
-    def _object(self, number: int, name: str) -> Iterator[Message]:
+    def _object(self, client: _Client, number: int, name: str) -> Iterator[Message]:
         try:
             with self._store.reading(name) as (read_at, size):
+                # At once: the listener's script may end, and log the bytes, during the transfer.
+                client.traffic.add(sent=size)
                 yield from pieces_read(Message(Kind.YES, number), read_at, size)
         except (FileNotFoundError, NotADirectoryError):
             yield Message(Kind.NO, number)
@@ -123,9 +138,11 @@ class ServedFolder:
                 if len(client.outbox) > BACKLOG:
                     client.outbox.close()
                 elif there and wanted and creator not in (None, client):
-                    client.credit, number = client.credit - 1, next(client.numbers)
+                    if not is_piece(name):
+                        client.credit -= 1
+                    number = next(client.numbers)
                     client.outbox.send(Message(Kind.COMING, number, name))
-                    client.outbox.transfer(self._object(number, name))
+                    client.outbox.transfer(self._object(client, number, name))
                 else:
                     client.outbox.send(Message(Kind.ADDED if there else Kind.GONE, 0, name))
 

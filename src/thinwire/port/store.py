@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from thinwire.base.encryption import START, SharedKey
 from thinwire.base.forks import check_not_forked
 from thinwire.base.store import Store
+from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError
 from thinwire.port.address import Address, checked_name
 from thinwire.port.connection import Connection
@@ -30,11 +31,21 @@ class PortStore(Store):
         address: of the listener.
         key: the listener's.
         follow: what it is to send without being asked.
+        traffic: counts the messages.
+        is_own: whether the listener runs on this machine; neither side then counts them.
     """
 
     restarts = True
 
-    def __init__(self, address: Address, key: SharedKey, follow: Follow | None = None) -> None:
+    def __init__(
+        self,
+        address: Address,
+        key: SharedKey,
+        follow: Follow | None = None,
+        traffic: Traffic | None = None,
+        is_own: bool = False,
+    ) -> None:
+        self._traffic = None if is_own else traffic or Traffic()
         self._address, self._key, self._follow = address, key, follow or Follow()
         self.changes: threading.Event = threading.Event()
         self._connection: Connection | None = None
@@ -94,7 +105,7 @@ class PortStore(Store):
                 return self._connection
             try:
                 self._connection = Connection(
-                    self._address, self._key, self._follow, self.changes, self._lanes
+                    self._address, self._key, self._follow, self.changes, self._lanes, self._traffic
                 )
             except ConfigError as error:
                 if self._connection is None:

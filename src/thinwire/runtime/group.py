@@ -22,6 +22,7 @@ from thinwire.base import flat, piecewise
 from thinwire.base.command import command_options
 from thinwire.base.log import show_log
 from thinwire.base.system import REAL, System
+from thinwire.base.traffic import LinkMeter
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.bound import FEWEST
@@ -68,10 +69,12 @@ class Group(ABC):
         takes_mean: whether a round applies the mean of all workers' updates, as `isoloco` needs.
         auto_by_default: whether a script for DDP gets H="auto" in this group, and not H=8.
         system: the clock and the threads of the worker's rounds.
+        link_meter: counts all bytes on this machine's link, if rounds are only a part of them.
     """
 
     name = ""
     system: System = REAL
+    link_meter: LinkMeter | None = None
     global_ranks: Sequence[int] = ()
     needs_others = auto_by_default = False
     takes_mean = True
@@ -184,6 +187,7 @@ class Group(ABC):
         with members.keeping_problem():
             members.check()
             worker = Worker(given, inner, settings, members)
+            worker.stats.link_meter = self.link_meter
             self.check(worker)
             _check_stages(settings, members, self.auto_by_default)
         self._join_or_refuse(members, None if members.problem else worker)

@@ -68,7 +68,9 @@ class Progress:
         """The bytes on this machine's link so far, and those of DDP; 0 if they are not known."""
         stats = self._worker.stats
         link, ddp = max(self._sent, self._received), self._of_ddp
-        if self._worker.members.fixed:
+        if stats.link_meter is not None:
+            link = max(stats.on_link()[:2])
+        elif self._worker.members.fixed:
             link, ddp = stats.link, stats.ddp_link
         return link, 0 if stats.unknown else ddp
 

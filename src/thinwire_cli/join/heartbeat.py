@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, get_args
 
 from thinwire.base.text import one_line
-from thinwire.script.joined.channel import State
+from thinwire.script.joined.channel import State, Transfer, TransferKind
 
 LIMIT = 1 << 14
 HISTORY_LIMIT = 1 << 16
@@ -47,7 +47,8 @@ class Heartbeat:
         speed: steps per second, including the time that it waits.
         waiting: the share of the time in which it has recently waited for rounds.
         waited: the seconds for which it has waited for rounds since this start.
-        first_step, holds, has_rounds, idle_at: see `Peer`.
+        first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
+        transfer, upload: see `Status`.
     """
 
     state: State = "starting"
@@ -71,11 +72,17 @@ class Heartbeat:
     holds: list[str] = field(default_factory=list)
     has_rounds: bool = False
     idle_at: int = 0
+    listens: bool = False
+    is_transferring: bool = False
+    transfer: list[Any] = field(default_factory=list)
+    upload: list[Any] = field(default_factory=list)
 
     @property
     def urgent(self) -> tuple[object, ...]:
         """What the other machines must learn at once when it changes."""
-        return self.state, self.reason, self.first_step, self.holds, self.has_rounds, self.idle_at
+        script = (self.first_step, self.holds, self.has_rounds, self.idle_at)
+        link = (self.is_transferring, self.transfer[:3], bool(self.upload))
+        return self.state, self.reason, script, link
 
     def to_bytes(self) -> bytes:
         """Returns what `read` takes."""
@@ -98,6 +105,9 @@ class Heartbeat:
             return None
         if not all(isinstance(folder, str) for folder in own.get("holds", ())):
             return None
+        for name in own.keys() & {"transfer", "upload"}:
+            if not _is_transfer(own[name]):
+                del own[name]  # A later release may know other kinds.
         for name in own.keys() & {"reason", "error"}:
             own[name] = one_line(own[name], MAX_REASON)
         return Heartbeat(**own)
@@ -139,6 +149,12 @@ def _is_number(value: object) -> bool:
     if type(value) is int:
         return abs(value) < 1 << 63
     return type(value) is float and math.isfinite(value)
+
+
+def _is_transfer(data: list[Any]) -> bool:
+    if len(data) != len(Transfer._fields) or data[0] not in get_args(TransferKind):
+        return False
+    return all(_is_number(number) and 0 <= number < 1e18 for number in data[1:])
 
 
 def _is_like(value: object, usual: object) -> bool:

@@ -132,6 +132,7 @@ class Launcher:
             start=start,
             incarnation=admission.incarnation,
             by_port=self._options.by_port,
+            listens=self._options.listen is not None,
             command=last.command,
             reached=last.reached,
         )

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.base.log import LOG, show_log
+from thinwire.base.traffic import Traffic
 from thinwire.port import open_place
 from thinwire.port.address import Address
 from thinwire.script.joined.channel import FolderChannel
@@ -51,14 +52,19 @@ def run_machine(
         variables: returns the environment variables that carry the option "join" to the command.
     """
     show_log()
-    registry = Registry(open_place(options.where, key=key), options.machines)
-    host = _RealHost(options, command, str(registry.store), shared, variables)
+    traffic = Traffic()
+    # A listener reads its own disk.
+    store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
+    registry = Registry(store, options.machines)
+    host = _RealHost(options, command, str(store), shared, variables, traffic)
     with ExitStack() as serving:
         port = None
         if options.listen is not None:
             assert key is not None
             registry.find()  # A wrong key or size is refused before the port opens.
-            server = Server(Path(options.where), options.listen, key.resolve(), options.machine)
+            server = Server(
+                Path(options.where), options.listen, key.resolve(), options.machine, traffic
+            )
             port = server.keeper()
             server.open()
             serving.callback(server.close)
@@ -77,8 +83,10 @@ class _RealHost:
         place: str,
         shared: list[str],
         variables: Variables,
+        traffic: Traffic,
     ) -> None:
         self.words = words
+        self.traffic = traffic
         self._options = options
         self._place = place
         self._shared = shared
@@ -107,6 +115,7 @@ class _RealHost:
             "machine": options.machine,
             "machines": options.machines,
             "own_data": options.own_data,
+            "listens": options.listen is not None,
             "speed": options.speed,
             "command": digest(self.words, options.machine).hex()[:16],
             "seed": admission.seed,
@@ -158,6 +167,7 @@ class _RealCommand:
         self.channel = channel
         self._host = host
         self._child = Child(channel)
+        self._counted = (0, 0)
 
     @property
     def stopped_by(self) -> int:
@@ -173,6 +183,12 @@ class _RealCommand:
 
     def kill(self) -> None:
         self._child.kill()
+
+    def count_traffic(self) -> None:
+        counted = self._host.traffic.on_link()
+        if counted != self._counted:
+            self._counted = counted
+            self.channel.publish_traffic(*counted)
 
     def training_has_failed(self) -> bool:
         return training_has_failed(self.channel.folder)

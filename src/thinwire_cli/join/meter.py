@@ -18,6 +18,8 @@ WINDOW_ROUNDS = 4
 MIN_IDLE_SECONDS = 5.0
 MIN_IDLE_STEPS = 5
 """A script is idle after a pause longer than both `MIN_IDLE_SECONDS` and this many of its steps."""
+MIN_TRANSFER = 1.0
+"""Seconds from which a transfer is worth a heartbeat."""
 MIN_LOSS_SECONDS = 1.0
 MIN_LOSS_STEPS = 5
 """A reported loss is the mean over at least `MIN_LOSS_SECONDS`, and at least this many steps."""
@@ -84,6 +86,9 @@ class Meter:
             holds=status.holds,
             has_rounds=status.rounds > 0,
             idle_at=status.step if is_idle else 0,
+            is_transferring=bool(status.moving_since) and now - status.moving_since >= MIN_TRANSFER,
+            transfer=list(status.transfer) if now - status.transfer_since >= MIN_TRANSFER else [],
+            upload=list(status.upload),
         )
 
     def _update_window(self, sample: _Sample) -> tuple[float, float]:

@@ -168,7 +168,13 @@ class Registry:
         if TRAINED not in self.store.names(""):
             return False
         # In a store that lets old objects expire, `RUN` may be gone while the run continues.
-        return not self.store.names("machines")
+        if self.store.names("machines"):
+            return False
+        # A script that was joining may have put its settings into a new listener's folder.
+        try:
+            return not json.loads(self.store.get(TRAINED) or b"{}")["notes"]
+        except (ConfigError, ValueError, LookupError, TypeError):
+            return True
 
     def find(self, timeout: float | None = None) -> int | None:
         """Returns the seed of the run in the store; None if there is none."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from thinwire.base.encryption import read_key_file
 from thinwire.base.log import LOG
 from thinwire.base.store import open_store
+from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError
 from thinwire.port import loading_grpc
 from thinwire.port.address import Address
@@ -38,9 +39,18 @@ class Server:
         address: where to listen.
         key: the run's key file.
         machine: the launcher's.
+        traffic: counts what it exchanges with other machines.
     """
 
-    def __init__(self, folder: Path, address: Address, key: Path, machine: int) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        address: Address,
+        key: Path,
+        machine: int,
+        traffic: Traffic | None = None,
+    ) -> None:
+        self._traffic = traffic
         self._folder = folder
         self._address = address
         self._key = key
@@ -71,7 +81,7 @@ class Server:
         deadline = time.monotonic() + (HANDOVER_TIMEOUT if follows_another else 0.0)
         while self._listener is None:
             try:
-                self._listener = Listener(self._folder, self._address, key)
+                self._listener = Listener(self._folder, self._address, key, self._traffic)
             except ConfigError:
                 if time.monotonic() > deadline:
                     raise

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
-from thinwire.script.joined.channel import HALTED, STOPPING, Status
+from thinwire.script.joined.channel import HALTED, STOPPING, Status, transfer_of
 from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
 from thinwire_cli.join.host import Command
 from thinwire_cli.join.registry import TRAINED, Registry
@@ -79,6 +79,8 @@ class Shutdown:
             self._requested_at = now
         # A script that is in no round now has nothing that a last one would wait for.
         has_round = bool(status.holds) and not (is_halted or own.idle_at)
+        if own.is_transferring:
+            self._requested_at = now  # Its last round is under way.
         if not has_round or self._run_is_done or now - self._requested_at > LAST_ROUND_TIMEOUT:
             self._end_command(BY_REQUEST)
 
@@ -117,6 +119,15 @@ class Shutdown:
                 return f"this script would need {format_seconds(seconds_left)} to reach its end"
         if steps_on and now - self._last_round.time > CATCH_UP_TIMEOUT:
             return f"this script still takes steps after {format_seconds(CATCH_UP_TIMEOUT)}"
+        transfer = transfer_of(own.transfer)
+        if (
+            transfer is not None
+            and transfer.catches_up
+            and transfer.seconds_left > CATCH_UP_TIMEOUT
+        ):
+            return (
+                f"this machine would need {format_seconds(transfer.seconds_left)} to get its model"
+            )
         if not status.taken and TRAINED not in self._registry.store.names(""):
             return "the listener that had its model is lost"
         return ""

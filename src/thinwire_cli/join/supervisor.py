@@ -11,7 +11,7 @@ from typing import NamedTuple
 from thinwire.base.system import Thread
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.script.joined.channel import ClusterView, Peer, State, Status
+from thinwire.script.joined.channel import ClusterView, Peer, State, Status, transfer_of
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import ENDED, Heartbeat
 from thinwire_cli.join.host import Command
@@ -112,10 +112,12 @@ class Supervisor:
             self._wake.clear()
             now = self._system.monotonic()
             self._measure(now)
+            self._command.count_traffic()
             self.shutdown.kill_if_overdue(now)
             if self._final is None:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
-            is_urgent = self._has_urgent_news and not has_failed
+            # The progress of a transfer can wait for the next poll.
+            is_urgent = self._has_urgent_news and not (has_failed or self._heartbeat.transfer)
             if not is_urgent and now - self._polled_at < self._intervals.store:
                 continue
             try:
@@ -136,7 +138,9 @@ class Supervisor:
         heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
         state, reason = self._final or self._running_state()
         if state in ENDED:
-            heartbeat = replace(heartbeat, holds=[], idle_at=0)
+            heartbeat = replace(
+                heartbeat, holds=[], idle_at=0, is_transferring=False, transfer=[], upload=[]
+            )
         self._heartbeat = replace(
             heartbeat,
             state=state,
@@ -221,6 +225,10 @@ class Supervisor:
                 has_rounds=heartbeat.has_rounds,
                 idle_at=heartbeat.idle_at,
                 steps=heartbeat.steps,
+                listens=heartbeat.listens,
+                is_transferring=heartbeat.is_transferring,
+                transfer=transfer_of(heartbeat.transfer),
+                uploads=bool(heartbeat.upload),
             )
         self._channel.publish(ClusterView(peers, registry.stop, self._store_was_lost))
         return heartbeats

@@ -2,6 +2,7 @@
 
     view            from the launcher: what the heartbeats of the other machines say
     status          from the script's first rank, after each step
+    traffic         from the launcher: the bytes that it has sent and received
     stopping        exists once either has seen a signal to stop
     halted          exists after the last round that `thinwire stop` asks for
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
@@ -17,13 +18,15 @@ from __future__ import annotations
 import json
 import os
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from thinwire.base.command import command_options
+from thinwire.base.units import format_seconds, format_size
 
 State = Literal["starting", "training", "stopping", "stopped", "failed", "finished", "silent"]
 """What a machine is doing. It is "silent" if its launcher has sent no heartbeat for a while."""
@@ -31,7 +34,50 @@ RUNNING: tuple[State, ...] = ("starting", "training")
 STOPPING = "stopping"
 HALTED = "halted"
 NOTIFIED = "notified"
-STATUS_BYTES = 1024
+STATUS_BYTES = 2048
+TransferKind = Literal["model", "frozen", "rounds", "send", "receive", "store", "store frozen"]
+ACTIVITIES: dict[TransferKind, str] = {
+    "model": "receives the run's model",
+    "frozen": "receives the run's frozen tensors",
+    "rounds": "receives the rounds that it has missed",
+    "send": "sends its update",
+    "receive": "receives a round's updates",
+    "store": "stores the run's model in the background",
+    "store frozen": "stores the run's frozen tensors in the background",
+}
+
+
+class Transfer(NamedTuple):
+    """A long transfer of one machine, of which `done` of `total` bytes have crossed its link.
+
+    Example:
+        >>> print(Transfer("model", 12_000_000, 48_000_000, 90.0))
+        receives the run's model: 12.0 MB of 48.0 MB (25 %), 90 s left
+    """
+
+    kind: TransferKind
+    done: int
+    total: int
+    seconds_left: float
+    """0 if that is not known."""
+
+    @property
+    def catches_up(self) -> bool:
+        """Whether its machine is on its way to the run's newest model."""
+        return self.kind in ("model", "frozen", "rounds")
+
+    def __str__(self) -> str:
+        percent = 100 * self.done // max(1, self.total)
+        left = (
+            f", {format_seconds(round(self.seconds_left))} left" if self.seconds_left >= 1 else ""
+        )
+        sizes = f"{format_size(self.done)} of {format_size(self.total)}"
+        return f"{ACTIVITIES[self.kind]}: {sizes} ({percent} %){left}"
+
+
+def transfer_of(data: Sequence[Any] | None) -> Transfer | None:
+    """Returns the transfer in plain data; None for none."""
+    return Transfer(*data) if data else None
 
 
 class Peer(NamedTuple):
@@ -46,6 +92,10 @@ class Peer(NamedTuple):
         has_rounds: whether it has taken part in a round since its start.
         idle_at: the step at which its script has paused for long; else 0.
         steps: at which its script is expected to end; 0 if that is not known.
+        listens: whether the run's store is on its own disk.
+        is_transferring: whether a call of its rounds has been moving bytes for a while.
+        transfer: the progress of that, if it is known.
+        uploads: whether it stores the model in the background.
     """
 
     state: State
@@ -56,6 +106,10 @@ class Peer(NamedTuple):
     has_rounds: bool = False
     idle_at: int = 0
     steps: int = 0
+    listens: bool = False
+    is_transferring: bool = False
+    transfer: Transfer | None = None
+    uploads: bool = False
 
 
 class ClusterView(NamedTuple):
@@ -88,6 +142,10 @@ class Status:
         loss_sum, losses: the sum of the losses of so many steps.
         waited: seconds for which rounds have held it up.
         waits_since: the monotonic clock when the current wait began; else 0.
+        moving_since: the same for a store call that may move many bytes.
+        transfer_since: the same for `transfer`.
+        transfer: a `Transfer` for which its rounds wait; empty if there is none.
+        upload: one in the background.
     """
 
     first_step: int = -1
@@ -102,6 +160,10 @@ class Status:
     losses: int = 0
     waited: float = 0.0
     waits_since: float = 0.0
+    moving_since: float = 0.0
+    transfer_since: float = 0.0
+    transfer: Sequence[Any] = ()
+    upload: Sequence[Any] = ()
 
 
 class Channel(ABC):
@@ -193,9 +255,22 @@ class FolderChannel(Channel):
             text = (self.folder / "view").read_bytes()
             if text != self._view_text:
                 peers, *flags = json.loads(text)
-                self._view = ClusterView({int(m): Peer(*peer) for m, peer in peers.items()}, *flags)
+                self._view = ClusterView({int(m): _peer(peer) for m, peer in peers.items()}, *flags)
                 self._view_text = text
         return self._view
+
+    def publish_traffic(self, sent: int, received: int) -> None:
+        """Gives the command the bytes that the launcher has moved over this machine's link."""
+        with suppress(OSError):
+            (self.folder / "traffic.part").write_text(f"{sent} {received}")
+            os.replace(self.folder / "traffic.part", self.folder / "traffic")
+
+    def traffic(self) -> tuple[int, int]:
+        """Returns what `publish_traffic` was last given."""
+        with suppress(ValueError):
+            sent, received = map(int, self.text_of("traffic").split())
+            return sent, received
+        return 0, 0
 
     def report(self, status: Status) -> None:
         # One write in place, since each step calls this.
@@ -208,6 +283,11 @@ class FolderChannel(Channel):
         with suppress(OSError, ValueError, TypeError):
             return Status(**json.loads((self.folder / "status").read_bytes()))
         return None
+
+
+def _peer(data: Sequence[Any]) -> Peer:
+    peer = Peer(*data)
+    return peer._replace(transfer=transfer_of(peer.transfer))
 
 
 @cache

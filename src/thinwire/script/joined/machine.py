@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
+from weakref import WeakSet
 
 import torch.distributed as dist
 
 from thinwire.base.command import command_options
+from thinwire.base.system import REAL
+from thinwire.base.traffic import LinkMeter
+from thinwire.bucket.cache import DiskCache
+from thinwire.bucket.cache_folder import open_cache
 from thinwire.bucket.driver import followed
 from thinwire.errors import ConfigError
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.loaders import MachineData, MachineShape
 from thinwire.script.joined.data.split import StepRatioPlan
-from thinwire.script.joined.phases import Phase, open_driver
-from thinwire.script.joined.protocol import JoinProtocol, MachineId
+from thinwire.script.joined.environment import Environment, MachineId
+from thinwire.script.joined.phases import TRAFFIC, Phase, open_driver
+from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.rendezvous import exchange_shapes
 from thinwire.script.joined.speeds.first import SpeedInfo, fixed_H, plans_at_start
 
@@ -28,18 +35,56 @@ SPANS_MACHINES = (
 def own_identity() -> MachineId:
     """Returns which machine this process belongs to."""
     options = command_options()["join"]
-    return MachineId(options["machine"], options["machines"], options.get("life", 0))
+    return MachineId(
+        options["machine"],
+        options["machines"],
+        options.get("life", 0),
+        options.get("listens", False),
+    )
 
 
 def protocol_for(phase: Phase) -> JoinProtocol:
     """Returns this machine's protocol for the run of a phase."""
     identity = own_identity()
-    driver = open_driver(phase.folder, followed(identity.machines))
-    protocol = JoinProtocol(identity, phase, driver, launcher_channel(), phase.successor)
+    environment = Environment(
+        driver=open_driver(phase.folder, followed(identity.machines)),
+        connect=partial(open_driver, phase.folder, timeout=0.0),
+        channel=launcher_channel(),
+        open_cache=partial(_open_cache, identity),
+        find_next_phase=phase.successor,
+    )
+    protocol = JoinProtocol(identity, phase, environment)
+    protocol.link_meter = _LINK
+    _PROTOCOLS.add(protocol)
     if not command_options()["join"]["own_data"]:
         # Round metadata compares the batches, which dropout cannot hide.
         protocol.skip_first_checksum()
     return protocol
+
+
+def _open_cache(identity: MachineId, run: int, model_bytes: int) -> DiskCache | None:
+    # A folder, also that of this machine's own listener, is as near as the cache would be.
+    if identity.listens or "://" not in command_options()["join"]["where"]:
+        return None
+    return open_cache(run, identity.machine, model_bytes, REAL.time())
+
+
+def _bytes_on_link() -> tuple[int, int]:
+    """Returns what this process and its launcher have sent and received."""
+    sent, received = TRAFFIC.on_link()
+    channel = launcher_channel()
+    of_launcher = (0, 0) if channel is None else channel.traffic()
+    return sent + of_launcher[0], received + of_launcher[1]
+
+
+_LINK = LinkMeter(_bytes_on_link)
+_PROTOCOLS: WeakSet[JoinProtocol] = WeakSet()
+
+
+def stop_threads() -> None:
+    """Gives up all uploads, since a thread that works while Python exits can abort the process."""
+    for protocol in list(_PROTOCOLS):
+        protocol.stop_threads()
 
 
 def own_ranks() -> tuple[int, int]:

@@ -85,8 +85,29 @@ def just_ended(peers: Peers) -> set[int]:
 
 
 def holding(peers: Peers, folder: str) -> list[int]:
-    """Returns the machines that train, and have the model of the phase in this folder."""
-    return sorted(m for m, p in peers.items() if p.state == "training" and folder in p.holds)
+    """Returns the machines that train, and have the newest model of the phase in this folder."""
+    training = (m for m, p in peers.items() if p.state == "training" and folder in p.holds)
+    return sorted(set(training) - catching_up(peers))
+
+
+def catching_up(peers: Peers) -> set[int]:
+    """Returns the machines that are on their way to the run's newest model."""
+    running = {m: peer for m, peer in peers.items() if peer.state in RUNNING}
+    return {m for m, peer in running.items() if peer.transfer and peer.transfer.catches_up}
+
+
+def turn_to_store(peers: Peers, folder: str, machine: int, listens: bool) -> int:
+    """Returns how many machines should store the model rather than this one.
+
+    A listener comes first, since its store is on its own disk.
+
+    Example:
+        >>> peers = {0: Peer("training", holds=("",)), 2: Peer("starting", listens=True)}
+        >>> turn_to_store(peers, "", 1, listens=False), turn_to_store(peers, "", 1, listens=True)
+        (1, 0)
+    """
+    able = [m for m in holding(peers, folder) if not peers[m].idle_at]
+    return sum((not peers[m].listens, m) < (not listens, machine) for m in able)
 
 
 def seed_machine_of(

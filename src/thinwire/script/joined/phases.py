@@ -16,6 +16,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from thinwire.base.command import command_options, key_of_run
+from thinwire.base.traffic import Traffic
 from thinwire.bucket.calls import Create, Names, StoreCoroutine, get, unless_stopped
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import inside_place, numbers
@@ -98,11 +99,19 @@ def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
     return phase
 
 
-def open_driver(folder: str = "", follow: Follow | None = None) -> Driver:
+TRAFFIC = Traffic()
+"""What this process has exchanged with the run's store."""
+
+
+def open_driver(
+    folder: str = "", follow: Follow | None = None, timeout: float = DEFAULT_STORE_TIMEOUT
+) -> Driver:
     """Returns a new driver for the run's store, or for the folder of a phase inside it."""
-    where = inside_place(command_options()["join"]["where"], folder)
-    store = open_place(where, key=key_of_run(None), follow=follow)
-    return Driver(store, DEFAULT_STORE_TIMEOUT, launcher_channel())
+    options = command_options()["join"]
+    where = inside_place(options["where"], folder)
+    is_own = options.get("listens", False)
+    store = open_place(where, None, key_of_run(None), follow, TRAFFIC, is_own)
+    return Driver(store, timeout, launcher_channel())
 
 
 @cache

@@ -5,24 +5,29 @@ Read `joining`, `rounds` and `leave`. They are built from the steps in bucket/ro
 - round metadata beside each update, from which all machines derive the same `RunState`;
 - the heartbeats that the launcher has read, which tell whom a round need not wait for;
 - the choice of the machine whose model seeds a new run;
+- getting the model by the cheapest way, and giving it to others (model/);
+- waits that no timeout ends while bytes are moving;
 - storing the run again if a new listener has replaced the one that had it;
 - the end of a run whose machines have taken different numbers of steps.
 
-The class touches no clock, socket or file. It is given a `Driver`, which has the store and the
-clock, and a `Channel` to the launcher. So tests/simulator runs it unchanged, in virtual time.
+The class touches no clock, socket or file. It is given an `Environment` with the store, the
+clock, the disk and the launcher. So tests/simulator runs it unchanged, in virtual time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from thinwire.base.backoff import doubling
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at, Stages
 from thinwire.base.warning import log_warning
+from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.calls import (
     MAX_POLL,
     MIN_POLL,
@@ -32,22 +37,53 @@ from thinwire.bucket.calls import (
     Pause,
     Stopped,
     StoreCoroutine,
+    get,
     now,
     unless_stopped,
 )
-from thinwire.bucket.driver import Driver
-from thinwire.bucket.layout import SETTINGS, RoundManifest
-from thinwire.bucket.manifests import DEFAULT_WAIT, TURN_DELAY, Frames, WorkerConfig
+from thinwire.bucket.checkpoints import StoredCheckpoint
+from thinwire.bucket.chunks import long_vectors
+from thinwire.bucket.large import create_update, get_updates
+from thinwire.bucket.layout import SETTINGS, WITH_CHUNKS, RoundManifest, numbers
+from thinwire.bucket.manifests import (
+    DEFAULT_WAIT,
+    TURN_DELAY,
+    Decision,
+    Frames,
+    Manifests,
+    WorkerConfig,
+)
 from thinwire.bucket.membership import Incarnation, RoundMembership, StoreLost, read_membership
 from thinwire.bucket.metadata import RoundMetadata, metadata_in
-from thinwire.bucket.opening import Run, await_run, join_format, log_encryption, run_or_nothing
+from thinwire.bucket.opening import (
+    await_run,
+    frozen_checksums,
+    join_format,
+    log_encryption,
+    run_or_nothing,
+    write_settings,
+)
 from thinwire.bucket.rounds import OpenedRun, StoreRounds
 from thinwire.errors import ConfigError
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
 from thinwire.runtime.round import Round
-from thinwire.script.joined.channel import HALTED, Channel
-from thinwire.script.joined.peers import Peers, PeerTracker, excused, holding, seed_machine_of
+from thinwire.script.joined.channel import HALTED, RUNNING, Channel
+from thinwire.script.joined.environment import Environment, MachineId, MachineIncarnation
+from thinwire.script.joined.model.download import Downloader, Others
+from thinwire.script.joined.model.provider import CHECKPOINT_INTERVAL, ModelProvider
+from thinwire.script.joined.model.requests import Request, withdraw
+from thinwire.script.joined.model.room import Room
+from thinwire.script.joined.model.upload import Uploader
+from thinwire.script.joined.peers import (
+    Peers,
+    PeerTracker,
+    catching_up,
+    excused,
+    holding,
+    seed_machine_of,
+    turn_to_store,
+)
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.run_state import (
     Metadata,
@@ -58,44 +94,18 @@ from thinwire.script.joined.run_state import (
     with_most_advanced,
     with_stages,
 )
+from thinwire.script.joined.transfers import TransferMeter
+from thinwire.script.joined.waits import FIRST_REMINDER, TransferWaits
 
 R = TypeVar("R")
 PAUSE_TIMEOUT = 10.0
 """Seconds for which a round waits for a machine that takes no steps, as in an evaluation."""
-CHECKPOINT_INTERVAL = 100
-"""Rounds between two model checkpoints: the default's updates then weigh about as much as these."""
-FIRST_REMINDER = 5.0
-"""Seconds after which the log says what a machine waits for at its start."""
-
-
-@dataclass(frozen=True)
-class MachineId:
-    """Which machine of a run this is.
-
-    Args:
-        machine: its number.
-        machines: how many the run has.
-        incarnation: the number by which its launcher names this start.
-    """
-
-    machine: int
-    machines: int
-    incarnation: int = 0
-
-
-class MachineIncarnation(Incarnation):
-    """The claim of a machine, which knows when a store has lost the run for good."""
-
-    def __init__(
-        self, rank: int, run: Run, token: str, driver: Driver, channel: Channel | None
-    ) -> None:
-        super().__init__(rank, str(driver.store), run, token)
-        self._is_port = driver.store.restarts
-        self._channel = channel
-
-    def restores_lost_store(self) -> bool:
-        """Returns True for a listener, and for a folder that the launcher has found emptied."""
-        return self._is_port or (self._channel is not None and self._channel.view().store_was_lost)
+REQUEST_INTERVAL = 30.0
+"""Seconds between two looks for requests, while no heartbeat shows a machine that catches up."""
+STORE_TURN = 20.0
+"""Seconds for which a machine leaves a request to each one whose turn comes before its own."""
+START = "start"
+"""Holds the running statistics with which the run began."""
 
 
 class JoinProtocol(StoreRounds):
@@ -104,9 +114,7 @@ class JoinProtocol(StoreRounds):
     Args:
         identity: this machine's.
         phase: each optimizer of the script, and each of its phases, has a run of its own.
-        driver: makes the calls to that run's store.
-        channel: to the launcher; None if that runs on another host.
-        find_next_phase: returns the phase after this one, if a machine has announced it.
+        environment: the store, the disk and the launcher of that run.
 
     Attributes:
         state: what this machine knows of the run.
@@ -114,21 +122,18 @@ class JoinProtocol(StoreRounds):
         origin: that of the checkpoint which its script has loaded; see `opening.compare`. It is ""
             if the checkpoint names none, and None without a checkpoint.
         left_out: the machines that are too slow to take part.
+        driver: makes its calls to the store.
+        transfers, uploads: follow the transfers for which its rounds wait, and the others.
         on_metadata: functions that get the metadata of each round in which it takes part.
         on_round_end: functions that are called when a round has ended, in the round's thread.
     """
 
     auto_by_default = True
     is_of_script = True
+    waits_for_transfers = True
 
-    def __init__(
-        self,
-        identity: MachineId,
-        phase: Phase,
-        driver: Driver,
-        channel: Channel | None,
-        find_next_phase: Callable[[], Phase | None],
-    ) -> None:
+    def __init__(self, identity: MachineId, phase: Phase, environment: Environment) -> None:
+        driver = environment.driver
         config = WorkerConfig(
             place=str(driver.store),
             rank=identity.machine,
@@ -141,6 +146,9 @@ class JoinProtocol(StoreRounds):
         super().__init__(config)
         self.system = driver.system
         self.phase = phase
+        self.driver = driver
+        self.transfers = TransferMeter(self.name, self.system)
+        self.uploads = TransferMeter(self.name, self.system)
         self.state = RunState()
         self.metadata = RoundMetadata()
         self.origin: str | None = None
@@ -148,41 +156,58 @@ class JoinProtocol(StoreRounds):
         self.on_metadata: list[Callable[[Metadata], None]] = []
         self.on_round_end: list[Callable[[], None]] = []
         self._identity = identity
-        self._driver = driver
-        self._channel = channel
-        self._find_next_phase = find_next_phase
+        self._environment = environment
+        self._channel = environment.channel
         self._tracker = PeerTracker(self.rank, self.N)
         self._seed_machine = phase.seed_machine
         self._last_steps: dict[int, int] = {}
         self._round_has_waited = 0.0
         self._was_last_round = False
+        self._room = Room()
+        self._waits = TransferWaits(self.name, self.system)
+        self._is_held = False
+        self._others = _others_in(self._channel, phase.folder, self.N)
+        # These exist once the machine has joined.
+        self._own_frozen: list[int]
+        self._model_bytes: int
+        self._disk: DiskCache | None
+        self._downloader: Downloader
+        self._provider: ModelProvider
+        # Of the present catching up.
+        self._has_chosen_way = False
+        self._backlog = 0
+        self._at_hand: Frames = {}
+        # When it last looked for requests, and when it first saw each.
+        self._looked_at = -math.inf
+        self._requests_seen: dict[str, float] = {}
 
     def __repr__(self) -> str:
         return f"JoinProtocol({self._config.place!r}, machine={self.rank}, machines={self.N})"
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
-        return self._driver.drive(coroutine)
+        return self.driver.drive(coroutine)
 
     @property
     def _peers(self) -> Peers:
-        return {} if self._channel is None else self._channel.view().peers
+        return _peers_in(self._channel)
 
     # The start.
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         if self._channel is not None:
-            yield from self._wait_for_model()
+            yield from self._wait_for_lost_run()
             yield from self._choose_seed_machine()
         if self.rank == 0:
-            log_encryption(self._driver.store)
+            log_encryption(self.driver.store)
         opened = yield from self._open_run()
         token = self.system.random_bytes(4).hex()
-        claim = MachineIncarnation(self.rank, opened.settings, token, self._driver, self._channel)
-        yield from self._enter(worker, opened, claim, self._checkpoint_delay())
+        claim = MachineIncarnation(self.rank, opened.settings, token, self.driver, self._channel)
+        has_other_frozen = yield from self._get_model(worker, opened, claim)
         # If a new listener has got the claim, no later check would find the rest missing.
-        if self._driver.outages and SETTINGS not in (yield Names("")):
+        if self.driver.outages and SETTINGS not in (yield Names("")):
             yield from self._restore_store(worker)
-        self.state.began_with_other_weights = opened.has_other_weights
+        yield from self._provide_model(worker, opened.is_created)
+        self.state.began_with_other_weights = opened.has_other_weights or has_other_frozen
         self.state.origin = opened.settings.get("origin", "")
 
         members = yield from read_membership(worker.round, self._manifests.last)
@@ -196,15 +221,15 @@ class JoinProtocol(StoreRounds):
             yield from self._arrive(
                 worker, opened.is_created, opened.has_other_weights and not resumes
             )
-        self._driver.has_joined = True
+        self.driver.has_joined = True
         self._look_for_next_phase()
 
-    def _wait_for_model(self) -> StoreCoroutine[None]:
-        """Returns once the store has a model, or no machine has one that the store lacks."""
+    def _wait_for_lost_run(self) -> StoreCoroutine[None]:
+        """Returns once the store has the run, or no machine has one that the store has lost."""
         began = yield from now()
         pauses = doubling(MIN_POLL, 1.0)
         next_reminder = FIRST_REMINDER
-        while not (yield Names("state")):
+        while SETTINGS not in (yield Names("")):
             holders = holding(self._peers, self.phase.folder)
             if not holders:
                 return
@@ -243,6 +268,7 @@ class JoinProtocol(StoreRounds):
         if found is None and self.rank != self._seed_machine:
             found = yield from await_run(place, self._seed_timeout())
         own = self._proposal(found, join_format())
+        self._own_frozen = frozen_checksums(own)
         own["origin"] = own["name"] if self.origin is None else self.origin
         return (yield from self._open(own, found))
 
@@ -254,11 +280,80 @@ class JoinProtocol(StoreRounds):
         """
         return DEFAULT_WAIT + TURN_DELAY * self.rank
 
-    def _checkpoint_delay(self) -> float:
-        """Returns the seconds after which this machine stores a missing first checkpoint."""
-        if self.rank == self._seed_machine:
-            return self._delay_in_rank_order()
-        return self._seed_timeout()
+    def _get_model(
+        self, worker: Worker, opened: OpenedRun, claim: Incarnation
+    ) -> StoreCoroutine[bool]:
+        """Gives the worker the run's newest model; returns whether it had other frozen tensors."""
+        whole = self._site.whole
+        like = whole.like_state()
+        self._model_bytes = sum(v.nbytes for v in long_vectors(like.anchor, like.outer).values())
+        self._disk = self._environment.open_cache(self.fingerprint, self._model_bytes)
+        self._downloader = Downloader(
+            self._config, whole, self._disk, self._others, self.transfers, self._model_bytes,
+            self.system,
+        )  # fmt: skip
+        yield from withdraw(self.rank)
+        pairs = enumerate(zip(frozen_checksums(opened.settings), self._own_frozen, strict=True))
+        other_frozen = {number: theirs for number, (theirs, own) in pairs if theirs != own}
+        if other_frozen:
+            log_warning(
+                "different-weights",
+                "%s: %d frozen tensors differ from the run's, first %r, and are replaced by them",
+                self.name, len(other_frozen), worker.frozen[min(other_frozen)][0],
+            )  # fmt: skip
+            yield from self._downloader.read_frozen(other_frozen)
+        self._set_up(worker, opened.settings, claim)
+        self._downloader.checkpoints = self._checkpoints
+        self._manifests = Manifests(self._config, claim, self._downloader, self._site)
+        self._provider = self._new_provider()
+        # In earlier formats any machine may have stored the first model.
+        has_first = not opened.has_other_weights and opened.settings["format"] >= WITH_CHUNKS
+        if has_first:
+            yield from self._share_first_statistics(worker, opened.is_created)
+        checkpoint = yield from self._downloader.cheapest(0 if has_first else None)
+        if checkpoint is not None:
+            yield from self._load(checkpoint)
+        self._has_chosen_way = True
+        yield from self._replay_and_claim()
+        return bool(other_frozen)
+
+    def _share_first_statistics(self, worker: Worker, is_created: bool) -> StoreCoroutine[None]:
+        """Gives a machine with the run's first weights its first running statistics, too."""
+        own = self._statistics.behind_state(0)
+        # A store that was lost has neither these nor the first round.
+        if not own or numbers((yield Names("rounds")))[:1] not in ([], [0]):
+            return
+        began = yield from now()
+        pauses = doubling(MIN_POLL, 1.0)
+        while (frame := (yield from get(START))) is None:
+            if is_created or (yield Pause(next(pauses))) - began > self._seed_timeout():
+                yield Create(START, own)
+        self._site.whole.write_statistics(self._statistics.of_state(frame, 0))
+
+    def _new_provider(self) -> ModelProvider:
+        peers = partial(_peers_in, self._channel)
+
+        def is_running(machine: int) -> bool:
+            return machine not in peers() or peers()[machine].state in RUNNING
+
+        uploader = Uploader(
+            self.fingerprint, self._environment.connect, self.uploads, self.system, is_running,
+            may_clean_up=lambda: not catching_up(peers()),
+        )  # fmt: skip
+        return ModelProvider(
+            self._config, self._checkpoints, uploader, self._disk, self._model_bytes,
+            self._identity.listens, self.system,
+        )  # fmt: skip
+
+    def _provide_model(self, worker: Worker, is_created: bool) -> StoreCoroutine[None]:
+        """Begins to store the model that the machine has just got, where that is due."""
+        last = self._manifests.last
+        # A listener stores it for nothing, so the creator leaves that to one that runs.
+        has_listener = any(p.listens and p.state in RUNNING for p in self._peers.values())
+        copy = None
+        if self._identity.listens or (is_created and not has_listener):
+            copy = yield from self._provider.store_if_missing(worker, last)
+        self._provider.start_cache(worker, last, copy)
 
     # Rounds.
 
@@ -269,9 +364,9 @@ class JoinProtocol(StoreRounds):
             stop = self._channel is not None and self._channel.view().stop
             incarnation = self._identity.incarnation
             self.metadata = replace(self.metadata, incarnation=incarnation, stop=stop)
-            outages = self._driver.outages
+            outages = self.driver.outages
             yield from self._run_until_counted(round)
-            if self._driver.outages > outages:
+            if self.driver.outages > outages:
                 yield from self._recover_from_outage(round)
             self._look_for_next_phase()
             if self._channel is not None:
@@ -285,6 +380,7 @@ class JoinProtocol(StoreRounds):
         number = worker.round
         before = self._manifests.last
         yield from self._begin_round(round)
+        self._is_held = False
         counts = False
         while not counts:
             try:
@@ -294,7 +390,7 @@ class JoinProtocol(StoreRounds):
                 if self._posted_in != worker.round:
                     yield from self._replay_missed(round, has_lost_objects)
                 if has_lost_objects and not self._incarnation.restores_lost_store():
-                    yield from self._store_if_expired(worker)
+                    yield from self._provider.store_if_missing(worker, self._manifests.last)
                 if self.state.has_ended:
                     raise RunEnded
                 counts = yield from self._take_part(round, has_missed=worker.round > number)
@@ -306,6 +402,10 @@ class JoinProtocol(StoreRounds):
                 round.mark_disturbed()
                 self._site.give_up_round(has_posted=self._posted_in == worker.round)
                 return
+            finally:
+                self.transfers.end()
+        if self._is_held:
+            round.mark_disturbed()  # Its time says nothing of the link.
         # `_log_changes` names the first round alone, unless it is the first of the run.
         self._warn_if_alone(worker.round - 1, self._excused(), 2 if worker.round > 1 else 1)
         yield from self._end_round(round, number, before)
@@ -332,6 +432,118 @@ class JoinProtocol(StoreRounds):
         metadata = replace(self.metadata, times=round.note or [])
         return metadata.seal(self.fingerprint, round.worker.round, self.rank)
 
+    # Transfers.
+
+    def _create_update(self, name: str, frame: bytes) -> StoreCoroutine[bool]:
+        link_is_free = self._provider.uploader.link_is_free
+        link_is_free.clear()
+        try:
+            return (yield from create_update(name, frame, partial(self.transfers.update, "send")))
+        finally:
+            link_is_free.set()
+            self.transfers.end()
+
+    def get_updates(self, names: Sequence[str]) -> StoreCoroutine[list[bytes | None]]:
+        current = self.transfers.current
+        if current is not None and current.catches_up:
+            return (yield from get_updates(names))
+        try:
+            return (yield from get_updates(names, partial(self.transfers.update, "receive")))
+        finally:
+            self.transfers.end()
+
+    def _catch_up(self, round: Round, may_be_lost: bool) -> StoreCoroutine[int]:
+        try:
+            return (yield from super()._catch_up(round, may_be_lost))
+        finally:
+            self._has_chosen_way = False
+            self._backlog = 0
+            self.transfers.end()
+
+    def before_replay(self, round: int) -> StoreCoroutine[Frames | StoredCheckpoint]:
+        """Chooses the cheapest way at the first missed round; then shows the progress."""
+        if self._backlog <= 0:
+            self._backlog = yield from self._downloader.backlog(round)
+        if not self._has_chosen_way and self._backlog > self._model_bytes:
+            self._has_chosen_way = True
+            checkpoint = yield from self._downloader.cheapest(round)
+            if checkpoint is not None:
+                self._backlog = 0
+                return checkpoint
+        self._downloader.advance("rounds", 0, self._backlog)
+        self._at_hand = {} if self._disk is None else self._disk.frames(round)
+        return dict(self._at_hand)
+
+    def _maintain_store(
+        self, worker: Worker, decision: Decision, has_posted: bool
+    ) -> StoreCoroutine[None]:
+        manifest = decision.manifest
+        assert manifest is not None
+        nbytes = sum(map(len, decision.frames.values()))
+        at_hand, self._at_hand = self._at_hand, {}
+        new = {m: frame for m, frame in decision.frames.items() if at_hand.get(m) is not frame}
+        self._provider.cache_round(worker, manifest, new, nbytes)
+        if not has_posted:
+            self._backlog -= nbytes
+            self._downloader.advance("rounds", nbytes, max(0, self._backlog))
+            return
+        self._room.round_adds(nbytes)
+        if self.rank == manifest.ranks[0]:
+            yield from self._checkpoints.store_buffers(worker)
+        if self._stores(manifest) and not catching_up(self._peers):
+            yield from self._provider.store_if_due(worker, manifest)
+        yield from self._serve_requests(worker)
+
+    def _stores(self, manifest: RoundManifest | None) -> bool:
+        """Returns whether this machine stores the model after a round, if that is due."""
+        ranks = manifest.ranks if manifest else [self.rank]
+        listeners = [m for m, peer in self._peers.items() if peer.listens and m in ranks]
+        return self._identity.listens or (not listeners and self.rank == ranks[0])
+
+    def _serve_requests(self, worker: Worker) -> StoreCoroutine[None]:
+        """Lets the provider serve the machines that ask for the model."""
+        time = yield from now()
+        is_likely = self._channel is None or catching_up(self._peers)
+        if self.N == 1 or time - self._looked_at < (1.0 if is_likely else REQUEST_INTERVAL):
+            return
+        self._looked_at = time
+
+        def may_begin(request: Request) -> bool:
+            peers = self._peers
+            waited = time - self._requests_seen.setdefault(request.name, time)
+            turn = turn_to_store(peers, self.phase.folder, self.rank, self._identity.listens)
+            is_running = request.machine not in peers or peers[request.machine].state in RUNNING
+            is_served = any(peer.uploads and peer.state in RUNNING for peer in peers.values())
+            if is_served:
+                self._requests_seen[request.name] = time
+            return is_running and not is_served and waited >= STORE_TURN * turn
+
+        yield from self._provider.serve(worker, self._manifests.last, may_begin)
+
+    def attend(self, round: int, silent: Sequence[int], waited: float) -> StoreCoroutine[bool]:
+        """Serves requests, and finds out whether the bytes of a silent machine are moving."""
+        yield from self._serve_requests(self._site.worker)
+        self._round_has_waited = waited
+        peers = self._peers
+        busy = self._waits.busy(peers, silent, self._provider.uploader.is_busy)
+        if busy:
+            self._waits.log(round, "waits for", busy[0], peers[busy[0]], waited)
+        return bool(busy)
+
+    def holds_back(self) -> bool:
+        """Leaves room on the link of a machine that catches up."""
+        peers = self._peers
+        machine = self._room.waits_for(peers, self.system.monotonic())
+        if machine is not None:
+            self._is_held = True
+            round = self._site.worker.round
+            verb = "leaves room on the link of"
+            self._waits.log(round, verb, machine, peers[machine], self._round_has_waited)
+        return machine is not None
+
+    def is_transferring(self, rank: int) -> bool:
+        return rank in self._peers and self._peers[rank].is_transferring
+
     # The decision of a round.
 
     def expected(self, ranks: set[int], members: RoundMembership, waited: float) -> set[int]:
@@ -351,13 +563,20 @@ class JoinProtocol(StoreRounds):
             raise RunEnded
 
     def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
-        """Adds the most advanced machine, and the schedule of H="auto"."""
+        """Adds the bytes so far, the most advanced machine, and the schedule of H="auto"."""
+        last = self._manifests.last
+        before = (last.total or 0) if last else 0
+        manifest = replace(manifest, total=before + sum(map(len, frames.values())))
         metadata = metadata_in(frames, self.fingerprint, round)
         if not metadata:
             return manifest
-        manifest = with_most_advanced(manifest, metadata, self._manifests.last)
+        manifest = with_most_advanced(manifest, metadata, last)
         H = self._site.H
-        return with_stages(manifest, round, metadata, H) if isinstance(H, Stages) else manifest
+        if not isinstance(H, Stages):
+            return manifest
+        proposals = [each.proposed_stage for each in metadata.values() if each.proposed_stage]
+        proposal = self._room.proposal(H.chosen[-1], proposals[0] if proposals else [])
+        return with_stages(manifest, round, proposal, H)
 
     # What a round changes in the run state.
 
@@ -399,7 +618,7 @@ class JoinProtocol(StoreRounds):
         """Finds out whether machines that have left have begun the next phase."""
         last = self._manifests.last
         if self.state.has_ended or (last is not None and last.left):
-            self.state.next_phase = self._find_next_phase()
+            self.state.next_phase = self._environment.find_next_phase()
 
     def _export_state(self) -> Any:
         return self.state.to_json()
@@ -462,20 +681,36 @@ class JoinProtocol(StoreRounds):
             "%s: %s has lost the run, so this machine stores it again, as of round %d",
             self.name, self._config.place, worker.round,
         )  # fmt: skip
-        yield from self._incarnation.put_back()
+        last = self._manifests.last
+        nobody = RoundMembership.of([], None)
+        # These come before the settings: a machine that finds those must see how far the run is.
+        if last is not None:
+            yield Create(f"lists/{worker.round - 1}", last.to_bytes())
+            yield nobody.mark(worker.round, self.rank, "here")
         # Else a machine that comes later would train on from a finished model.
         finished = {machine for machine, peer in self._peers.items() if peer.state == "finished"}
         for machine in sorted((finished | self._manifests.left) - {self.rank}):
-            yield RoundMembership.of([], None).mark(worker.round, machine, "left")
-        last = self._manifests.last
-        if last is not None:
-            yield Create(f"lists/{worker.round - 1}", last.to_bytes())
-            stored = yield from self._manifests.read(worker.round - 1)
-            if stored is not None and stored.digest != last.digest:
-                if self._site.round is not None:
-                    yield from self._load_newest_checkpoint(worker, self._checkpoint_delay())
-                return
-        yield from self._checkpoints.store_once(worker)
+            yield nobody.mark(worker.round, machine, "left")
+        if last is None and (statistics := self._statistics.behind_state(0)):
+            yield Create(START, statistics)
+        yield from self._incarnation.put_back()
+        stored = None if last is None else (yield from self._manifests.read(worker.round - 1))
+        if last is not None and stored is not None and stored.digest != last.digest:
+            if self._site.round is not None:
+                checkpoint = yield from self._downloader.cheapest(None)
+                assert checkpoint is not None
+                yield from self._load(checkpoint)
+            return
+        # Of the machines at one round, the first one stores the model.
+        copy = None
+        if (yield write_settings(self._incarnation.run, f"settings/{worker.round}")):
+            copy = yield from self._provider.store_if_missing(worker, last)
+        # The manifests that lead on from the cached model are lost.
+        self._provider.renew_cache(worker, last, copy)
+
+    def _load(self, checkpoint: StoredCheckpoint) -> StoreCoroutine[None]:
+        yield from super()._load(checkpoint)
+        self._provider.start_cache(self._site.worker, self._manifests.last, None)
 
     # The end.
 
@@ -483,8 +718,18 @@ class JoinProtocol(StoreRounds):
         """Tells the others that this script has finished, unless a signal has ended it."""
         was_signalled = self._channel is not None and self._channel.was_signalled()
         # A script that leaves because its store has failed would wait for it once more.
-        if not (was_signalled or self._driver.failed):
+        if not (was_signalled or self.driver.failed):
             super().leave(worker)
+        self.stop_threads()
+
+    def release(self) -> None:
+        self.stop_threads()
+        super().release()
+
+    def stop_threads(self) -> None:
+        """Gives up what runs in the background."""
+        if hasattr(self, "_provider"):
+            self._provider.stop()
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
         # Its other ranks may have ended, so only a machine without any can store its model now.
@@ -492,6 +737,8 @@ class JoinProtocol(StoreRounds):
             with suppress(ConfigError, StoreLost):
                 yield from self._check_store(worker)
         yield from super().leaving(worker)
+        last = self._manifests.last
+        yield from self._provider.finish(worker, last, self._stores(last))
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
         """Lets a write travel with the next update; refuses other tensors than before."""
@@ -500,3 +747,17 @@ class JoinProtocol(StoreRounds):
                 f"{self.name}, round {worker.round}: {change.described(worker.spans.names)}, which "
                 "machines cannot follow with this optimizer. Make a new one at that point"
             )
+
+
+def _peers_in(channel: Channel | None) -> Peers:
+    return {} if channel is None else channel.view().peers
+
+
+def _others_in(channel: Channel | None, folder: str, machines: int) -> Others:
+    """Returns what a download needs to know of the other machines."""
+    if channel is None:  # Without heartbeats, any of them may have the model.
+        return Others(have_model=lambda: machines > 1, may_get_model=lambda: False)
+    return Others(
+        have_model=lambda: bool(holding(channel.view().peers, folder)),
+        may_get_model=lambda: any(p.state in RUNNING for p in channel.view().peers.values()),
+    )

@@ -22,9 +22,10 @@ from thinwire.bucket.calls import (
 )
 from thinwire.script.joined.channel import Channel
 from thinwire.script.joined.data.loaders import MachineShape
+from thinwire.script.joined.environment import MachineId
 from thinwire.script.joined.peers import just_ended
-from thinwire.script.joined.protocol import FIRST_REMINDER, MachineId
 from thinwire.script.joined.speeds.first import SpeedInfo
+from thinwire.script.joined.waits import FIRST_REMINDER
 
 START_TIMEOUT = 600.0
 """Seconds for which a new run waits for all its machines."""

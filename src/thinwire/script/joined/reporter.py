@@ -58,7 +58,7 @@ class Reporter:
         self._channel.mark(f"trains.{os.getpid()}")
         self._wrap_signal_handlers()
         self._count(protocol.phase.optimizer, taken)
-        self._tracker.joins(taken)
+        self._tracker.joins(protocol, taken)
 
     def has_joined(self, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
         """Follows the rounds of an optimizer that now has the run's model."""

@@ -7,7 +7,7 @@ in the last manifest.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -119,12 +119,11 @@ def with_most_advanced(
 
 
 def with_stages(
-    manifest: RoundManifest, round: int, metadata: Metadata, stages: Stages
+    manifest: RoundManifest, round: int, proposal: Sequence[int], stages: Stages
 ) -> RoundManifest:
-    """Returns a new manifest with the schedule, extended by the first machine's proposal."""
-    proposals = [each.proposed_stage for each in metadata.values() if each.proposed_stage]
-    if stages.auto and proposals:
+    """Returns a new manifest with the schedule, extended by a proposed stage, if there is one."""
+    if stages.auto and proposal:
         # Beside an overlapped round, the steps of the next one have begun.
         first = round + 2 if stages.at(round).late else round + 1
-        stages = stages.then([[first, *proposals[0]]])
+        stages = stages.then([[first, *proposal]])
     return replace(manifest, stages=stages.since(0))

@@ -7,7 +7,7 @@ from threading import RLock
 
 from thinwire.base.system import REAL, System
 from thinwire.runtime.runner import RoundRunner
-from thinwire.script.joined.channel import Channel, Status
+from thinwire.script.joined.channel import Channel, Status, Transfer
 from thinwire.script.joined.protocol import JoinProtocol
 
 MAX_PHASES = 16
@@ -34,8 +34,11 @@ class StatusTracker:
         self._open_rounds = 0
         self._lock = RLock()  # An overlapped round ends in a thread of its own.
 
-    def joins(self, step: int) -> None:
+    def joins(self, protocol: JoinProtocol, step: int) -> None:
         """Records that an optimizer with so many steps is about to join its run."""
+        protocol.driver.on_transfer = self._set_moving
+        protocol.transfers.on_change = self._set_transfer
+        protocol.uploads.on_change = self._set_upload
         if self.status.first_step < 0:
             self.status.first_step = step
         self._wait_begins()
@@ -63,8 +66,28 @@ class StatusTracker:
             if status.waits_since:
                 status.waited += self._system.monotonic() - status.waits_since
             status.waits_since = 0.0
-            if self.reports:
-                self._channel.report(status)
+            self._report()
+
+    def _set_moving(self, is_moving: bool) -> None:
+        with self._lock:
+            self.status.moving_since = self._system.monotonic() if is_moving else 0.0
+            self._report()
+
+    def _set_transfer(self, transfer: Transfer | None) -> None:
+        with self._lock:
+            if not self.status.transfer:
+                self.status.transfer_since = self._system.monotonic()
+            self.status.transfer = transfer or ()
+            self._report()
+
+    def _set_upload(self, transfer: Transfer | None) -> None:
+        with self._lock:
+            self.status.upload = transfer or ()
+            self._report()
+
+    def _report(self) -> None:
+        if self.reports:
+            self._channel.report(self.status)
 
     def _round_is_applied(self, round: int) -> None:
         self.status.round = round + 1

@@ -30,7 +30,7 @@ from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import DDPTracker, store_key
-from thinwire.script.joined.machine import own_ranks, protocol_for
+from thinwire.script.joined.machine import own_ranks, protocol_for, stop_threads
 from thinwire.script.joined.phases import Phase, newest_phase
 from thinwire.script.joined.reporter import Reporter
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
@@ -68,6 +68,7 @@ class JoinedWorld(World):
     has_run_for_each_optimizer = True
 
     def __init__(self, data: MachineData) -> None:
+        atexit.register(stop_threads)  # First, so that it runs after the last round.
         super().__init__()
         self._data = data
         self._activity = data.activity
@@ -319,7 +320,7 @@ class JoinedWorld(World):
             ).announce()
             why = "more tensors train" if grown else "the model has changed on other machines"
             LOG.info(
-                "step %d: %s, so the rounds begin anew, and the whole model is sent once",
+                "step %d: %s, so the rounds begin anew, and the tensors that differ are sent once",
                 rounds.script_steps, "the script has replaced the weights" if replaced else why,
             )  # fmt: skip
         if rounds.worker.summary is not None:

@@ -1,0 +1,9 @@
+"""How the global model gets to a machine that lacks it, with as few bytes as possible.
+
+    download.py   the machine that lacks it chooses the cheapest way, and asks for what is missing
+    requests.py   those requests, as objects in the store
+    provider.py   a machine that has it decides when to store it, and upload.py does so in a thread
+    room.py       meanwhile the others leave room on the receiver's link
+
+bucket/chunks.py has the format, and bucket/cache.py what a machine keeps on its own disk.
+"""
