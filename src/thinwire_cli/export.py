@@ -49,7 +49,7 @@ def export(
         raise ConfigError(f"--as {kind}: choose {' or '.join(KINDS)}")
     if isinstance(place := locate(where := place_of(snapshots)), Path) and not place.is_dir():
         raise ConfigError(f"{snapshots} is not a folder; give the folder of the run's Snapshots")
-    from thinwire.bucket.reader import latest_phase, newest_model, settings_in
+    from thinwire.bucket.reader import NoStoredModel, latest_phase, newest_model, settings_in
     from thinwire.hub.reader import hub_model, is_hub_state
     from thinwire.port import open_place
     from thinwire.port.address import SCHEME
@@ -67,7 +67,14 @@ def export(
     if where.startswith(SCHEME) or settings_in(store) is not None:
         if step is not None:
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")
-        round, model = newest_model(store)
+        try:
+            round, model = newest_model(store)
+        except NoStoredModel:
+            from thinwire_cli.join.model_request import request_model
+            from thinwire_cli.status import open_run
+
+            request_model(open_run(snapshots, key), store)
+            round, model = newest_model(store)
         write_model(folder, model, kind, {"round": round})  # type: ignore[arg-type]
         echo(f"{folder}: the model of {store} after {round} rounds")
         return

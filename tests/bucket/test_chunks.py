@@ -7,11 +7,13 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+import thinwire as tw
 from thinwire.base.store import FolderStore
 from thinwire.bucket import chunks, large
 from thinwire.bucket.cache_folder import MAX_AGE, caches_folder, caches_of, open_cache
 from thinwire.bucket.chunks import ANCHOR, CheckpointIndex, ModelCopy
 from thinwire.bucket.driver import Driver
+from thinwire.bucket.reader import newest_model
 
 SIZES = (300, 7, 9, 100)
 
@@ -64,6 +66,19 @@ def test_a_large_update_travels_in_pieces_and_is_damaged_without_one(monkeypatch
     assert driver.drive(large.get_updates(["rounds/3/1", "rounds/3/2"])) == [data, None]
     next(tmp_path.glob("rounds/3/1.*-1")).unlink()
     assert driver.drive(large.get_updates(["rounds/3/1"])) == [b""]
+
+
+def test_a_large_sparse_buffer_is_stored_and_exported(tmp_path) -> None:
+    model = torch.nn.Linear(4, 4)
+    model.register_buffer("graph", torch.eye(100).to_sparse())
+    group = tw.Bucket(tmp_path / "run", rank=0, N=1)
+    inner = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = tw.LocalSGD(model, inner, group=group, **tw.qsparse_local_sgd(H=1))
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    optimizer.leave()
+    exported = newest_model(FolderStore(tmp_path / "run"))[1]
+    assert torch.equal(exported["graph"].to_dense(), torch.eye(100))
 
 
 def test_a_cache_keeps_one_checkpoint_and_the_rounds_since() -> None:

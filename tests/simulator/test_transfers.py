@@ -1,13 +1,16 @@
 """How the model gets to a machine that lacks it: the bytes, the waits, and the log."""
 
 from dataclasses import replace
-from itertools import pairwise
+from itertools import chain, pairwise, repeat
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 
 from tests.simulator.cluster import Cluster, play
 from tests.simulator.invariants import History, check
 from tests.simulator.scenario import Fault, Hardware, Scenario
+from thinwire.bucket.driver import Driver
+from thinwire.script.joined.model import requests, upload
 
 PARAMETERS = 1e9
 MODEL = 4 * PARAMETERS
@@ -63,6 +66,28 @@ def test_only_the_frozen_tensors_travel_if_only_they_differ(listener) -> None:
     check(cluster)
     # With the packets' headers, and machine 0's first update.
     assert 1.0 < cluster.machines[1].scripts[0].link_at_first_step.received / MODEL < 1.15
+
+
+def test_frozen_tensors_that_a_resumed_script_has_changed_are_not_overwritten() -> None:
+    crash = Fault("kill", 1, step=20, seconds=20)
+    cluster = Cluster(two(3000, 120, H=8, frozen=1, save_every=8, faults=(crash,)))
+    while not cluster.struck:
+        cluster.run(cluster.scheduler.now + 5)
+    cluster.machines[1].disk.checkpoint.weights["frozen"] += 1
+    cluster.run(cluster.scheduler.now + 50)
+    cluster.close()
+    assert "has changed since the run began" in str(cluster.machines[1].errors[0])
+
+
+def test_a_request_is_served_again_after_its_upload_has_failed(monkeypatch) -> None:
+    cluster = Cluster(two(300, steps=16, listener=None, same_weights=False))
+    cluster.run(40)
+    fails_once = chain([MemoryError("no room")], repeat(DEFAULT))
+    monkeypatch.setattr(upload, "Create", Mock(wraps=upload.Create, side_effect=fails_once))
+    cluster.run(3000)
+    cluster.close()
+    check(cluster)
+    assert cluster.timeline.warnings() == {"cannot-write"}
 
 
 @stores
@@ -127,6 +152,17 @@ def test_a_bucket_gets_the_model_beside_the_rounds_if_that_is_quick() -> None:
     cluster, without = play(scenario), play(replace(scenario, listener=0))
     assert cluster.store.names("state") == ["0"]
     assert cluster.machines[0].scripts[0].exited_at < without.machines[0].scripts[0].exited_at + 10
+
+
+def test_a_slow_bucket_gets_the_model_when_an_export_asks_for_it() -> None:
+    cluster = Cluster(two(1000, steps=160, listener=None, H=8))
+    cluster.run(60)
+    assert not cluster.store.names("state")
+    Driver(cluster.store, 0.0).drive(requests.ask(2, 0, [], "00"))
+    cluster.run(3000)
+    cluster.close()
+    check(cluster)
+    assert len(cluster.store.names("state")) == 1
 
 
 @pytest.mark.slow

@@ -217,7 +217,7 @@ class Checkpoints:
         is_power_of_two = worker.round & (worker.round - 1) == 0
         includes_large = leaves or is_power_of_two
         self._track_changes(untrained if includes_large else small)
-        size = sum(t.nbytes for n, t in untrained.items() if n in small or n in self._changed)
+        size = sum(_nbytes(t) for n, t in untrained.items() if n in small or n in self._changed)
         if self._changed and (includes_large or size <= MAX_BUFFER_BYTES_EVERY_ROUND):
             yield self._create_rest(worker)
 
@@ -293,6 +293,11 @@ def _module_of(worker: Worker) -> nn.Module | None:
     return worker.given if isinstance(worker.given, nn.Module) else None
 
 
+def trains_a_mirror(worker: Worker) -> bool:
+    """Returns whether the worker's tensors stand for those of another model, as under ZeRO-3."""
+    return _original_module(worker) is not _module_of(worker)
+
+
 def _original_module(worker: Worker) -> nn.Module | None:
     """Returns the user's model, if the worker trains a `Mirror` of it; else the worker's model."""
     module = _module_of(worker)
@@ -311,11 +316,16 @@ def _named_parameters(worker: Worker) -> Named:
 
 def _is_frozen(tensor: Tensor) -> bool:
     """Returns whether an untrained tensor is stored once, in `frozen/`, until it changes."""
-    return (
+    return tensor.layout == torch.strided and (
         isinstance(tensor, nn.Parameter)
         or is_sharded(tensor)
         or tensor.numel() >= MIN_FROZEN_BUFFER_ENTRIES
     )
+
+
+def _nbytes(tensor: Tensor) -> int:
+    """Returns a tensor's size; a sparse one has no `nbytes`, and counts as dense."""
+    return tensor.numel() * tensor.element_size()
 
 
 def _checksum(tensor: Tensor) -> int:

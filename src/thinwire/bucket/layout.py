@@ -20,7 +20,8 @@ The format of a new run depends on the features that it needs:
   (metadata.py). `machines/` holds each machine's heartbeat, its ranks and batches, and the plans
   for the ratio of the machines' steps. Checkpoints and frozen tensors are stored in chunks
   (chunks.py), and a run need not have any: `wants/` holds the requests for them, and `start` the
-  running statistics of round 0. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
+  running statistics of round 0. `replaced/` names the frozen tensors with which machines have
+  started in place of the run's. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
 - Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and

@@ -227,7 +227,8 @@ class Manifests:
         at_hand = yield from policy.before_replay(worker.round)
         if isinstance(at_hand, StoredCheckpoint):
             return Decision(manifest, {}, at_hand)
-        return (yield from self._collect(worker, manifest, at_hand, policy))
+        intact = self._intact(worker.round, list(at_hand), list(at_hand.values()))
+        return (yield from self._collect(worker, manifest, intact, policy))
 
     def decide(
         self, worker: Worker, frames: Frames, took: float, extra: float, policy: RoundPolicy

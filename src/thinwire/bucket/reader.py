@@ -55,6 +55,10 @@ STORE_TIMEOUT = 30.0
 """Seconds for which a failing call to the store is retried."""
 
 
+class NoStoredModel(ConfigError):
+    """A run of joined machines has stored its updates, but no model to apply them to."""
+
+
 @dataclass(frozen=True)
 class Status:
     """The progress of a run.
@@ -315,10 +319,10 @@ def _replay(
         if checkpoints:
             return 0, None, f"{', '.join(f'state/{n}' for n in checkpoints)} is damaged"
         if (stored := _cached_checkpoint(like, run_id)) is None:
-            raise ConfigError(
+            raise NoStoredModel(
                 f"{place} has the run's updates, but no model: that would have taken long to "
                 "upload, and every machine had it. Run this command on one of the machines, or "
-                "take the model that its script has saved"
+                "while one of them trains; or take the model that a script has saved"
             )
         round = stored.round
     state = stored.state.into(state, outer.by_pieces)

@@ -46,6 +46,8 @@ class Meter:
         self._window: deque[_Sample] = deque(maxlen=4096)
         self._steps_taken = 0
         self._last_active = math.inf
+        # The clock at the last step, without all waits for rounds.
+        self._worked_until = math.inf
         self._step_seconds = math.inf
         # When a loss was last reported, with the script's loss sum and loss count at that time.
         self._last_loss_report = (-math.inf, 0.0, 0)
@@ -59,7 +61,10 @@ class Meter:
             waited += max(0.0, now - status.waits_since)
         has_stepped = status.taken > self._steps_taken
         if has_stepped:
-            seconds = (now - self._last_active) / (status.taken - self._steps_taken)
+            # Counted from the last step: one that ends right after a wait is no quick one.
+            worked_until = now - waited
+            seconds = (worked_until - self._worked_until) / (status.taken - self._steps_taken)
+            self._worked_until = worked_until
             if seconds > 0:
                 # The estimate rises only slowly, so that a pause does not pass for a slow step.
                 self._step_seconds = min(seconds, 1.1 * self._step_seconds)
@@ -70,6 +75,7 @@ class Meter:
         idle_timeout = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * self._step_seconds)
         # The first steps may compile the model, and there is no estimate of a step's time yet.
         is_idle = status.rounds > 1 and now - self._last_active > idle_timeout
+        is_idle = is_idle and not status.has_open_round  # Its update is on its way.
         speed, waiting = self._update_window(_Sample(now, status.taken, status.rounds, waited))
         reached = status.step if status.taken > 0 else 0
         return replace(

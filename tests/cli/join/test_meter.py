@@ -40,6 +40,21 @@ def test_a_wait_for_a_round_is_no_pause() -> None:
     assert (record.idle_at, record.waited) == (0, 55.0)
 
 
+def test_long_steps_are_no_pauses_after_one_that_has_ended_with_a_wait() -> None:
+    record, status = after(meter := Meter(), 100, 20)
+    status.waits_since = 119.0
+    meter.update_heartbeat(record, status, 149.9)
+    status.waits_since, status.waited, status.taken = 0.0, status.waited + 31, status.taken + 1
+    meter.update_heartbeat(record, status, 150.0)
+    assert meter.update_heartbeat(record, status, 169.0).idle_at == 0
+
+
+def test_a_script_whose_round_is_under_way_has_not_paused() -> None:
+    record, status = after(meter := Meter(), 100, 0.2)
+    status.has_open_round = True
+    assert meter.update_heartbeat(record, status, 130.0).idle_at == 0
+
+
 def test_the_history_of_a_week_stays_small_and_covers_it() -> None:
     history = History([], 2.0)
     for second in range(0, 7 * 86400, 20):

@@ -142,7 +142,8 @@ class Status:
         loss_sum, losses: the sum of the losses of so many steps.
         waited: seconds for which rounds have held it up.
         waits_since: the monotonic clock when the current wait began; else 0.
-        moving_since: the same for a store call that may move many bytes.
+        has_open_round: whether a round of its own has begun, and not ended.
+        moving_since: like `waits_since`, for a store call that may move many bytes.
         transfer_since: the same for `transfer`.
         transfer: a `Transfer` for which its rounds wait; empty if there is none.
         upload: one in the background.
@@ -160,6 +161,7 @@ class Status:
     losses: int = 0
     waited: float = 0.0
     waits_since: float = 0.0
+    has_open_round: bool = False
     moving_since: float = 0.0
     transfer_since: float = 0.0
     transfer: Sequence[Any] = ()

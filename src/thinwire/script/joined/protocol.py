@@ -71,6 +71,7 @@ from thinwire.runtime.round import Round
 from thinwire.script.joined.channel import HALTED, RUNNING, Channel
 from thinwire.script.joined.environment import Environment, MachineId, MachineIncarnation
 from thinwire.script.joined.model.download import Downloader, Others
+from thinwire.script.joined.model.frozen import frozen_to_replace
 from thinwire.script.joined.model.provider import CHECKPOINT_INTERVAL, ModelProvider
 from thinwire.script.joined.model.requests import Request, withdraw
 from thinwire.script.joined.model.room import Room
@@ -293,14 +294,11 @@ class JoinProtocol(StoreRounds):
             self.system,
         )  # fmt: skip
         yield from withdraw(self.rank)
-        pairs = enumerate(zip(frozen_checksums(opened.settings), self._own_frozen, strict=True))
-        other_frozen = {number: theirs for number, (theirs, own) in pairs if theirs != own}
+        resumes = self.origin is not None or self.metadata.step > 1
+        other_frozen = yield from frozen_to_replace(
+            worker, self._config, self._own_frozen, frozen_checksums(opened.settings), resumes
+        )
         if other_frozen:
-            log_warning(
-                "different-weights",
-                "%s: %d frozen tensors differ from the run's, first %r, and are replaced by them",
-                self.name, len(other_frozen), worker.frozen[min(other_frozen)][0],
-            )  # fmt: skip
             yield from self._downloader.read_frozen(other_frozen)
         self._set_up(worker, opened.settings, claim)
         self._downloader.checkpoints = self._checkpoints
@@ -313,6 +311,7 @@ class JoinProtocol(StoreRounds):
         checkpoint = yield from self._downloader.cheapest(0 if has_first else None)
         if checkpoint is not None:
             yield from self._load(checkpoint)
+        del checkpoint  # It is as large as the model.
         self._has_chosen_way = True
         yield from self._replay_and_claim()
         return bool(other_frozen)
@@ -504,7 +503,7 @@ class JoinProtocol(StoreRounds):
         """Lets the provider serve the machines that ask for the model."""
         time = yield from now()
         is_likely = self._channel is None or catching_up(self._peers)
-        if self.N == 1 or time - self._looked_at < (1.0 if is_likely else REQUEST_INTERVAL):
+        if time - self._looked_at < (1.0 if is_likely else REQUEST_INTERVAL):
             return
         self._looked_at = time
 
@@ -527,6 +526,7 @@ class JoinProtocol(StoreRounds):
         peers = self._peers
         busy = self._waits.busy(peers, silent, self._provider.uploader.is_busy)
         if busy:
+            self._downloader.keep_ranks_waiting()
             self._waits.log(round, "waits for", busy[0], peers[busy[0]], waited)
         return bool(busy)
 
@@ -536,6 +536,7 @@ class JoinProtocol(StoreRounds):
         machine = self._room.waits_for(peers, self.system.monotonic())
         if machine is not None:
             self._is_held = True
+            self._downloader.keep_ranks_waiting()
             round = self._site.worker.round
             verb = "leaves room on the link of"
             self._waits.log(round, verb, machine, peers[machine], self._round_has_waited)
@@ -756,7 +757,7 @@ def _peers_in(channel: Channel | None) -> Peers:
 def _others_in(channel: Channel | None, folder: str, machines: int) -> Others:
     """Returns what a download needs to know of the other machines."""
     if channel is None:  # Without heartbeats, any of them may have the model.
-        return Others(have_model=lambda: machines > 1, may_get_model=lambda: False)
+        return Others(have_model=lambda: machines > 1, may_get_model=lambda: False, is_guess=True)
     return Others(
         have_model=lambda: bool(holding(channel.view().peers, folder)),
         may_get_model=lambda: any(p.state in RUNNING for p in channel.view().peers.values()),

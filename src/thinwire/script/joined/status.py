@@ -98,7 +98,10 @@ class StatusTracker:
         """Ends a wait with the last open round: the script may evaluate before it applies that."""
         with self._lock:
             self._open_rounds += change
-            if not self._open_rounds:
+            self.status.has_open_round = self._open_rounds > 0
+            if self._open_rounds:
+                self._report()
+            else:
                 self.wait_ends()
 
     def _wait_for_round_begins(self) -> None:

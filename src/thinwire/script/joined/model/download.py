@@ -48,6 +48,10 @@ from thinwire.script.joined.transfers import TransferMeter
 MAX_MODELS = 1.05
 MIN_SAVED_BYTES = 1 << 20
 """A new checkpoint is asked for if each other way costs so many models, and so many bytes more."""
+GUESS_TIMEOUT = 600.0
+"""Seconds without any progress after which a machine without heartbeats stops asking."""
+KEEP_ALIVE_INTERVAL = 10.0
+"""Seconds between two signs of life to the machine's other ranks."""
 MISSING_SECONDS = 3.0
 """Seconds for which an object of a round must be missing before a checkpoint is asked for."""
 
@@ -59,10 +63,12 @@ class Others:
     Args:
         have_model: returns whether one of them holds the run's model.
         may_get_model: returns whether one of them runs, and so may yet find it on its disk.
+        is_guess: whether no heartbeats are behind these answers, as under srun.
     """
 
     have_model: Callable[[], bool]
     may_get_model: Callable[[], bool]
+    is_guess: bool = False
 
 
 class _Way(NamedTuple):
@@ -102,7 +108,7 @@ class Downloader:
         others: what it knows of the other machines.
         meter: shows its progress.
         model_bytes: the size of a checkpoint in float32.
-        system: has the random bytes.
+        system: has the clock and the random bytes.
 
     Attributes:
         checkpoints: copies its model, and reads whole checkpoints; set once its frozen tensors are
@@ -131,6 +137,7 @@ class Downloader:
         self._model_bytes = model_bytes
         self._system = system
         self._done = 0
+        self._progressed_at = self._kept_alive_at = system.monotonic()
         self._request = ""
         self._own: ModelCopy | None = None
         # The folders of uploads that have broken off, or are damaged.
@@ -143,7 +150,19 @@ class Downloader:
         """Counts bytes of the way back, of which so many are left."""
         self._done = (0 if self._meter.current is None else self._done) + received
         self._meter.update(kind, self._done, self._done + left)
-        self._whole.keep_alive()
+        if received:
+            self._progressed_at = self._system.monotonic()
+        self.keep_ranks_waiting()
+
+    def keep_ranks_waiting(self) -> None:
+        """Keeps the machine's other ranks from timing out while the first one waits for a link."""
+        if self._system.monotonic() - self._kept_alive_at > KEEP_ALIVE_INTERVAL:
+            self._kept_alive_at = self._system.monotonic()
+            self._whole.keep_alive()
+
+    def _others_have_model(self) -> bool:
+        is_overdue = self._system.monotonic() - self._progressed_at > GUESS_TIMEOUT
+        return self._others.have_model() and not (self._others.is_guess and is_overdue)
 
     def backlog(self, round: int) -> StoreCoroutine[int]:
         """Returns the bytes of all updates from a round on."""
@@ -173,6 +192,7 @@ class Downloader:
         Raises:
             ConfigError: there is no way.
         """
+        self._progressed_at = self._system.monotonic()
         return (yield from self._find(-1 if own is None else own, own, must_find=own is None))
 
     def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
@@ -180,6 +200,7 @@ class Downloader:
         time = yield from now()
         if self._missing_since is None or self._missing_since[0] != after:
             self._missing_since = (after, time)
+            self._progressed_at = self._system.monotonic()
         # A store may show an object a little late, and that is no reason to move a model.
         if time - self._missing_since[1] < MISSING_SECONDS:
             return None
@@ -197,7 +218,9 @@ class Downloader:
             is_dear = way is None or way.cost > MAX_MODELS * self._model_bytes + MIN_SAVED_BYTES
             if way is not None and earliest is not None and way.round >= earliest:
                 is_dear = False  # It is the one that this machine has asked for.
-            if way is not None and not (is_dear and self._others.have_model()):
+            # Without heartbeats, all machines might be starting, and each would ask the others.
+            may_ask = self._others_have_model() and not self._others.is_guess
+            if way is not None and not (is_dear and may_ask):
                 if way.round == own and way.checkpoint is None:
                     yield from self._stop_asking()
                     return None
@@ -206,7 +229,7 @@ class Downloader:
                     return found
                 earliest = None
                 began = yield from now()
-            elif self._others.have_model():
+            elif self._others_have_model():
                 if earliest is None:
                     # A folder is named by its content, so a damaged one cannot be written again.
                     earliest = max(after + 1, open_round, *(n + 1 for n in self.damaged))
@@ -218,6 +241,7 @@ class Downloader:
                 return None
             else:
                 self._check_may_come((yield from now()) - began, "the run's model")
+            self.keep_ranks_waiting()
             yield Pause(next(pauses))
 
     def _ways(self, after: int, own: int | None, open_round: int) -> StoreCoroutine[list[_Way]]:
@@ -245,7 +269,7 @@ class Downloader:
                     ways.append(_Way(self._lacked_bytes(index) + rounds, round, index))
                 elif data is not None and not data.startswith(INDEX_PREFIX):
                     ways.append(_Way(self._model_bytes + rounds, round))  # Of an earlier release.
-        for name in sorted((yield Names("pieces"))) if self._others.have_model() else ():
+        for name in sorted((yield Names("pieces"))) if self._others_have_model() else ():
             for round in numbers([name.partition(".")[0]]):
                 is_pending = round not in complete and f"pieces/{name}" not in self._abandoned
                 if round > after and round in replayable and is_pending:
@@ -383,10 +407,11 @@ class Downloader:
             if max(rounds, default=0) > index.round:  # Only one upload runs at a time.
                 self._abandoned.add(index.folder)
                 return None
-            if index.folder.removeprefix("pieces/") not in folders or not self._others.have_model():
+            if index.folder.removeprefix("pieces/") not in folders or not self._others_have_model():
                 return None
             if not (yield from self._has_asked(f"{self._config.rank}.")):
                 yield from self._ask(index.round, held)
+            self.keep_ranks_waiting()
             yield Pause(next(pauses))
         if not chunk.is_in(data):
             raise FrameError(f"{name} is missing or has another checksum")
@@ -425,13 +450,14 @@ class Downloader:
         began = yield from now()
         pauses = doubling(MIN_POLL, 1.0)
         while (data := (yield from get(name))) is None:
-            if self._others.have_model():
+            if self._others_have_model():
                 began = yield from now()
             self._check_may_come(
                 (yield from now()) - began, "its frozen tensors, which differ here"
             )
             if not (yield from self._has_asked(f"{self._config.rank}.frozen.")):
                 yield from self._ask(None, tensors)
+            self.keep_ranks_waiting()
             yield Pause(next(pauses))
         return data
 

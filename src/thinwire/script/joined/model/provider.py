@@ -104,6 +104,7 @@ class ModelProvider:
         self, worker: Worker, last: RoundManifest | None, may_begin: Callable[[Request], bool]
     ) -> StoreCoroutine[None]:
         """Serves new requests, by an upload that runs, or by a new one if it `may_begin` that."""
+        self._served -= self.uploader.take_failed()
         for request in (yield from read_requests(self._served)):
             if not self.uploader.attach(request):
                 if (request.round or 0) > worker.round:

@@ -4,7 +4,8 @@
                               checksums of the chunks that it holds already
     wants/2.frozen.9f1c04aa   it needs the frozen tensors that the object names
 
-The machine removes its request when it is satisfied.
+The machine removes its request when it is satisfied. `thinwire export` asks under the number that
+follows the last machine's.
 """
 
 from __future__ import annotations

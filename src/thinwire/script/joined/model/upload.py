@@ -140,6 +140,7 @@ class Uploader:
         self._is_running = is_running
         self._may_clean_up = may_clean_up
         self._uploads: list[Upload] = []
+        self._failed: set[str] = set()
         self._lock = Lock()
         self._is_idle = Event()
         self._is_idle.set()
@@ -189,6 +190,12 @@ class Uploader:
                     return True
         return False
 
+    def take_failed(self) -> set[str]:
+        """Returns the names of the requests whose uploads have failed since the last call."""
+        with self._lock:
+            failed, self._failed = self._failed, set()
+        return failed
+
     def drop_unrequested(self) -> None:
         """Gives up the checkpoints that nobody has asked for, to make way for a newer one."""
         with self._lock:
@@ -216,7 +223,12 @@ class Uploader:
         while True:
             upload = self._uploads[0]
             served = len(upload.requests)
-            self._retried(upload)
+            try:
+                self._retried(upload)
+            except Exception as error:  # A thread that died would count as busy for ever.
+                log_warning("cannot-write", "the run's model was not stored: %s", error)
+                with self._lock:
+                    self._failed |= {request.name for request in upload.requests}
             self._meter.end()
             with self._lock:
                 # A request may have come while it was ending.
@@ -236,11 +248,10 @@ class Uploader:
                 return
             except Stopped:
                 return
-            except (ConfigError, TransportError) as error:
+            except (ConfigError, TransportError):
                 failures = failures + 1 if self._meter.current == before else 1
                 if failures == MAX_FAILURES or self._only_quick:
-                    log_warning("cannot-write", "the run's model was not stored: %s", error)
-                    return
+                    raise
             self._system.wait(None, next(pauses), unless=lambda: self._is_stopped)
 
     def _store(self, upload: Upload) -> StoreCoroutine[None]:
