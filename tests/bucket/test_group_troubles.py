@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import shutil
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -31,6 +32,7 @@ from thinwire.base.store import open_store
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import newest_model
 from thinwire.script.joined import protocol
+from thinwire.script.joined.environment import Environment, MachineId
 from thinwire.script.joined.phases import Phase
 from thinwire_cli import main
 
@@ -464,14 +466,26 @@ def test_the_doctor_reports_what_a_store_allows(tmp_path, capsys, refused, code,
 # A listener that has lost the run.
 
 
+class JoinedWorker(Worker):
+    """Waits for its uploads after each round, since the clock of these tests does not."""
+
+    def train(self, rounds: int) -> list[float]:
+        for round in range(min(self.optimizer.round + 1, rounds), rounds + 1):
+            super().train(round)
+            for thread in threading.enumerate():
+                if thread.name == "thinwire-upload":
+                    thread.join(60)
+        return super().train(rounds)
+
+
 def machine(folder: Path, number: int, seed: int = 0) -> Worker:
     """Returns one of two joined machines, which takes the folder for a listener's."""
     store = open_store(folder)
     store.restarts = True
-    identity = protocol.MachineId(number, 2)
-    environment = protocol.Environment(Driver(store, 3600.0), lambda: Driver(store, 0.0))
+    identity = MachineId(number, 2)
+    environment = Environment(Driver(store, 3600.0), lambda: Driver(store, 0.0))
     group = protocol.JoinProtocol(identity, Phase(), environment)
-    return Worker(folder, seed=seed, group=group)
+    return JoinedWorker(folder, seed=seed, group=group)
 
 
 @pytest.fixture

@@ -84,7 +84,7 @@ def test_a_lost_rank_gets_one_line_and_no_failed_run_has_ended(how, printed, tmp
 
 
 def test_lines_grow_rarer_and_each_has_the_waits_since_the_last(caplog) -> None:
-    stats = SimpleNamespace(link=1000, ddp_link=250_000, unknown=0)
+    stats = SimpleNamespace(link=1000, ddp_link=250_000, unknown=0, link_meter=None)
     worker = SimpleNamespace(stats=stats, members=SimpleNamespace(fixed=True))
     group = SimpleNamespace(waited_for=lambda _: "rank 3")
     progress = Progress(worker, group, iter(range(0, 9999, 10)).__next__)

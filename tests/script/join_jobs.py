@@ -194,7 +194,7 @@ def outlives(me, sizes):
     Pacer.round_ended = lambda _, round, *__: measured.append(round)
 
     def fails_once(*_, **__):
-        del bucket._driver.store.get
+        del bucket.driver.store.get
         raise ConnectionError
 
     for number, rows in enumerate(islice(batches("sampler"), 26 if machine else 40)):
@@ -202,7 +202,7 @@ def outlives(me, sizes):
         runner = follower().rounds[0].runner
         if (me.rank, number) == (0, 10):
             bucket = runner.group
-            bucket._driver.store.get = fails_once
+            bucket.driver.store.get = fails_once
         if (me.rank, number) == (0, 26):
             bucket._manifests._config = replace(bucket._config, wait=1.0)
         if (me.rank, number) == (1, 26):  # As if the script had given its group this timeout.

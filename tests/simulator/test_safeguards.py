@@ -1,4 +1,4 @@
-"""Without any one of these safeguards of the protocol, a quick seed breaks an invariant."""
+"""Without any one of these safeguards of the protocol, a simulated run breaks an invariant."""
 
 import inspect
 import sys
@@ -8,44 +8,51 @@ from typing import NamedTuple
 import pytest
 
 from tests.simulator.cluster import play
-from tests.simulator.invariants import violations
-from tests.simulator.scenario import QUICK_SEEDS, from_seed
+from tests.simulator.invariants import check, violations
+from tests.simulator.scenario import Fault, Hardware, Scenario, from_seed
 from thinwire.bucket.manifests import Manifests
 from thinwire.bucket.rounds import StoreRounds
 from thinwire.script.joined.protocol import JoinProtocol
 
 
 class Safeguard(NamedTuple):
-    """A method, the text that is taken out of it, and the faults that need that text."""
+    """A method, the text that is taken out of it, a run that needs that text, and what breaks."""
 
     owner: type
     method: str
     text: str
     without: str
-    faults: tuple[str, ...]
+    scenario: Scenario
     violation: str
+
+
+def two(*faults: Fault, mbit: float = 1000, **more) -> Scenario:
+    return Scenario(1e8, (Hardware(mbit, 0.5),) * 2, 32, listener=None, faults=faults, H=8, **more)
 
 
 SAFEGUARDS = {
     "the first manifest of a round holds": Safeguard(
         Manifests, "_write", "manifest.to_bytes())):", "manifest.to_bytes())) or True:",
-        ("pause", "outage"), "",
+        # Machine 0 gives machine 1 up, and stands still before it has written that.
+        two(Fault("hang", 1, step=27, seconds=40), Fault("pause", 0, 31, 1, "writes", seconds=40)),
+        "another model",
     ),
     "an update that was left out stays in the residual": Safeguard(
         StoreRounds, "_apply_frames", "counts = bool(update) and updates.get(self.rank) == update",
-        "counts = bool(update)", ("crash", "kill"), "counts in no round",
-    ),
-    "a round with its own update is not replayed": Safeguard(
-        JoinProtocol, "_run_until_counted", "self._posted_in != worker.round", "True",
-        ("lost listener",), "counts twice",
+        "counts = bool(update)", two(Fault("pause", 1, 15, 0, "writes", seconds=90)),
+        "counts in no round",
     ),
     "a finished model is not changed": Safeguard(
-        JoinProtocol, "check_round_is_needed", "raise RunEnded", "pass",
-        ("kill", "crash", "empty disk"), "another model",
+        JoinProtocol, "check_round_is_needed", "raise RunEnded", "pass", from_seed(0),
+        "another model",
     ),
-    "a lost store is restored": Safeguard(
-        JoinProtocol, "_restore_store", "yield from self._incarnation.put_back()", "pass",
-        ("lost listener",), "",
+    "a machine with other weights gets the run's": Safeguard(
+        JoinProtocol, "_get_model", "not opened.has_other_weights and ", "",
+        two(same_weights=False), "",
+    ),
+    "a machine whose bytes move is not absent": Safeguard(
+        JoinProtocol, "attend", "return bool(busy)", "return False",
+        two(mbit=10, same_weights=False), "are left out",
     ),
 }  # fmt: skip
 
@@ -61,10 +68,8 @@ def remove(safeguard: Safeguard, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SAFEGUARDS)
-def test_a_seed_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     safeguard = SAFEGUARDS[name]
+    check(play(safeguard.scenario))
     remove(safeguard, monkeypatch)
-    scenarios = map(from_seed, range(QUICK_SEEDS))
-    likely = (each for each in scenarios if any(f.kind in safeguard.faults for f in each.faults))
-    found = (text for scenario in likely for text in violations(play(scenario)))
-    assert any(safeguard.violation in text for text in found)
+    assert any(safeguard.violation in text for text in violations(play(safeguard.scenario)))

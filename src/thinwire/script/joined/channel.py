@@ -39,7 +39,7 @@ TransferKind = Literal["model", "frozen", "rounds", "send", "receive", "store", 
 ACTIVITIES: dict[TransferKind, str] = {
     "model": "receives the run's model",
     "frozen": "receives the run's frozen tensors",
-    "rounds": "receives the rounds that it has missed",
+    "rounds": "replays the run's latest rounds",
     "send": "sends its update",
     "receive": "receives a round's updates",
     "store": "stores the run's model in the background",

@@ -705,7 +705,7 @@ class JoinProtocol(StoreRounds):
         # Of the machines at one round, the first one stores the model.
         copy = None
         if (yield write_settings(self._incarnation.run, f"settings/{worker.round}")):
-            copy = yield from self._provider.store_if_missing(worker, last)
+            copy = yield from self._provider.store_again(worker, last)
         # The manifests that lead on from the cached model are lost.
         self._provider.renew_cache(worker, last, copy)
 

@@ -34,11 +34,11 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, capsys) -> None
     out = capsys.readouterr().out
     print(out)
     ((_, alone),) = re.findall(r"^one machine +(\S+) s +(\S+)%$", out, re.MULTILINE)
-    ((_, joined, sent),) = re.findall(r"^two, thinwire +(\S+) s +(\S+)% +(\S+) MB$", out, re.M)
+    ((_, joined, sent),) = re.findall(r"^two, thinwire +(\S+) s +(\S+)% +(\S+) kB$", out, re.M)
     ((seconds, dense),) = re.findall(r"^two, DDP +over (\d+) s +(\S+) MB$", out, re.MULTILINE)
     assert min(float(alone), float(joined)) > 50
-    # The model of 1.8 MB once, and three updates; and 24 gradients at 20 Mbit/s.
-    assert 1.8 < float(sent) < 2.4
+    # Three updates and heartbeats, without the model of 1.8 MB; and 24 gradients at 20 Mbit/s.
+    assert 250 < float(sent) < 600
     assert (float(dense), int(seconds)) == (pytest.approx(43.2, abs=0.2), 18)
     assert "a round begins every" not in out
 

@@ -81,6 +81,17 @@ class ModelProvider:
             self.uploader.add(Upload(self._checkpoints.frozen(worker), self._is_local))
         return copy
 
+    def store_again(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[ModelCopy]:
+        """Begins to store the model in a store that has lost the run; returns the copy."""
+        # The rounds that lead on from any earlier checkpoint are lost.
+        self.uploader.drop_unrequested()
+        yield from self._checkpoints.store_beside(worker)
+        copy = self._copy(worker, last)
+        self.uploader.add(Upload(copy, is_justified=self._is_local))
+        if (yield from self._lacks_frozen(worker)):
+            self.uploader.add(Upload(self._checkpoints.frozen(worker), self._is_local))
+        return copy
+
     def _lacks_frozen(self, worker: Worker) -> StoreCoroutine[bool]:
         if not self._checkpoints.frozen_bytes(worker):
             return False
