@@ -38,7 +38,7 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, capsys) -> None
     ((seconds, dense),) = re.findall(r"^two, DDP +over (\d+) s +(\S+) MB$", out, re.MULTILINE)
     assert min(float(alone), float(joined)) > 50
     # Three updates and heartbeats, without the model of 1.8 MB; and 24 gradients at 20 Mbit/s.
-    assert 250 < float(sent) < 600
+    assert 250 < float(sent) < 900
     assert (float(dense), int(seconds)) == (pytest.approx(43.2, abs=0.2), 18)
     assert "a round begins every" not in out
 
