@@ -117,7 +117,9 @@ def collect(root: Path) -> tuple[dict[Path, str | bytes], list[str]]:
 
 def commands() -> str:
     """Returns the reference of all commands, as Typer writes it."""
-    typer = [sys.executable, "-m", "typer", "thinwire_cli", "utils", "docs", "--name", "thinwire"]
+    # Typer does not find `app` by itself, since that is made when it is first read.
+    typer = [sys.executable, "-m", "typer", "--app", "app", "thinwire_cli"]
+    typer += ["utils", "docs", "--name", "thinwire"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "src"), "PYTHONUTF8": "1"}
     text = subprocess.check_output(typer, env=environment, encoding="utf-8")
     # The table of contents lists the commands, and Typer's own list cuts their descriptions short.
