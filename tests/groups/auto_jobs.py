@@ -28,7 +28,9 @@ def dictate_times(me: Me) -> None:
     def round_ended(self: Pacer, round: int, coding: float, waited: float) -> None:
         ended(self, round, 0.01, (40 / (1 + round) if round < 9 else 0.01) * (1 + me.process / 10))
 
-    Pacer.round_ended, Pacer.__init__.__defaults__ = round_ended, (lambda: next(ticks),)
+    init = Pacer.__init__
+    Pacer.round_ended = round_ended
+    Pacer.__init__ = lambda self, worker, now=None: init(self, worker, lambda: next(ticks))
 
 
 def schedule_of(rounds: tw.LocalSGD) -> Any:
