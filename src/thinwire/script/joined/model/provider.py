@@ -74,23 +74,29 @@ class ModelProvider:
             return None
         copy = None
         if not numbers((yield Names("state"))):
-            yield from self._checkpoints.store_beside(worker)
-            copy = self._copy(worker, last)
-            self.uploader.add(Upload(copy, is_justified=self._is_local))
-        if (yield from self._lacks_frozen(worker)):
-            self.uploader.add(Upload(self._checkpoints.frozen(worker), self._is_local))
+            copy = yield from self._store_checkpoint(worker, last)
+        yield from self._store_frozen_if_missing(worker)
         return copy
 
     def store_again(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[ModelCopy]:
         """Begins to store the model in a store that has lost the run; returns the copy."""
         # The rounds that lead on from any earlier checkpoint are lost.
         self.uploader.drop_unrequested()
+        copy = yield from self._store_checkpoint(worker, last)
+        yield from self._store_frozen_if_missing(worker)
+        return copy
+
+    def _store_checkpoint(
+        self, worker: Worker, last: RoundManifest | None
+    ) -> StoreCoroutine[ModelCopy]:
         yield from self._checkpoints.store_beside(worker)
         copy = self._copy(worker, last)
         self.uploader.add(Upload(copy, is_justified=self._is_local))
+        return copy
+
+    def _store_frozen_if_missing(self, worker: Worker) -> StoreCoroutine[None]:
         if (yield from self._lacks_frozen(worker)):
             self.uploader.add(Upload(self._checkpoints.frozen(worker), self._is_local))
-        return copy
 
     def _lacks_frozen(self, worker: Worker) -> StoreCoroutine[bool]:
         if not self._checkpoints.frozen_bytes(worker):
