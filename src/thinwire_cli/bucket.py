@@ -10,7 +10,6 @@ from typing import Annotated
 import typer
 
 from thinwire.errors import ConfigError
-from thinwire.port.address import SCHEME
 from thinwire_cli.output import document, echo, size, write_json
 from thinwire_cli.place import place_of
 from thinwire_cli.status import open_run, overview
@@ -63,9 +62,8 @@ def examine_bucket(where: str, json: Path | None) -> int:
     from thinwire.base.store import open_store
     from thinwire.bucket.examine import examine
 
-    if (place := place_of(where)).startswith(SCHEME):
-        raise ConfigError(f"{place} is a listener, and no bucket; `thinwire status` tries it")
-    found = examine(store := open_store(place), time.perf_counter)
+    store = open_store(place_of(where))
+    found = examine(store, time.perf_counter)
     if json is not None:
         write_json(json, document("doctor", None, [{"bucket": {"where": str(store), **found}}]))
     echo(f"store: {store}")

@@ -11,6 +11,7 @@ import typer
 
 from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError, ThinwireError
+from thinwire.port.address import SCHEME
 from thinwire.runs import machine
 from thinwire_cli.bucket import examine_bucket
 from thinwire_cli.line import examined_lines
@@ -19,6 +20,7 @@ from thinwire_cli.local_group import LocalGroup
 from thinwire_cli.meeting import Meeting
 from thinwire_cli.mesh import examined_mesh, launched
 from thinwire_cli.output import bars, document, echo, size, write_json
+from thinwire_cli.place import place_of
 
 if TYPE_CHECKING:
     from thinwire_cli.local_group import Emit
@@ -30,7 +32,12 @@ ROUNDS = 20
 def doctor(
     bucket: Annotated[
         str | None,
-        typer.Argument(help="Folder or URL for tw.Bucket: test that store, not this machine."),
+        typer.Argument(
+            help="A folder, a bucket's URL or a listener's HOST:PORT: test that, not this machine."
+        ),
+    ] = None,
+    key: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="The key file of that listener.")
     ] = None,
     json: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write the findings as JSON.")
@@ -83,15 +90,27 @@ def doctor(
     write, read, list and delete there, whether the store has conditional
     writes, and how fast it is. A run that is there notices nothing.
 
+    With a listener's HOST:PORT and its --key, it measures the round trip and the
+    speed in each direction, for `thinwire plan --join listener`. That moves up to
+    22 MB each way, beside the rounds of a run that is there.
+
     With --gpu it writes thinwire-gpu.json, or --json FILE, and a Markdown file
     beside it: what to send with a report on a card.
 
     Exits with 1 if a test fails, or if --warm leaves kernels uncompiled.
     """
     check_writable(json)
+    is_listener = bucket is not None and place_of(bucket).startswith(SCHEME)
+    if key is not None and not is_listener:
+        raise ConfigError("--key is for a listener: give its HOST:PORT, or leave out --key")
     if bucket is not None:
         if warm or gpu or master_addr is not None or node_rank is not None:
             raise ConfigError("a bucket is tested by itself: leave out all options but --json")
+        if is_listener:
+            from thinwire_cli.listener_link import examine_listener
+
+            examine_listener(place_of(bucket), key, json)
+            return
         raise typer.Exit(examine_bucket(bucket, json))
     check_options(master_addr, node_rank, launched())
     if master_addr is not None and node_rank is not None:

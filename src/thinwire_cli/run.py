@@ -18,6 +18,7 @@ from thinwire.base.command import SETTINGS, VARIABLE
 from thinwire.base.encryption import read_key_file
 from thinwire.base.files import check_writable, encoding_of
 from thinwire.base.text import brief
+from thinwire.base.units import format_rate, rate_or_volume
 from thinwire.base.warning import WarningName, with_name
 from thinwire.errors import ConfigError
 from thinwire.script import prefix
@@ -25,6 +26,7 @@ from thinwire_cli.join.child import cannot_run, exit_like
 
 PARSING = {"allow_interspersed_args": False}
 """Everything after the command's name belongs to the command."""
+MIN_BANDWIDTH = 1e5
 INSIDE = "Put `thinwire run` inside it, right before torchrun or python"
 LAUNCHERS = {
     **dict.fromkeys(("ssh", "pdsh", "sudo", "docker", "podman", "kubectl", "sky", "qsub"), INSIDE),
@@ -127,6 +129,14 @@ def run(
             "By default it is measured; once one is typed, machines without one count as 1.",
         ),
     ] = None,
+    max_bandwidth: Annotated[
+        str | None,
+        typer.Option(
+            metavar="RATE",
+            help="The most that this machine sends, and the most that it receives, such as 20mbit "
+            "or 5GB/h. The run then trains as on a link of that speed.",
+        ),
+    ] = None,
 ) -> None:
     """Train an unchanged script on several machines, with compressed rounds.
 
@@ -144,10 +154,14 @@ def run(
     settings = {name: given.pop(name) for name in SETTINGS if name in given}
     settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
     file = None if key is None else str(key.resolve())
-    chosen = {"preset": preset, "arguments": given, "settings": settings, "key": file}
+    chosen: dict[str, Any] = {"preset": preset, "arguments": given, "settings": settings}
+    chosen["key"] = file
     if log is not None:
         _check_log(log)
         chosen["log"] = str(log.absolute())
+    limit = None if max_bandwidth is None else _bandwidth(max_bandwidth)
+    if limit is not None:
+        chosen["max_bandwidth"] = limit
     joining = None
     if own_data or (join, listen, machine, speed) != (None,) * 4:
         from thinwire_cli.join.options import check, parse_join_options
@@ -177,9 +191,22 @@ def run(
         *(("--set", v) for v in values or ()),
     ]
     shared = [str(word) for option in typed if option[1] is not None for word in option]
-    exit_like(
-        run_machine(joining, command, key, shared, lambda j: _variables(chosen | {"join": j}))
-    )
+
+    def variables(join: dict[str, Any]) -> dict[str, str]:
+        return _variables(chosen | {"join": join})
+
+    exit_like(run_machine(joining, command, key, shared, variables, limit))
+
+
+def _bandwidth(text: str) -> float:
+    """Returns the bits a second of `--max-bandwidth`."""
+    limit = rate_or_volume(text)
+    if limit < MIN_BANDWIDTH:
+        raise ConfigError(
+            f"--max-bandwidth {brief(text)} is {format_rate(limit)}, which leaves no room beside "
+            f"the heartbeats; give at least {format_rate(MIN_BANDWIDTH)}"
+        )
+    return limit
 
 
 def _warn(name: WarningName, text: str) -> None:
@@ -212,8 +239,8 @@ def _steps(text: str) -> Any:
     """Returns the value of `--H`.
 
     Example:
-        >>> _steps("16"), _steps("auto"), _steps("((0, 8, 0, 0), (3, 8, 8, 1))")[1]
-        (16, 'auto', (3, 8, 8, 1))
+        >>> _steps("16"), _steps("auto"), _steps("((0, 8, 0, 0), (3, 8, 8, 10))")[1]
+        (16, 'auto', (3, 8, 8, 10))
     """
     if text == "auto":
         return text

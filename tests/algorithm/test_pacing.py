@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from functools import cache
 from itertools import product
 
 import pytest
@@ -10,96 +11,172 @@ import torch
 
 import thinwire as tw
 from tests.algorithm.test_evening import cluster_of
-from thinwire.algorithm.pacing import Cost, choose, hurries, ladder, slowdown
+from thinwire.algorithm.forecast import forecast, planned_rounds
+from thinwire.algorithm.pacing import (
+    Budget,
+    Cost,
+    Run,
+    first_stages,
+    next_lateness,
+    next_stage,
+    slowdown,
+)
+from thinwire.algorithm.waits import Wait
+from thinwire.base.flat import Spans
 from thinwire.base.schedules import Stage, Stages, staged
+from thinwire.compress import SPARSE
+from thinwire.compress.staged import in_stage
+from thinwire.replica.summary import expected_bytes
 from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.pacer import Pacer, Times
 
 START = Stage(0, 8, 0)
 NEEDS = (0.01, 0.3, 1, 2.5, 7, 8, 11, 30, 100, 5000)
+MODEL = Spans.of(1 << 20)
 
 
-def line(needs: float) -> Cost:
-    return Cost(0.0, [needs])
+@cache
+def size(round: int, sparsity: int) -> int:
+    return expected_bytes(in_stage(SPARSE, round, sparsity), MODEL)
+
+
+def latency(steps: float, coding: float = 0.0) -> Budget:
+    return Budget(coding, [Wait(steps)], size)
+
+
+def bandwidth(bits: float) -> Budget:
+    """A link that carries so many bits a parameter in a step."""
+    return Budget(0.0, [Wait(0.0, 8 / (bits * MODEL.d))], size)
+
+
+def whole_run(budget: Budget, steps: int, **more):
+    """Returns each round's stage, and the run's time over that of its steps."""
+    run = Run(8, steps, **more)
+    stages = Stages().then(first_stages(budget, run))
+    rows = planned_rounds(stages, 0, budget, run)
+    each = [row.stage for row in rows for _ in range(row.number)]
+    return each, (8 + forecast(stages, 0, budget, run).time) / steps
 
 
 @pytest.mark.parametrize("position", [24, 100, 800, 5000, 10**6])
-def test_no_line_makes_it_choose_too_long_a_delay(position) -> None:
+def test_latency_buys_no_long_delay_and_no_sparser_update(position) -> None:
     for needs, before in product(NEEDS, NEEDS):
-        now = choose(START, 3, line(before), ladder(position))
-        stage = choose(now, 9, line(needs), ladder(position))
+        now = next_stage(START, 3, latency(before), Run(position))
+        stage = next_stage(now, 9, latency(needs), Run(position))
         assert stage.late <= stage.H <= max(8, position / 100)
+        assert stage.sparsity == 0
 
 
 def test_a_round_of_up_to_eight_steps_is_hidden() -> None:
-    for cost in (line(n) for n in NEEDS if n <= 8):
-        assert slowdown(choose(START, 99, cost, ladder(800)), cost) <= 1.11
+    for budget in (latency(n) for n in NEEDS if n <= 8):
+        assert slowdown(next_stage(START, 99, budget, Run(800)), budget.cost(99, 0)) <= 1.11
 
 
-def test_a_line_with_room_buys_loss() -> None:
-    assert choose(Stage(0, 8, 8), 99, line(0.05), ladder(800)) == Stage(99, 4, 0)
+def test_a_link_with_room_buys_loss() -> None:
+    assert next_stage(Stage(0, 8, 8, 20), 99, latency(0.05), Run(800)) == Stage(99, 4, 0)
 
 
-def test_rounds_grow_with_the_run_on_a_line_that_needs_it() -> None:
-    stages = [choose(START, 99, line(50), ladder(at)) for at in (100, 800, 4000, 12000)]
-    slowdowns = [slowdown(stage, line(50)) for stage in stages]
+def test_rounds_grow_with_the_run_on_a_link_that_needs_it() -> None:
+    stages = [next_stage(START, 99, latency(50), Run(at)) for at in (100, 800, 4000, 12000)]
+    slowdowns = [slowdown(stage, Cost(0.0, [50])) for stage in stages]
     assert slowdowns == sorted(slowdowns, reverse=True)
     assert slowdowns[-1] <= 1.05
 
 
+@pytest.mark.parametrize(("bits", "H"), [(1, 4), (0.1, 8), (0.02, 24), (0.006, 64)])
+def test_rounds_fit_the_link_from_the_first_on(bits: float, H: int) -> None:
+    budget = bandwidth(bits)
+    stages, time = whole_run(budget, 3000)
+    assert stages[1].H == H
+    assert budget.cost(0, stages[0].sparsity).waits(stages[0].late) <= 0.05 * H
+    assert time < 1.07
+
+
+@pytest.mark.parametrize("steps", [24, 48, 299, 300, 301, 5000])
+def test_on_a_slow_link_the_last_round_begins_with_the_last_step(steps: int) -> None:
+    stages, _ = whole_run(bandwidth(0.02), steps)
+    assert sum(stage.H for stage in stages) == steps
+    assert stages[-1].late == 0
+
+
+@pytest.mark.parametrize("steps", [16, 48, 300])
+def test_on_a_hopeless_link_it_waits_and_still_sends_enough(steps: int) -> None:
+    stages, time = whole_run(bandwidth(1e-4), steps)
+    densities = [1 / (stage.sparsity or 1) for stage in stages]
+    assert min(densities) >= 0.05
+    assert sum(densities) >= 0.6
+    assert time > 10
+
+
+def test_a_run_of_unknown_length_has_short_rounds_at_first() -> None:
+    Hs = [next_stage(START, 3, bandwidth(0.002), Run(at)).H for at in (24, 1000)]
+    assert Hs == [32, 192]
+
+
+def test_only_evidence_of_bandwidth_lengthens_rounds() -> None:
+    stage = next_stage(START, 3, bandwidth(0.02)._replace(knows_latency=False), Run(24))
+    assert (stage.H, stage.sparsity) == (8, 20)
+
+
+def test_billed_bytes_are_not_spent_on_short_rounds() -> None:
+    free, billed = (len(whole_run(latency(0.01), 100_000, is_billed=b)[0]) for b in (False, True))
+    assert free > 24_000
+    assert billed < 2500
+
+
+def test_a_stage_that_a_wrong_probe_has_starved_is_soon_replaced() -> None:
+    assert next_stage(Stage(1, 24, 24, 20), 3, bandwidth(0.2), Run(56, 3000)).H == 8
+
+
 def test_times_that_vary_by_a_tenth_change_nothing() -> None:
     for needs in NEEDS:
-        now = choose(START, 99, line(needs), ladder(800))
+        now = next_stage(START, 99, latency(needs), Run(800))
         for other in (0.9 * needs, 1.1 * needs):
-            assert choose(now, 100, line(other), ladder(808)) is now
+            assert next_stage(now, 100, latency(other), Run(808)) == now
 
 
 @pytest.mark.slow
-def test_a_line_that_keeps_changing_makes_a_short_schedule() -> None:
+@pytest.mark.parametrize("link", [latency, lambda n: bandwidth(0.04 / n)], ids=["near", "slow"])
+def test_a_link_that_keeps_changing_makes_a_short_schedule(link) -> None:
     stages = [START]
-    for round in range(3, 5000):
-        cost = line((0.5, 2.0, 4.0)[round // 3 % 3])
-        if (stage := choose(stages[-1], round, cost, ladder(8 * round))) is not stages[-1]:
+    for round in range(3, 2000):
+        budget = link((0.5, 2.0, 4.0)[round // 3 % 3])
+        if (stage := next_stage(stages[-1], round, budget, Run(8 * round))) != stages[-1]:
             stages.append(stage)
     assert 3 < len(stages) < 80
 
 
-def test_only_a_slow_line_ends_the_dense_rounds_sooner() -> None:
-    assert [hurries(START, cost) for cost in (line(1), line(8), Cost(8, [1]))] == [0, 1, 0]
-
-
 def test_a_program_that_waits_for_each_round_gets_no_overlap() -> None:
-    assert choose(Stage(0, 8, 8), 99, line(8), ladder(800), overlaps=False).late == 0
+    assert next_stage(Stage(0, 8, 8), 99, latency(8), Run(800, overlaps=False)).late == 0
 
 
 def test_it_plans_for_slow_rounds_but_not_for_a_single_one() -> None:
     costs = Cost(0, [2] * 12 + [6] * 4), Cost(0, [2] * 15 + [6])
-    assert [choose(START, 99, cost, [8]).late for cost in costs] == [7, 3]
+    assert [next_lateness(START, 99, cost).late for cost in costs] == [7, 3]
 
 
 def test_the_waits_of_all_fragments_count() -> None:
-    assert choose(Stage(0, 32, 1), 3, Cost(0, [3.9], rounds=8), [32]).late == 5
+    assert next_lateness(Stage(0, 32, 1), 3, Cost(0, [3.9], rounds=8)).late == 5
 
 
 @pytest.mark.parametrize(
     ("coding", "waits", "late", "blamed"),
-    [(6, (0.1, 5), 0, "encode and decode updates"), (0.5, (38, 42), 16, "wait for the line")],
+    [(60, (0.1, 5), 0, "compressing updates"), (0.5, (38, 42), 16, "waiting for the link")],
 )
-def test_it_tells_coding_and_a_slower_rank_from_the_wire(
+def test_it_tells_compression_and_a_slower_rank_from_the_link(
     coding, waits, late, blamed, caplog, monkeypatch
 ) -> None:
     worker = cluster_of(2, **tw.isoloco())[0][0].worker
     worker.follow(Stages())
     monkeypatch.setattr(type(worker.members), "is_simulated", False)
     caplog.set_level("INFO", "thinwire")
-    pacer, times = Pacer(worker), Times(10, 10 * coding, 10 * waits[1], -10 * waits[0], 1, 1, 1)
-    for round in range(200, 204):
-        pacer.decide(list(times), round, 8 * round)
+    pacer, step = Pacer(worker), 10**6
+    for round in range(200, 208):
+        times = Times(step, step * coding, step * waits[1], -step * waits[0], size=1)
+        times = times._replace(position=8 * round, minus_left=-400, minus_alone=-2 * step)
+        pacer.decide(list(times), round, round + 1)
     assert worker.settings.H.chosen[-1][1:3] == (16, late)
-    assert caplog.text.count("of the time") == caplog.text.count(f"workers {blamed}") == 1
-    assert caplog.text.count("That can cost a few percent of loss") == bool(late)
-    # Microseconds of coding are no fault.
-    assert caplog.text.count("give a larger H [slow-rounds]") == bool(late)
+    assert caplog.text.count("[slow-rounds]") == caplog.text.count(f"goes to {blamed}") == 1
 
 
 def test_a_stopwatch_stands_still_while_a_round_waits() -> None:
@@ -132,10 +209,10 @@ def test_a_schedule_of_one_stage_trains_as_its_numbers_do() -> None:
     assert torch.equal(*(cluster_of(2, **settings)[1](range(14)) for settings in given))
 
 
-def test_hurried_rounds_send_less() -> None:
+def test_the_short_warm_up_of_a_logged_schedule_sends_less() -> None:
     sent = []
-    for hurry in (0, 1):
-        workers, train = cluster_of(2, **tw.isoloco(((0, 1, 0, 0), (3, 1, 0, hurry))))
+    for sparsity in (0, 1):
+        workers, train = cluster_of(2, **tw.isoloco(((0, 1, 0, 0), (3, 1, 0, sparsity))))
         reports = []
         workers[0].on_round = reports.append
         train(range(8))

@@ -41,6 +41,17 @@ def test_joined_machines_end_with_one_model_after_a_kill(host: Host, way: list[s
     run.check(places=[] if way in (["fsdp2", "--offload"], ["zero3", "--offload"]) else ["GPU"])
 
 
+@pytest.mark.in_ci("fsdp2")
+@pytest.mark.parametrize("way", ["ddp", "fsdp2"])
+def test_a_machine_of_two_ranks_receives_the_tensors_that_differ(host: Host, way: str) -> None:
+    """Its model is wide enough for a probe of its link, and H is "auto"."""
+    run = Run(host, "join", (2, 2), ["loop.py", way, "--freeze", "--width", 1100], options=())
+    host.finish(run.start(0), other := run.start(1, "--other-weights"))
+    assert "1 frozen tensors differ from the run's" in other.output
+    assert (host.folder / "run/links/stages").exists()
+    run.check(expected=["different-weights", "was last saved before the closing round"])
+
+
 @pytest.mark.parametrize("way", ["prefix", "join"])
 @pytest.mark.exhaustive
 def test_machines_of_one_card_train_without_any_option(host: Host, way: str) -> None:

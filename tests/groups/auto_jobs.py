@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import json
 import logging
+import os
+import time
 from typing import Any
 
 import torch
@@ -12,6 +15,7 @@ from torch import nn
 import thinwire as tw
 from tests.groups.loop_jobs import Loop, values
 from tests.groups.ways import Me
+from thinwire.base.command import VARIABLE
 from thinwire.runtime.pacer import Pacer
 
 
@@ -25,12 +29,12 @@ def dictate_times(me: Me) -> None:
     logging.getLogger("thinwire").setLevel(logging.DEBUG)  # Only that level shows the stages.
     ended, ticks = Pacer.round_ended, itertools.count()
 
-    def round_ended(self: Pacer, round: int, coding: float, waited: float) -> None:
+    def round_ended(self: Pacer, round: int, *_: float) -> None:
         ended(self, round, 0.01, (40 / (1 + round) if round < 9 else 0.01) * (1 + me.process / 10))
 
     init = Pacer.__init__
     Pacer.round_ended = round_ended
-    Pacer.__init__ = lambda self, worker, now=None: init(self, worker, lambda: next(ticks))
+    Pacer.__init__ = lambda self, worker, *_: init(self, worker, lambda: next(ticks))
 
 
 def schedule_of(rounds: tw.LocalSGD) -> Any:
@@ -70,6 +74,34 @@ def script(
         "H": schedule_of(rounds),
         "outer": type(rounds.outer).__name__,
         "position": rounds.position,
+    }
+
+
+def on_a_capped_link(me: Me, H: Any = "auto") -> dict[str, Any]:
+    """Has 2 M parameters, and steps of 0.2 s on a link of 1 Mbit/s: a budget of 0.1."""
+    options = {"preset": None, "arguments": {}, "settings": {}, "max_bandwidth": 1e6}
+    os.environ[VARIABLE] = json.dumps(options)
+    os.environ["LOCAL_WORLD_SIZE"] = str(me.each)
+    Pacer.step_seconds = 0.2
+    torch.manual_seed(0)
+    raw = nn.Sequential(nn.Embedding(62_500, 32), nn.Linear(32, 1))
+    model = tw.DistributedDataParallel(raw, group=me.group(), H=H)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    began = time.monotonic()
+    step = 0
+    while step < 43:
+        step += 1
+        draws = torch.Generator().manual_seed(100 * step + me.process)
+        optimizer.zero_grad()
+        model(torch.randint(62_500, (9999,), generator=draws)).square().mean().backward()
+        optimizer.step()
+    model.finish()
+    (rounds,) = model.rounds
+    return {
+        "end": values(model.parameters())[::101],
+        "H": schedule_of(rounds),
+        "rounds": rounds.round,
+        "bits_a_second": 8 * me.each * sum(rounds.stats.sent.values()) / (time.monotonic() - began),
     }
 
 

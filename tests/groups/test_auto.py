@@ -34,6 +34,20 @@ def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     assert "a few percent of loss" not in log
 
 
+@pytest.mark.in_ci("machines")
+@layouts
+def test_a_probe_fits_the_first_round_to_a_capped_link(way, tmp_path) -> None:
+    with run_of(way, tmp_path) as run:
+        first, second = run.values(jobs.on_a_capped_link)
+        again, _ = run.values(jobs.on_a_capped_link, H=first["H"])
+    assert (first["end"], first["H"]) == (second["end"], second["H"])
+    assert first["H"][0][3] >= 3
+    # The script's loop says when it ends, so its last round has its last step.
+    assert (first["H"][-1][:3], first["rounds"]) == ((4, 11, 0), 5)
+    assert first["bits_a_second"] < 1e6
+    assert again["end"] == first["end"]
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 def test_late_auto_follows_the_line_in_the_same_way(way, tmp_path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import socket
 import sys
@@ -22,6 +23,7 @@ from tests.ports import free_port
 from tests.waiting import until
 from thinwire.base.encryption import SharedKey, make_key_file
 from thinwire.base.store import Store, open_store
+from thinwire.base.traffic import Traffic
 from thinwire.bucket.calls import Create, Pause, StoreCoroutine, StoreOp
 from thinwire.bucket.driver import Driver, followed
 from thinwire.errors import ConfigError, FrameError
@@ -30,6 +32,7 @@ from thinwire.port.address import Address
 from thinwire.port.lanes import LANES
 from thinwire.port.messages import PIECE, Follow, Kind, Message, decrypted, encrypted
 from thinwire.port.view import View
+from thinwire_cli import main
 
 with loading_grpc():
     grpc = pytest.importorskip("grpc")
@@ -45,8 +48,9 @@ class Served:
         self.key = make_key_file(self.file)
         self.start()
 
-    def start(self, key: SharedKey | None = None) -> None:
-        self.listener = Listener(self.folder, Address("127.0.0.1", self.port), key or self.key)
+    def start(self, key: SharedKey | None = None, traffic: Traffic | None = None) -> None:
+        address = Address("127.0.0.1", self.port)
+        self.listener = Listener(self.folder, address, key or self.key, traffic)
         self.port = self.listener.port
 
     def client(self, inside: str = "", port: int = 0, follows: bool = True) -> Store:
@@ -68,6 +72,40 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
 def line(served: Served) -> Iterator[Forwarder]:
     with closing(Forwarder(served.port)) as line:
         yield line
+
+
+def test_the_doctor_measures_the_link_to_a_listener_that_is_capped(
+    served, tmp_path, capsys, monkeypatch
+) -> None:
+    served.listener.close()
+    served.start(traffic=Traffic(8e6))
+    monkeypatch.setattr("thinwire_cli.listener_link.SECONDS", 0.5)
+    words = ["doctor", f"127.0.0.1:{served.port}", "--key", str(served.file)]
+    with pytest.raises(SystemExit) as stop:
+        main([*words, "--json", str(tmp_path / "found.json")])
+    assert not stop.value.code
+    found = json.loads((tmp_path / "found.json").read_text())["results"][0]["listener"]
+    assert (found["up"], found["down"]) == pytest.approx((8e6, 8e6), rel=0.5)
+    assert os.listdir(served.folder) == [".lock"]
+    plan = capsys.readouterr().out.splitlines()[-1].split()
+    with pytest.raises(SystemExit) as stop:
+        main([*plan[1:], "--no-coding"])
+    assert not stop.value.code
+    served.listener.close()
+    with pytest.raises(SystemExit, match="2"):
+        main(words)
+    assert "does not answer" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("where", ["port", "folder"])
+def test_a_client_keeps_to_its_cap_each_way(served: Served, where: str) -> None:
+    place = f"thinwire://127.0.0.1:{served.port}" if where == "port" else served.folder / "other"
+    store = open_place(place, key=served.file, traffic=Traffic(8e6))
+    data = bytes(300_000)
+    for call in (lambda: store.create("large", data), lambda: store.get("large")):
+        began = time.monotonic()
+        assert call()
+        assert time.monotonic() - began > 0.28
 
 
 def asking(ask: StoreOp) -> StoreCoroutine[Any]:

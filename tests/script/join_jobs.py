@@ -184,6 +184,33 @@ def slow_line(me, sizes):
     return loop(me, sizes, H=None)
 
 
+def one_slow_link(me, sizes):
+    """Has 2 M parameters, and steps of 0.2 s; only the last machine's link is slow."""
+    from thinwire.base.traffic import Throttle
+    from thinwire.runtime.pacer import Pacer
+    from thinwire.script.joined.phases import TRAFFIC
+
+    machine, _ = enter(me, sizes, H=None)
+    Pacer.step_seconds = Pacer.quick_step_seconds = 0.2
+    if machine:
+        TRAFFIC.up = Throttle(1e6)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(62_500, 32), nn.Linear(32, 1))
+    if sizes[machine] > 1:
+        model = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    number = 0
+    while number < 43:
+        number += 1
+        draws = torch.Generator().manual_seed(100 * number + me.rank)
+        optimizer.zero_grad()
+        model(torch.randint(62_500, (999,), generator=draws)).square().mean().backward()
+        optimizer.step()
+    stages = follower().rounds[0].worker.settings.stages.chosen
+    follower().end(60.0)
+    return {"end": saved(model)[::1001], "stages": stages}
+
+
 def outlives(me, sizes):
     """The store fails in round 1, and the last machine dies in round 3."""
     from thinwire.runtime.pacer import Pacer

@@ -110,6 +110,8 @@ def test_a_script_that_replaces_pythonpath_and_trains_alone_is_reached() -> None
         ("--set late=9 true", "late=9 with H=8"),
         ("--set density=much true", "density"),
         ("--H 0 true", "--H"),
+        ("--max-bandwidth 1MB/h true", "give at least 100 kbit/s"),
+        ("--max-bandwidth 20 true", "write 20mbit"),
         ("--H fast true", "a whole number of at least 1, auto"),
         ("--H ((1,8,0,0),) true", "from round 0 upwards"),
         ("--H auto --set late=2 true", "chooses the overlap, too"),

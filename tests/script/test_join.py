@@ -129,6 +129,13 @@ def test_own_data_is_read_whole(machines) -> None:
     assert [len(end["seen"]) for end in ends] == [jobs.ROWS] * 2
 
 
+def test_the_first_round_fits_the_slowest_link_on_all_ranks(machines) -> None:
+    ends = machines((2, 1)).values(jobs.one_slow_link, sizes=(2, 1))
+    assert ends[0] == ends[1] == ends[2]
+    assert ends[0]["stages"][0].sparsity >= 3
+    assert ends[0]["stages"][-1][:3] == (4, 11, 0)
+
+
 def test_on_a_slow_line_all_machines_overlap_alike_and_name_the_slow_one(machines) -> None:
     ends = (run := machines((2, 1))).values(jobs.slow_line, sizes=(2, 1))
     one_model(run, ends)

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.script.joined.loops import TotalStepsEstimator
 from thinwire.script.joined.reporter import LossSum
+from thinwire.script.loops import TotalStepsEstimator
 
 ARGS, CONFIG = SimpleNamespace(epochs=3), {"steps": 70}
 
@@ -16,12 +16,7 @@ ARGS, CONFIG = SimpleNamespace(epochs=3), {"steps": 70}
 class Script:
     def __init__(self) -> None:
         self.steps, self.left, self.estimates = 0, None, []
-        self._end = TotalStepsEstimator(
-            SimpleNamespace(latest_training_pass=lambda: self.left and self)
-        )
-
-    def remaining_and_total(self):
-        return self.left
+        self._end = TotalStepsEstimator(lambda: self.left)
 
     def loader(self):
         for number in range(20):
@@ -64,7 +59,7 @@ def while_it_is_early(script) -> None:
 
 @pytest.fixture(autouse=True)
 def without_the_loops_of_pytest(monkeypatch) -> None:
-    from thinwire.script.joined import loops
+    from thinwire.script import loops
 
     others = "_pytest", "pytest", "pluggy", "xdist", "execnet", "__main__", "__channelexec__"
     monkeypatch.setattr(loops, "LIBRARY_PACKAGES", (*loops.LIBRARY_PACKAGES, *others))

@@ -19,12 +19,15 @@ from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.scheduler import Scheduler
 from tests.simulator.script import PARAMETERS
 from tests.simulator.stores import UPDATE, Objects, Weights
+from thinwire.algorithm import waits
 from thinwire.base.log import LOG
 from thinwire.bucket import chunks, large, reader
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import RoundManifest
+from thinwire.compress import staged
 from thinwire.replica.model_files import Exported
+from thinwire.runtime import pacer
 from thinwire.script.joined.model import download, provider
 
 _WARNING = re.compile(r"\[([a-z-]+)\]$")
@@ -176,7 +179,13 @@ class Cluster:
         scale = self.weights.scale
         entries = max(PARAMETERS // 16, int(chunks.MIN_ENTRIES / scale))
         small = max(1, int((1 << 20) / scale))
+        probe = {name: getattr(waits, name) / scale for name in ("SMALL_UPDATE", "MIN_PROBE")}
+        probe["MAX_PROBE"] = max(waits.PROBE_GROWTH, int(waits.MAX_PROBE / scale))
+        coding = self.scenario.machines[0].coding_seconds
         with (
+            mock.patch.multiple(waits, **probe),
+            mock.patch.multiple(pacer, CODING_ON_CPU=coding / PARAMETERS, MAX_CODING_THREADS=1),
+            mock.patch.object(staged, "MIN_ENTRIES", 1),
             mock.patch.object(large, "UPDATE_PIECE", max(512, int(large.UPDATE_PIECE / scale))),
             mock.patch.multiple(chunks, MIN_ENTRIES=entries, FROZEN_ENTRIES=2 * entries),
             mock.patch.object(download, "MIN_SAVED_BYTES", small),

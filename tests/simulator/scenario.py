@@ -61,6 +61,7 @@ class Hardware:
     starts_at: float = 0.0
     load_seconds: float = 5.0
     coding_seconds: float = 0.0
+    warm_up_seconds: float = 0.0
 
 
 @dataclass(frozen=True)

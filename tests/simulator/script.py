@@ -114,6 +114,7 @@ class Script:
         while self.step < self._scenario.steps and not self.got_sigterm:
             self._machine.compute_step(self.process)
             if self.optimizer is None:
+                self._warm_up()
                 self._join()
             self._step()
             self._machine.has_stepped(self)
@@ -157,6 +158,11 @@ class Script:
             model.load_state_dict(self._loaded.weights)
         return model
 
+    def _warm_up(self) -> None:
+        """Takes the time of the imports that a first step causes."""
+        if seconds := self._machine.hardware.warm_up_seconds:
+            self.process.sleep(seconds)
+
     def _driver(self, follows: bool = False, timeout: float = DEFAULT_STORE_TIMEOUT) -> Driver:
         follow = followed(self._identity.machines) if follows else None
         store = self._machine.open_store(self.process, follow)
@@ -175,6 +181,7 @@ class Script:
             connect=lambda: self._driver(timeout=0.0),
             channel=self._channel,
             open_cache=self._open_cache,
+            route_kind="bucket" if self._scenario.listener is None else "listener",
         )
         protocol = self.protocol = JoinProtocol(self._identity, Phase(), environment)
         protocol.skip_first_checksum()
@@ -210,6 +217,7 @@ class Script:
             # Not by `optimizer.step()`, whose checks of the script would double a seed's time.
             with optimizer.worker.moving():
                 self._model.trained.data.add_(gradient, alpha=-LEARNING_RATE)
+            optimizer.runner.expect_end(self._scenario.steps - self.step + 1)
             optimizer.runner.local_step_done()
             if self._has_ended:
                 self._return_to_global_model()
@@ -221,17 +229,17 @@ class Script:
             worker.write_agreed()
 
     def _round_begins(self) -> None:
-        pacer = self.optimizer.runner.pacer
         self.protocol.metadata = RoundMetadata(
             samples=BATCH * (self.step - self._step_of_last_round),
             step=self.step,
             rates=[LEARNING_RATE],
-            proposed_stage=pacer.take_wish(),
         )
         self._step_of_last_round = self.step
         self.attempts.append(Attempt(self.step))
         if self._machine.hardware.coding_seconds:
-            self.process.sleep(self._machine.hardware.coding_seconds)
+            round = self.optimizer.runner.on_way[-1]
+            with round.took.running(), round.coding.running():
+                self.process.sleep(self._machine.hardware.coding_seconds)
 
     def _watch_residual(self) -> None:
         """Notes what each round tells the worker to do with its update."""

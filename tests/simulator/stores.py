@@ -22,7 +22,8 @@ from thinwire.port.messages import Follow, is_piece
 from thinwire.wire.frame import HEADER
 
 UPDATE = re.compile(r"rounds/(\d+)/(\d+)")
-_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|rounds/.*-\d+")
+_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|probes/.*")
+_TEXT = bytes(range(32, 127))
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,10 @@ class Weights:
             return 0.0
         if data.startswith(INDEX_PREFIX):
             return len(data)
+        if is_piece(name) and name.startswith("rounds/"):
+            # The metadata, which is text, does not grow with the model.
+            body = max(0, len(data.rstrip(_TEXT)) - HEADER)
+            return len(data) + (self.scale - 1) * body
         if _OF_MODEL_SIZE.fullmatch(name):
             return self.scale * len(data)
         if UPDATE.fullmatch(name):

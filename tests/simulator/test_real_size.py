@@ -51,7 +51,7 @@ def test_a_machine_on_a_slow_link_returns_after_a_pause() -> None:
 MEASURED = {
     "a_fast_link": (
         two(1, 3000, 0.55, 32, same_weights=False),
-        {"sent": 42.17e6, "received": 8.41e6, "seconds": (40.7, 40.2), "first_step": 15.4},
+        {"sent": 44.30e6, "received": 10.18e6, "seconds": (41.2, 40.8), "first_step": 16.2},
     ),
     "a_slow_link": (
         two(1, 300, 1.05, 48, same_weights=False),
@@ -66,7 +66,11 @@ SMALLER = 8 * 1024**2 / 1e9
 def test_bytes_and_times_are_within_20_percent_of_a_real_run(name: str) -> None:
     large, real = MEASURED[name]
     hardware = replace(
-        large.machines[0], mbit=SMALLER * large.machines[0].mbit, latency=1e-4, coding_seconds=1.0
+        large.machines[0],
+        mbit=SMALLER * large.machines[0].mbit,
+        latency=1e-4,
+        coding_seconds=1.0,
+        warm_up_seconds=2.5,
     )
     scenario = replace(
         large, parameters=SMALLER * large.parameters, machines=(hardware,) * 2, status_interval=0.1

@@ -49,7 +49,7 @@ def test_a_new_run_waits_for_a_machine_that_receives_the_model_and_says_so(liste
     check(cluster)
     assert History(cluster).share_of_data(cluster) == 1
     assert cluster.machines[1].scripts[0].first_step_at > 800  # Longer than any timeout.
-    assert not cluster.timeline.warnings()
+    assert cluster.timeline.warnings() == {"slow-rounds"}  # So few steps do not pay on this link.
     assert "min left" in lines(cluster, 1, "machine 1 receives the run's model: ")[0]
     assert lines(cluster, 0, "waits for machine 1, which receives the run's model: ")
 
@@ -121,7 +121,7 @@ def test_a_machine_with_its_disk_needs_only_the_updates_that_it_has_missed(liste
 
 @stores
 def test_a_machine_with_an_empty_disk_needs_little_more_than_one_model(listener) -> None:
-    replaced = Fault("empty disk", 1, step=60)
+    replaced = Fault("empty disk", 1, step=90)
     cluster = play(two(1000, 200, listener=listener, faults=(replaced,)))
     check(cluster)
     assert 1.0 < received_to_return(cluster) / MODEL < 1.3
@@ -159,6 +159,9 @@ def test_a_slow_bucket_gets_the_model_when_an_export_asks_for_it() -> None:
     cluster.run(60)
     assert not cluster.store.names("state")
     Driver(cluster.store, 0.0).drive(requests.ask(2, 0, [], "00"))
+    while not cluster.store.names("state") and not cluster.is_done:
+        cluster.run(cluster.scheduler.now + 2)
+    Driver(cluster.store, 0.0).drive(requests.withdraw(2))
     cluster.run(3000)
     cluster.close()
     check(cluster)

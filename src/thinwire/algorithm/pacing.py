@@ -1,47 +1,74 @@
 """What `H="auto"` and `late="auto"` choose, given how long rounds and local steps take.
 
-A round's time is coding, on the worker's own processor, and waiting for the wire. Longer rounds
-spread both over more steps. Late rounds hide only the wire, since coding competes with the steps.
+A round's time is compression, on the worker's own processor, and the wait for the link. There are
+three ways to spend less on it, and each costs loss:
 
-Both cost loss, and a step of lateness about as much as a step of H (bench/results/suite.md). So a
-stage's delay is H + late. `choose` finds the fastest stage that is allowed. If others are nearly as
-fast, it takes the one with the least delay.
+- Overlap hides the wait, but not the compression, which competes with the steps.
+- A larger H spreads both over more steps. A step of overlap costs about as much loss as a step of
+  H (bench/results/suite.md), so a stage's delay is H + late.
+- A sparser update shortens the part of the wait that is bandwidth, and no other part.
+
+`next_stage` gives each H the densest update that the link carries within its steps. Of these stages
+it finds the fastest. If others are nearly as fast, it takes the one with the least delay.
+H and sparsity have limits, beyond which the loss suffers more than time is gained. There workers
+wait. bench/results/budgets.md measures the result.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from statistics import fmean
+from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean, median
 from typing import NamedTuple
 
-from thinwire.base.schedules import Stage
+from thinwire.algorithm.waits import Wait
+from thinwire.base.schedules import FIRST_STAGE, Stage
 
-LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
+LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256)
 """The values of H. Below 4 the loss hardly improves."""
+SPARSITIES = (3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32, 48, 64, 100)
+"""The values of `Stage.sparsity`. With its positions, every second entry weighs as much as all."""
+USUAL_H = FIRST_STAGE.H
+"""Any run may have rounds of so many steps. Only longer ones need a reason."""
 ROUNDS = 100
-"""The longest H is max(8, steps taken / ROUNDS). A sparse update leaves most entries in the
-residual for some 20 rounds, and these must be a small part of the run."""
+"""H may grow to the steps taken so far, divided by this."""
+ROUNDS_ON_SLOW_LINK = 10
+"""If the link cannot carry a dense update in `USUAL_H` steps, H may be so large that the whole run
+has only so many rounds."""
+ROUNDS_IF_BILLED = 400
+MAX_BILLED_H = 128
+"""If bytes cost money, H is at least the steps taken so far over the first, up to the second."""
+MIN_SENT = 0.6
+"""The densities of a run's rounds add up to at least this. Else most of what its workers learn is
+still in their residuals when it ends."""
+ASSUMED_STEPS = 320
+"""A run of unknown length is taken to have so many steps, or twice those that it has taken."""
+FILL = 0.9
+BLOCKING_FILL = 0.1
+"""The share of H steps that a round should take: if it overlaps with them, and if they wait."""
+LAST_ROUND = 1 / 6
+"""The last round may take this share of the run's steps, since all that it leaves out is lost."""
+MAX_LAST_H = 1.75
+"""The last round has up to so many times H steps, so that it begins with the run's last step."""
 COSTLY = 16
-"""A longer delay costs some tasks of the suite a few percent, so the log warns of it."""
-HURRY_FROM = 6.0
-"""If even a settled round takes more steps on a slow line, the dense first rounds end sooner."""
+"""A longer delay costs some tasks of the suite a few percent of loss."""
 NEAR = 1.05
 """Stages within this factor of the fastest count as equally fast."""
 NEAR_IF_UNEQUAL = 1.015
 """The same for machines of unequal speed, where the slower ones may add only a few percent."""
-PATIENCE = (8, 500)
+MIN_STAY = 8
+MAX_STAY = 500
 """A stage that is fast enough stays for a quarter of the rounds so far, within these limits."""
 MARGIN = 1.1
-"""A late round gets this much more time than a slow one has taken."""
+"""An overlapped round gets this much more time than a slow one has taken."""
 
 
 class Cost(NamedTuple):
     """How long a round takes, in local steps.
 
     Args:
-        coding: what its own processor does: evening, compressing, decoding and applying.
-        wire: the waits for the line, one for each of the last rounds.
+        coding: what its own processor does: orthogonalizing, compressing, decoding and applying.
+        wire: the waits for the link, one for each of the last rounds.
         rounds: how many rounds there are in H steps: one for each fragment.
     """
 
@@ -55,15 +82,100 @@ class Cost(NamedTuple):
         return sorted(self.wire)[-1 - len(self.wire) // 8]
 
     @property
-    def line_is_fast(self) -> bool:
-        """Whether the waits are short enough to be explained by workers that code more slowly."""
+    def link_is_fast(self) -> bool:
+        """Whether the waits are short enough to be explained by workers that compress slowly."""
         return self.slow <= self.coding / 2
 
     def waits(self, late: int) -> float:
-        """Returns for how many steps a worker waits for the line in an average round."""
-        # Half of the coding comes before the wire.
+        """Returns for how many steps a worker waits for the link in an average round."""
+        # Half of the compression comes before the wait.
         hidden = max(0.0, late - self.coding / 2)
         return fmean(max(0.0, wire - hidden) for wire in self.wire)
+
+
+class Budget(NamedTuple):
+    """What rounds cost on a link, in local steps, for any size of an update.
+
+    Args:
+        coding: as in `Cost`.
+        waits: one for each of the last rounds.
+        size: returns the bytes of an update, given its round and its `Stage.sparsity`.
+        knows_latency: False while the waits may be all latency, though they count as bandwidth.
+    """
+
+    coding: float
+    waits: Sequence[Wait]
+    size: Callable[[int, int], int]
+    knows_latency: bool = True
+
+    @property
+    def usual(self) -> Wait:
+        """The wait of a typical round."""
+        latency = median(wait.latency for wait in self.waits)
+        return Wait(latency, median(wait.per_byte for wait in self.waits))
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether bandwidth is what keeps a dense round from ending within `USUAL_H` steps."""
+        usual = self.usual
+        transfer = usual.per_byte * self.size(0, 0)
+        return self.knows_latency and transfer > max(FILL * USUAL_H, usual.latency)
+
+    def cost(self, round: int, sparsity: int) -> Cost:
+        """Returns how long a round takes."""
+        size = self.size(round, sparsity)
+        return Cost(self.coding, [wait.of(size) for wait in self.waits])
+
+    def sparsity_for(self, round: int, steps: float, sparsest: float) -> int:
+        """Returns the least sparsity with which a round fits into some steps, or comes closest."""
+        usual = self.usual
+        fixed = self.coding + usual.latency
+        # Once the bytes are a third of a round's time, fewer of them save little.
+        allowed = max(steps - fixed, fixed / 2)
+        chosen = 0
+        for sparsity in SPARSITIES:
+            size = self.size(round, chosen)
+            if usual.per_byte * size <= allowed or sparsity > sparsest:
+                break
+            if self.size(round, sparsity) < 0.95 * size:
+                chosen = sparsity
+        return chosen
+
+
+class Run(NamedTuple):
+    """What the choice of a round's stage depends on, beside its `Budget`.
+
+    Args:
+        position: the run's steps before those of this round.
+        total: the step at which it ends; 0 if that is not known.
+        overlaps: False if the program would wait for an overlapped round at once.
+        is_billed: whether bytes cost money.
+        multiple: of which H must be one, so that a round ends with a step of every machine.
+    """
+
+    position: int
+    total: int = 0
+    overlaps: bool = True
+    is_billed: bool = False
+    multiple: int = 1
+
+    @property
+    def length(self) -> int:
+        """Its steps, known or assumed."""
+        return self.total if self.total >= self.position else max(ASSUMED_STEPS, 2 * self.position)
+
+    @property
+    def near(self) -> float:
+        """Stages within this factor of the fastest count as equally fast."""
+        return NEAR if self.multiple == 1 else NEAR_IF_UNEQUAL
+
+    def whole(self, H: int) -> int:
+        """Returns the nearest H with which a round ends with a step of every machine."""
+        return self.multiple * max(1, round(H / self.multiple))
+
+    def sparsest(self, H: int) -> float:
+        """Returns the largest sparsity that its rounds of H steps may have."""
+        return self.length / (MIN_SENT * H)
 
 
 def delay(stage: Stage) -> int:
@@ -81,45 +193,130 @@ def slowdown(stage: Stage, cost: Cost) -> float:
     return 1 + cost.rounds * (cost.coding + cost.waits(stage.late)) / stage.H
 
 
-def ladder(position: int) -> list[int]:
-    """Returns the values of H that a run may choose after so many local steps."""
-    return [H for H in LADDER if max(8, position // ROUNDS) >= H]
-
-
-def choose(
-    now: Stage, first: int, cost: Cost, Hs: Sequence[int], overlaps: bool = True, near: float = NEAR
-) -> Stage:
-    """Returns the stage from a round on; `now` if that is still good enough.
-
-    Args:
-        now: the stage before.
-        first: the round.
-        cost: how long that round will take.
-        Hs: the values of H to choose from.
-        overlaps: False if the program would wait for a late round at once.
-        near: stages within this factor of the fastest count as equally fast.
+def ladder(run: Run, is_tight: bool = False) -> list[int]:
+    """Returns the values of H that a run may choose, on a link that `Budget.is_tight` or not.
 
     Example:
-        >>> start = Stage(0, H=8, late=0)
-        >>> [choose(start, 100, Cost(0.0, [n]), (4, 6, 8))[1:3] for n in (0.1, 2.0, 7.0, 50.0)]
-        [(4, 0), (4, 3), (8, 8), (8, 8)]
-        >>> choose(start, 100, Cost(coding=7.0, wire=[1.0]), (4, 6, 8)) is start
-        True
+        >>> ladder(Run(8, total=300)), ladder(Run(8, total=300), is_tight=True)
+        ([4, 6, 8], [4, 6, 8, 12, 16, 24])
+        >>> ladder(Run(10_000, is_billed=True))
+        [24, 32, 48, 64, 96]
     """
-    needs = math.ceil(MARGIN * (cost.coding + cost.slow)) * (overlaps and not cost.line_is_fast)
-    stages = [Stage(first, H, late, now.hurry) for H in Hs for late in (0, min(H, needs))]
-    fastest = min(slowdown(stage, cost) for stage in stages)
-    fast = (stage for stage in stages if slowdown(stage, cost) <= near * fastest)
-    # A late round also takes memory, so one on time wins a tie.
-    best = min(fast, key=lambda stage: (delay(stage), stage.late))
-    # Times vary, and each change is a line in the log and an entry in the schedule.
-    recent = first - now.first < min(max(PATIENCE[0], first // 4), PATIENCE[1])
-    short = recent or (delay(now) <= 1.5 * delay(best) and bool(now.late) <= bool(best.late))
-    good = short and slowdown(now, cost) <= near**2 * fastest
-    return now if good and (overlaps or not now.late) else best
+    longest = max(USUAL_H, run.position // ROUNDS)
+    if is_tight:
+        longest = max(longest, run.length // ROUNDS_ON_SLOW_LINK)
+    shortest = LADDER[0]
+    if run.is_billed:
+        wanted = min(MAX_BILLED_H, max(USUAL_H, run.position // ROUNDS_IF_BILLED))
+        shortest = max(H for H in LADDER if wanted >= H)
+    return [H for H in LADDER if shortest <= H <= longest]
 
 
-def hurries(now: Stage, settled: Cost) -> int:
-    """Returns 1 if the dense first rounds should end sooner, given the cost of a sparse one."""
-    limit = HURRY_FROM * (0.75 if now.hurry else 1)
-    return int(not settled.line_is_fast and settled.coding + settled.slow > limit)
+def first_stages(budget: Budget, run: Run) -> list[Stage]:
+    """Returns the stages of rounds 0 and 1, when the steps of round 0 have been taken.
+
+    Example:
+        >>> def size(round, sparsity):
+        ...     return 2000 // min(sparsity or 1, 20)
+        >>> for per_byte in (0.0, 0.2):
+        ...     budget = Budget(0.0, [Wait(0.0, per_byte)], size)
+        ...     print([tuple(stage) for stage in first_stages(budget, Run(8, total=1000))])
+        [(0, 8, 0, 0)]
+        [(0, 8, 22, 20), (1, 24, 22, 20)]
+    """
+    if run.total == run.position:
+        return [FIRST_STAGE._replace(sparsity=_last_sparsity(0, FIRST_STAGE, budget, run))]
+    usual = _usual_stage(FIRST_STAGE, 1, budget, run)
+    second = _as_last_round(usual, 1, budget, run)
+    if second == FIRST_STAGE:
+        return [FIRST_STAGE]
+    # Round 0 is on its way during the steps of round 1.
+    return [usual._replace(first=0, H=FIRST_STAGE.H), second._replace(first=1)]
+
+
+def next_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
+    """Returns the stage from round `first` on; one equal to `now` if that is still good enough."""
+    return _as_last_round(_usual_stage(now, first, budget, run), first, budget, run)
+
+
+def _usual_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
+    fill = FILL if run.overlaps else BLOCKING_FILL
+    sparsities = {}
+    for H in ladder(run, budget.is_tight):
+        whole = run.whole(H)
+        # Rounds shorter than the usual ones are for links with room.
+        sparsest = run.sparsest(whole) if H >= USUAL_H else 0
+        sparsities[whole] = budget.sparsity_for(first, fill * whole, sparsest)
+    H = run.whole(now.H)
+    kept = now._replace(H=H, late=min(now.late, H))
+    best, fastest = _best(first, sparsities, lambda n: budget.cost(first, n), run)
+    is_starved = budget.size(first, kept.sparsity) < 0.75 * budget.size(first, best.sparsity)
+    is_too_short = min(sparsities) > H
+    # A sparse stage rests on estimates of bandwidth, which the first rounds improve quickly.
+    is_recent = _is_recent(kept, first, 0 if kept.sparsity else MIN_STAY)
+    is_good = is_recent or (_is_short(kept, best) and not is_starved)
+    stays = is_good and _is_fast(kept, budget.cost(first, kept.sparsity), fastest, run)
+    return kept if stays and not is_too_short else best
+
+
+def _as_last_round(stage: Stage, first: int, budget: Budget, run: Run) -> Stage:
+    """Returns a stage that ends with the run, if this round is its last and rounds are slow.
+
+    Else the run would wait for a round on its way, and then for another with its last few steps.
+    """
+    left = run.total - run.position
+    is_slow = stage.late > 0 or stage.H > USUAL_H
+    if not (is_slow and 0 < left < MAX_LAST_H * stage.H):
+        return stage
+    return Stage(first, left, 0, _last_sparsity(first, stage, budget, run))
+
+
+def _last_sparsity(round: int, stage: Stage, budget: Budget, run: Run) -> int:
+    steps = max(FILL * stage.H, LAST_ROUND * run.length)
+    return budget.sparsity_for(round, steps, run.sparsest(stage.H))
+
+
+def next_lateness(now: Stage, first: int, cost: Cost, overlaps: bool = True) -> Stage:
+    """Returns the stage of `late="auto"` from a round on, whose H stays that of `now`.
+
+    Example:
+        >>> [next_lateness(Stage(0, 8, 0), 100, Cost(0.0, [n])).late for n in (0.1, 2.0, 50.0)]
+        [0, 3, 8]
+    """
+    run = Run(0, overlaps=overlaps)
+    best, fastest = _best(first, {now.H: 0}, lambda _: cost, run)
+    is_good = _is_recent(now, first, MIN_STAY) or _is_short(now, best)
+    return now if is_good and _is_fast(now, cost, fastest, run) else best
+
+
+def _best(
+    first: int, sparsities: Mapping[int, int], cost_at: Callable[[int], Cost], run: Run
+) -> tuple[Stage, float]:
+    """Returns the best stage with one of these H and its sparsity, and the least slowdown."""
+    slowdowns = {}
+    for H, sparsity in sparsities.items():
+        cost = cost_at(sparsity)
+        lates = [0]
+        if run.overlaps and not cost.link_is_fast:
+            lates.append(min(H, math.ceil(MARGIN * (cost.coding + cost.slow))))
+        for late in lates:
+            stage = Stage(first, H, late, sparsity)
+            slowdowns[stage] = slowdown(stage, cost)
+    fastest = min(slowdowns.values())
+    fast = (stage for stage, own in slowdowns.items() if own <= run.near * fastest)
+    # An overlapped round also takes memory, so a blocking one wins a tie.
+    return min(fast, key=lambda stage: (delay(stage), stage.late)), fastest
+
+
+def _is_recent(stage: Stage, round: int, min_rounds: int) -> bool:
+    """Times vary, and each change is a line in the log and an entry in the schedule."""
+    return round - stage.first < min(max(min_rounds, round // 4), MAX_STAY)
+
+
+def _is_short(stage: Stage, best: Stage) -> bool:
+    return delay(stage) <= 1.5 * delay(best) and bool(stage.late) <= bool(best.late)
+
+
+def _is_fast(stage: Stage, cost: Cost, fastest: float, run: Run) -> bool:
+    can_run = run.overlaps or not stage.late
+    return can_run and slowdown(stage, cost) <= run.near**2 * fastest

@@ -25,6 +25,12 @@ def command_options() -> dict[str, Any]:
     return dict(json.loads(os.environ.get(VARIABLE) or "{}"))
 
 
+def bandwidth_limit() -> float | None:
+    """Returns the bits a second of `--max-bandwidth`; None if it was not given."""
+    limit: float | None = command_options().get("max_bandwidth")
+    return limit
+
+
 def key_of_run(own: str | Path | None = None) -> str | Path | None:
     """Returns the key file that must encrypt the rounds of this process; None if there is none.
 

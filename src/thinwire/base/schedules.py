@@ -94,19 +94,27 @@ class Timed(Value):
 
 
 class Stage(NamedTuple):
-    """H and overlap, from a given round until the next stage.
+    """H, overlap and density, from a given round until the next stage.
 
     Args:
         first: the round with which it begins.
         H: local steps per round.
         late: local steps that a worker takes while a round is exchanged.
-        hurry: 1 if the dense first rounds end sooner: round r is as sparse as round r (r + 2).
+        sparsity: from 2 on, an update keeps at most one entry in so many. With 0 it has the density
+            that its compressor gives the round. See `SHORT_WARM_UP` for 1.
     """
 
     first: int
     H: int
     late: int
-    hurry: int = 0
+    sparsity: int = 0
+
+
+FIRST_STAGE = Stage(0, 8, 0)
+"""How `H="auto"` begins on a link that carries dense updates."""
+SHORT_WARM_UP = 1
+"""The `sparsity` with which round r is as sparse as the compressor's round r (r + 2). No run
+chooses it, but stored runs and logged schedules have it."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -118,7 +126,7 @@ class Stages:
         auto: whether the run adds further ones.
     """
 
-    chosen: tuple[Stage, ...] = (Stage(0, 8, 0),)
+    chosen: tuple[Stage, ...] = (FIRST_STAGE,)
     auto: bool = True
 
     def __repr__(self) -> str:
@@ -158,11 +166,11 @@ PROBES = (0, *(2**i for i in range(21)))
 
 
 def staged(H: Any) -> Any:
-    """Returns "auto" and a schedule of (first round, H, late, hurry) as `Stages`; else H itself.
+    """Returns "auto" and a schedule of (first round, H, late, sparsity) as `Stages`; else H.
 
     Example:
-        >>> staged(((0, 8, 0, 0), (3, 8, 6, 1))).at(5)
-        Stage(first=3, H=8, late=6, hurry=1)
+        >>> staged(((0, 8, 0, 0), (3, 32, 32, 10))).at(5)
+        Stage(first=3, H=32, late=32, sparsity=10)
     """
     if isinstance(H, str) and H == "auto":
         return Stages()
@@ -172,9 +180,9 @@ def staged(H: Any) -> Any:
     return H
 
 
-def density_turn(H: HSchedule, turn: int) -> int:
-    """Returns the round whose density a compressor takes, when its tensors have had so many."""
-    return turn * (turn + 2) if isinstance(H, Stages) and H.at(turn).hurry else turn
+def sparsity_at(H: HSchedule, round: int) -> int:
+    """Returns the `Stage.sparsity` of a round; 0 if H has no stages."""
+    return H.at(round).sparsity if isinstance(H, Stages) else 0
 
 
 def H_at(H: HSchedule, round: int, key: Key | None = None) -> int:
@@ -223,7 +231,7 @@ def check_schedule(H: Any) -> None:
     if isinstance(H, Stages):
         for stage in H.chosen:
             whole("a stage of H", "late", stage.late, 0, 1 << 20)
-            whole("a stage of H", "hurry", stage.hurry, 0, 1)
+            whole("a stage of H", "sparsity", stage.sparsity, 0, 1 << 20)
         pairs = tuple(stage[:2] for stage in H.chosen)
     try:
         firsts = [first for first, _ in pairs]

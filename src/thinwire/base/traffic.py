@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Iterable
 from threading import Lock
 
 from thinwire.base.store import Store
+from thinwire.base.system import REAL, System
 
 HEADERS = 66 / 1448
 """What Ethernet, IP and TCP add to each byte of a full packet."""
@@ -16,12 +19,57 @@ RESPONSE = 400
 LISTED_NAME = 250
 """About the bytes of a call to an object store: its signed request, the headers of its response,
 and each entry of a listing."""
+BURST_SECONDS = 0.02
+"""A capped link keeps so much unused time, which makes up for sleeps that end late."""
+SMALL_MESSAGE = 1 << 11
+
+
+class Throttle:
+    """Keeps one direction of a link within a rate, by making its callers wait.
+
+    Args:
+        limit: bits a second, with the headers of packets; None for no limit.
+        system: has the clock.
+    """
+
+    def __init__(self, limit: float | None = None, system: System = REAL) -> None:
+        self._limit = limit
+        self._system = system
+        self._busy_until = -math.inf
+        self._lock = Lock()
+
+    def wait(self, nbytes: int, began: float | None = None) -> None:
+        """Returns when such a link would have carried these bytes; any thread may call this.
+
+        Args:
+            nbytes: of data.
+            began: the monotonic clock when they began to move, if they have moved already.
+        """
+        if self._limit is None:
+            return
+        now = self._system.monotonic()
+        seconds = 8 * (1 + HEADERS) * nbytes / self._limit
+        with self._lock:
+            start = max(self._busy_until, (now if began is None else began) - BURST_SECONDS)
+            done = self._busy_until = start + seconds
+        # A heartbeat or an answer is counted, but passes a long transfer of another thread.
+        if nbytes > SMALL_MESSAGE and done > now:
+            self._system.sleep(done - now)
 
 
 class Traffic:
-    """Bytes sent and received so far. The data is counted; the packets' headers are estimated."""
+    """Bytes sent and received so far. The data is counted; the packets' headers are estimated.
 
-    def __init__(self) -> None:
+    Args:
+        limit: the user's cap on each direction, in bits a second; None for none.
+
+    Attributes:
+        up, down: those who move bytes wait for these.
+    """
+
+    def __init__(self, limit: float | None = None) -> None:
+        self.up = Throttle(limit)
+        self.down = Throttle(limit)
         self._sent = 0
         self._received = 0
         self._lock = Lock()
@@ -31,6 +79,16 @@ class Traffic:
         with self._lock:
             self._sent += sent
             self._received += received
+
+    def send(self, nbytes: int) -> None:
+        """Counts a message that is about to leave, and waits for the cap."""
+        self.add(sent=nbytes)
+        self.up.wait(nbytes)
+
+    def receive(self, nbytes: int) -> None:
+        """Counts a message that has arrived, and waits for the cap."""
+        self.add(received=nbytes)
+        self.down.wait(nbytes)
 
     def on_link(self) -> tuple[int, int]:
         """Returns the bytes sent and received, with headers and acknowledgements.
@@ -88,19 +146,26 @@ class CountedStore(Store):
             self._traffic.add(sent + REQUEST, received + RESPONSE)
 
     def create(self, name: str, data: bytes) -> bool:
+        began = time.monotonic()
         created = self._store.create(name, data)
         self._count(sent=len(data))
+        self._traffic.up.wait(len(data), began)
         return created
 
     def create_of(self, name: str, pieces: Iterable[bytes | memoryview]) -> bool:
         pieces = tuple(pieces)
+        nbytes = sum(map(len, pieces))
+        began = time.monotonic()
         created = self._store.create_of(name, pieces)
-        self._count(sent=sum(map(len, pieces)))
+        self._count(sent=nbytes)
+        self._traffic.up.wait(nbytes, began)
         return created
 
     def get(self, name: str) -> bytes | None:
+        began = time.monotonic()
         data = self._store.get(name)
         self._count(received=len(data or b""))
+        self._traffic.down.wait(len(data or b""), began)
         return data
 
     def names(self, folder: str) -> list[str]:

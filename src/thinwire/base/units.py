@@ -27,6 +27,7 @@ LINES = frozenset(
     [*range(1000, 10_001, 500), 20_000, 25_000, 40_000, 50_000, 100_000, 200_000, 400_000, 800_000]
 )
 """Usual speeds of links in Mbit/s, so that one of these numbers without a unit is ambiguous."""
+PERIODS = {"h": 3600.0, "hour": 3600.0, "d": 86400.0, "day": 86400.0}
 SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "": 1.0, "min": 60.0, "h": 3600.0}
 
 
@@ -62,6 +63,22 @@ def rate(text: str) -> float:
     if not 0 < value < math.inf:
         raise ConfigError(f"a bandwidth of {text!r} carries nothing; write one such as 100mbit")
     return value
+
+
+def rate_or_volume(text: str) -> float:
+    """Returns bits per second, of a rate or of a provider's allowance for an hour or a day.
+
+    Raises:
+        ConfigError: the text is neither.
+
+    Example:
+        >>> rate_or_volume("20mbit"), rate_or_volume("9GB/h"), rate_or_volume("216 GB/day")
+        (20000000.0, 20000000.0, 20000000.0)
+    """
+    volume, _, period = text.strip().rpartition("/")
+    if period.lower() not in PERIODS:
+        return rate(text)
+    return 8 * size(volume) / PERIODS[period.lower()]
 
 
 def without_comma(text: str) -> str:
@@ -195,6 +212,8 @@ def format_seconds(t: float) -> str:
         >>> format_seconds(0.02), format_seconds(3.25), format_seconds(310), format_seconds(8000)
         ('20 ms', '3.25 s', '5.17 min', '2.22 h')
     """
+    if t >= 100 * 3600:
+        return f"{t / 86400:.3g} days"
     if t >= 3600:
         return f"{t / 3600:.3g} h"
     if t >= 120:

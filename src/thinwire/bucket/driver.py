@@ -58,9 +58,10 @@ class Signals(Protocol):
 
 def followed(N: int) -> Follow:
     """Returns what a listener pushes to each of N workers, so that a round waits only to write."""
-    names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends", "wants")
+    names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends", "wants", "links")
     # `Bucket` refuses a wrong N only after it has opened its store.
-    return Follow(names, ("rounds", "lists"), ahead=3 * (N + 1) if isinstance(N, int) else 0)
+    ahead = 3 * (N + 1) if isinstance(N, int) else 0
+    return Follow(names, ("rounds", "lists", "links"), ahead)
 
 
 class _StopDeadline:

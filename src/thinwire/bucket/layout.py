@@ -16,12 +16,13 @@
 
 The format of a new run depends on the features that it needs:
 
-- Format 8 is used under `thinwire run --join`. Each update's object ends with round metadata
+- Format 9 is used under `thinwire run --join`. Each update's object ends with round metadata
   (metadata.py). `machines/` holds each machine's heartbeat, its ranks and batches, and the plans
   for the ratio of the machines' steps. Checkpoints and frozen tensors are stored in chunks
   (chunks.py), and a run need not have any: `wants/` holds the requests for them, and `start` the
   running statistics of round 0. `replaced/` names the frozen tensors with which machines have
   started in place of the run's. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
+  `links/` holds the machines' probes of their links, and the stages of the first rounds.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
 - Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and
@@ -29,7 +30,8 @@ The format of a new run depends on the features that it needs:
 
 Workers also add statistics, and updates in parts, to a run of an earlier format.
 
-Earlier releases wrote other formats in join mode. Format 7 always has `state/0`, and stores models
+Earlier releases wrote other formats in join mode. Format 8 has no `links/`, and no stage limits the
+density; today's machines add both to such a run. Format 7 always has `state/0`, and stores models
 and updates whole; today's machines add chunks to such a run. Format 6 has an older heartbeat in
 place of `machines/records`, and no plans. In format 5 the round metadata does not describe the
 data, and `machines/` does not describe batches. Format 4 is format 5 without pieces.
@@ -51,7 +53,7 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 8
+FORMAT = 9
 WITH_CHUNKS = 8
 WITH_PARTS = 5
 WITH_NOTES = 4

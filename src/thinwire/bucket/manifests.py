@@ -125,6 +125,9 @@ class RoundPolicy(Protocol):
     def check_round_is_needed(self, round: int, frames: Frames, members: RoundMembership) -> None:
         """Raises an error if a round with just these frames must not take place."""
 
+    def compatible(self, round: int, frames: Frames) -> Frames:
+        """Returns the frames that can count in one round together; at least one."""
+
     def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
         """Returns a new manifest with all else that the workers must agree on."""
 
@@ -341,6 +344,7 @@ class Manifests:
         if new := sorted(members.posted - frames.keys()):
             got = yield from policy.get_updates([frame_name(round, rank) for rank in new])
             frames |= self._intact(round, new, got)
+        frames = policy.compatible(round, frames)
         ranks = sorted(frames)
         manifest = RoundManifest(
             ranks=ranks,

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 
 from thinwire.errors import FrameError
+from thinwire.exchange.beside import largest_of
 from thinwire.wire.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
 from thinwire.wire.statistics import split_statistics
 
@@ -30,8 +31,7 @@ class RoundMetadata:
         rates: the script's learning rate for each group of parameters.
         seconds: what a local step takes.
         times: the `Times` of its pacer.
-        proposed_stage: the sync interval, overlap and warm-up speed that its pacer has chosen, if
-            these are new.
+        sparsity: in round 0, the `Stage.sparsity` of its update.
         block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
         data: its `DataPosition`, if a loader is sharded.
         trained: the samples that such loaders have given it since its last round.
@@ -51,7 +51,7 @@ class RoundMetadata:
     rates: list[float | None] = field(default_factory=list)
     seconds: float = 0.0
     times: list[int] = field(default_factory=list)
-    proposed_stage: list[int] = field(default_factory=list, metadata={"key": "wish"})
+    sparsity: int = 0
     block: int = 0
     data: list[int] = field(default_factory=list)
     trained: int = 0
@@ -103,6 +103,15 @@ def metadata_in(objects: Mapping[int, bytes], run: int, round: int) -> dict[int,
     """Returns the metadata in a round's objects, in rank order."""
     frames = {rank: frames_in(objects[rank])[2] for rank in sorted(objects)}
     return {rank: read_metadata(frame, run, round, rank) for rank, frame in frames.items() if frame}
+
+
+def largest_times(metadata: Mapping[int, RoundMetadata], own: list[int]) -> list[int]:
+    """Returns the largest of each number in the machines' `times`; `own` if none has any.
+
+    A round may hold the update of an incarnation with an earlier release, whose numbers differ.
+    """
+    notes = [each.times for each in metadata.values() if len(each.times) == len(own)]
+    return largest_of(notes or [own])
 
 
 def weights_of(metadata: Mapping[int, RoundMetadata]) -> tuple[float, ...]:

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from thinwire.algorithm.one_round import RoundState
 from thinwire.base.log import for_own_code
+from thinwire.base.schedules import sparsity_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     VISIBILITY_TIMEOUT,
@@ -55,14 +56,19 @@ from thinwire.bucket.membership import (
     read_membership,
     reads_parts,
 )
-from thinwire.bucket.metadata import RoundMetadata, frames_in, metadata_in, weights_of
+from thinwire.bucket.metadata import (
+    RoundMetadata,
+    frames_in,
+    largest_times,
+    metadata_in,
+    weights_of,
+)
 from thinwire.bucket.opening import Run, await_run, compare, proposal, write_settings
 from thinwire.bucket.site import WholeWorker
 from thinwire.bucket.statistics import PostedStatistics
 from thinwire.bucket.supported import check_settings
 from thinwire.errors import ConfigError, DivergedError, TransportError
 from thinwire.exchange import Auto
-from thinwire.exchange.beside import largest_of
 from thinwire.exchange.partial_gather import ALL_OTHERS
 from thinwire.replica.connect import SiteGroup, find_site
 from thinwire.replica.membership import Membership
@@ -188,6 +194,10 @@ class StoreRounds(Group):
 
     def check_round_is_needed(self, round: int, frames: Frames, members: RoundMembership) -> None:
         """Raises an error if a round with just these frames must not take place."""
+
+    def compatible(self, round: int, frames: Frames) -> Frames:
+        """Returns the frames that can count in one round together; at least one."""
+        return frames
 
     def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
         """Returns a new manifest with all else that the workers must agree on."""
@@ -447,6 +457,7 @@ class StoreRounds(Group):
                 yield from self._load(decision.checkpoint)
                 continue
             began = yield from now()
+            self._takes_other_density(decision.manifest)
             self._site.encode(self.rank, self.fingerprint, posts=False)
             yield from self._apply(round, decision, began, update=b"")
         return worker.round - first
@@ -473,6 +484,8 @@ class StoreRounds(Group):
         decision = yield from self._manifests.decide(worker, frames, took, extra, self)
         manifest = decision.manifest
         if decision.checkpoint is None:
+            if self._takes_other_density(manifest):
+                update = self._site.encode(self.rank, self.fingerprint, posts=False)
             counts = yield from self._apply(round, decision, began, update)
             if is_posted and not counts and manifest is not None and worker.site.size > 1:
                 yield from self._check_releases(manifest)
@@ -484,6 +497,16 @@ class StoreRounds(Group):
             self._apply_frames(worker, {self.rank: own}, update)
         yield from self._load(decision.checkpoint)
         return bool(may_count)
+
+    def _takes_other_density(self, manifest: RoundManifest | None) -> bool:
+        """Follows a manifest's stages; returns whether they give its own round another density.
+
+        Only round 0 has no earlier manifest that announces its density.
+        """
+        site = self._site
+        before = sparsity_at(site.H, site.worker.round)
+        site.follow(manifest.stages if manifest else None)
+        return sparsity_at(site.H, site.worker.round) != before
 
     def _post(self, round: int, frame: bytes) -> StoreCoroutine[bool]:
         """Posts this worker's frame; returns False if an earlier incarnation has posted one."""
@@ -552,7 +575,7 @@ class StoreRounds(Group):
             unsent = replace(tried.entry, applied=tried.entry.applied * 0)
             tried = replace(tried, entry=unsent)
         if counts and metadata and tried.noted:
-            tried = replace(tried, noted=largest_of([each.times for each in metadata.values()]))
+            tried = replace(tried, noted=largest_times(metadata, tried.noted))
         return self._statistics.with_mean(tried, round)
 
     def _count_sent(self, worker: Worker, frame: bytes) -> None:

@@ -11,8 +11,9 @@ from thinwire.base import host
 from thinwire.base.flat import Spans
 from thinwire.base.host import Bytes
 from thinwire.base.rng import Key
-from thinwire.base.schedules import HSchedule, density_turn
+from thinwire.base.schedules import HSchedule, sparsity_at
 from thinwire.compress import Compressor
+from thinwire.compress.staged import in_stage
 from thinwire.wire.body import Reader, reader_of
 from thinwire.wire.frame import Address, Kind, seal_pooled
 
@@ -62,7 +63,7 @@ class RoundContext:
         agreed = self.compressor
         if self.thinned is not None and self.thinned[1] is agreed:
             agreed = self.thinned[0]  # This is a copy of a context, perhaps for another round.
-        own = agreed.in_round(density_turn(self.H, self.turn))
+        own = in_stage(agreed, self.turn, sparsity_at(self.H, self.turn))
         object.__setattr__(self, "compressor", own)
         object.__setattr__(self, "thinned", None if own is agreed else (agreed, own))
 

@@ -102,7 +102,7 @@ class Connection:
             self._close_channels()
             raise
         self._traffic = traffic or Traffic()
-        outgoing = counted(self._outbox, lambda size: (traffic or Traffic()).add(sent=size))
+        outgoing = counted(self._outbox, self._traffic.send)
         self._turns = Turns(encrypted(outgoing, key, b"up " + b"".join(proofs)), lanes)
         self._calls, session = [], os.urandom(16)
         for lane, call in enumerate(methods):
@@ -204,7 +204,7 @@ class Connection:
         try:
             for message in received:
                 self._heard = time.monotonic()
-                self._traffic.add(received=message.size)
+                self._traffic.receive(message.size)
                 with self._lock:
                     self._take(message)
         except grpc.RpcError as error:

@@ -145,11 +145,14 @@ class _Session:
     def _answers(self) -> Iterator[bytes]:
         proofs, received = zip(*(self._lanes[lane] for lane in sorted(self._lanes)), strict=True)
         requests = decrypted(in_turn(received), self._key, b"up " + b"".join(proofs))
-        requests = counted(requests, lambda size: self._traffic.add(received=size))
+        requests = counted(requests, self._traffic.receive)
         threading.Thread(target=self._serve, args=(requests,), daemon=True).start()
-        # `ServedFolder` counts the data.
-        answers = counted(self._outbox, lambda _: self._traffic.add(sent=ENVELOPE))
+        answers = counted(self._outbox, self._answer_leaves)
         yield from encrypted(answers, self._key, b"down " + b"".join(proofs))
+
+    def _answer_leaves(self, size: int) -> None:
+        self._traffic.add(sent=ENVELOPE)  # `ServedFolder` counts the data.
+        self._traffic.up.wait(size)
 
     def _serve(self, requests: Iterator[Message]) -> None:
         try:

@@ -10,6 +10,7 @@ from functools import partial
 import torch.distributed as dist
 from isal.isal_zlib import crc32
 
+from thinwire.algorithm.waits import Wait
 from thinwire.base.heap import gradient_senders
 from thinwire.base.warning import warn
 from thinwire.base.watch import Deadline, Watch
@@ -17,6 +18,7 @@ from thinwire.errors import ALL, ConfigError, TransportError
 from thinwire.exchange import AllReduce
 from thinwire.exchange.consensus import digests
 from thinwire.internals.torch import default_store
+from thinwire.process.link_probe import probe_links
 from thinwire.replica.connect import (
     Ranks,
     SiteGroup,
@@ -38,6 +40,7 @@ from thinwire.runtime.consistency import compare_at_times, compare_copies
 from thinwire.runtime.finish import take_written
 from thinwire.runtime.group import Group, warn_of_twins
 from thinwire.runtime.handshake import join
+from thinwire.runtime.pacer import route_of
 from thinwire.runtime.round import Round
 from thinwire.transport import Alone, CommCoroutine, Paced, Private
 from thinwire.transport.board import Impatient
@@ -72,6 +75,8 @@ class ProcessGroup(Group):
     Args:
         ranks: as `LocalSGD` takes them.
     """
+
+    can_cap_link = True
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks, self.needs_others = ranks, True
@@ -145,6 +150,13 @@ class ProcessGroup(Group):
             if keys and members.is_first:
                 _compare_first(keys)
         yield from compare_at_times(worker)
+
+    def probe(self, worker: Worker, note: list[int]) -> tuple[Wait | None, list[int]]:
+        system = self.system
+        probe = probe_links(worker, note, system.monotonic, system.random_bytes)
+        link, noted = worker.run_coroutine(probe)
+        route = route_of(worker, self.route_kind)
+        return Wait(link.latency, link.per_byte * route.busiest), noted
 
     def waited_for(self, worker: Worker) -> str:
         machines = worker.members.machines

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
+from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from thinwire.base.command import key_of_run
+from thinwire.base.command import bandwidth_limit, key_of_run
 from thinwire.base.text import brief
+from thinwire.base.traffic import Throttle
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import is_known, make_group
 from thinwire.replica.parameters import Given, tensors_of
@@ -93,23 +96,33 @@ def transport_of(
         hard: seconds after which a wait of a process group ends with a `RoundTimeout`.
         look: called while this rank waits for others to connect; raises an error if they cannot.
     """
-    return _transport(with_key(group), hard, look)
+    return _transport(with_key(group), hard, look, throttle=_throttle_of_rank(bandwidth_limit()))
+
+
+@cache
+def _throttle_of_rank(limit: float | None) -> Throttle:
+    """Returns this rank's share of `--max-bandwidth`, for all its optimizers together."""
+    return Throttle(limit and limit / int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
 
 
 def _transport(
-    group: Ranks, hard: float | None, look: Callable[[], None], framing: Framing = (HEADER, length)
+    group: Ranks,
+    hard: float | None,
+    look: Callable[[], None],
+    framing: Framing = (HEADER, length),
+    throttle: Throttle | None = None,
 ) -> Transport | None:
     if isinstance(group, Seat):
         return None
     if isinstance(group, Private):
-        return group.over(_transport(group.group, hard, look, ENCRYPTED), HEADER)
+        return group.over(_transport(group.group, hard, look, ENCRYPTED, throttle), HEADER)
     if isinstance(group, Paced):
         return group.over(*framing, hard, look)
     if isinstance(group, Transport):
         return group
     if _is_alone(group):
         return Alone()
-    return DistributedTransport(group, *framing, hard, look=look)
+    return DistributedTransport(group, *framing, hard, look=look, throttle=throttle)
 
 
 def ranks_across(group: Ranks) -> list[int] | None:

@@ -12,7 +12,8 @@ from torch import Tensor
 
 from thinwire.algorithm.stats import KEYS, UP, RoundReport, category_of
 from thinwire.base.host import Bytes
-from thinwire.base.schedules import density_turn
+from thinwire.base.schedules import sparsity_at
+from thinwire.compress.staged import in_stage
 from thinwire.exchange.hub import Head
 from thinwire.optimizer import LocalSGD
 from thinwire.runs.log import RunLog
@@ -97,7 +98,8 @@ class Measured:
     def _sections(self, frame: Bytes, kind: str) -> dict[str, int]:
         o, part = self._optimizer, part_of(frame)
         parts, round, covered = o.worker.parts, address_of(frame).round, None
-        C = o.compressor.in_round(density_turn(o.H, round // len(parts)))
+        turn = round // len(parts)
+        C = in_stage(o.compressor, turn, sparsity_at(o.H, turn))
         if kind in PAYLOADS and part != BUFFER_PART:
             in_parts = kind_of(frame) == Kind.PARTS
             spans = o.worker.whole_spans if in_parts else parts[round % len(parts)].spans

@@ -17,10 +17,13 @@ import torch
 from torch import nn
 
 from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.routes import RouteKind
 from thinwire.algorithm.stats import Stats
+from thinwire.algorithm.waits import Wait
 from thinwire.base import flat, piecewise
-from thinwire.base.command import command_options
+from thinwire.base.command import bandwidth_limit, command_options
 from thinwire.base.log import show_log
+from thinwire.base.schedules import Stages
 from thinwire.base.system import REAL, System
 from thinwire.base.traffic import LinkMeter
 from thinwire.base.warning import log_warning
@@ -35,6 +38,7 @@ from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
 from thinwire.runtime.consistency import checksum_of
 from thinwire.runtime.handshake import refuse
+from thinwire.runtime.pacer import Pacer
 from thinwire.runtime.round import Round
 from thinwire.transport import CommCoroutine
 
@@ -69,15 +73,19 @@ class Group(ABC):
         takes_mean: whether a round applies the mean of all workers' updates, as `isoloco` needs.
         auto_by_default: whether a script for DDP gets H="auto" in this group, and not H=8.
         system: the clock and the threads of the worker's rounds.
+        route_kind: how updates travel.
+        can_cap_link: whether it keeps to `thinwire run --max-bandwidth`.
         link_meter: counts all bytes on this machine's link, if rounds are only a part of them.
     """
 
     name = ""
     system: System = REAL
+    route_kind: RouteKind = "peers"
     link_meter: LinkMeter | None = None
     global_ranks: Sequence[int] = ()
     needs_others = auto_by_default = False
     takes_mean = True
+    can_cap_link = False
     _entered: ref[Worker] | None = None
     _sent_first = _warned_of_bound = False
 
@@ -115,6 +123,20 @@ class Group(ABC):
     def waited_for(self, worker: Worker) -> str:
         """Returns whom this worker has waited for longest since the last call, for the log."""
         return "the other workers"
+
+    def use_pacer(self, pacer: Pacer) -> None:  # noqa: B027
+        """Takes the worker's pacer, if one worker chooses the stages of H="auto" for all."""
+
+    def probe(self, worker: Worker, note: list[int]) -> tuple[Wait | None, list[int]]:
+        """Returns the seconds for which a round will wait, or None; and the ranks' largest times.
+
+        All ranks call this before round 0, each with the `Pacer.first_note` of its own.
+        """
+        return None, note
+
+    def agree_on_stages(self, worker: Worker, own: Stages) -> Stages:
+        """Returns the stages with which all workers begin, given those that this one has chosen."""
+        return own
 
     def before_step(self, worker: Worker) -> None:  # noqa: B027
         """Is called before each local step, and before `sync()`."""
@@ -190,6 +212,11 @@ class Group(ABC):
             worker.stats.link_meter = self.link_meter
             self.check(worker)
             _check_stages(settings, members, self.auto_by_default)
+            if bandwidth_limit() is not None and not self.can_cap_link:
+                raise ConfigError(
+                    f"`thinwire run --max-bandwidth` cannot cap the traffic of {self!r}, which the "
+                    "script has made. Leave out the option, or the script's group="
+                )
         self._join_or_refuse(members, None if members.problem else worker)
         if isinstance(given, nn.Module) and not members.is_simulated:
             # Programs save a wrapper, or the module in it. The method of a scripted module refuses.

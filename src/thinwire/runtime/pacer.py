@@ -1,10 +1,12 @@
 """`H="auto"` and `late="auto"`: measures steps and rounds, and changes the schedule on all ranks.
 
 Each rank sends its times with a round's first frames. When that round is applied, all ranks have
-the same numbers, and `choose` gives them the same stage. It begins with a round that no rank has
-begun to count, so a run with the finished schedule takes the same steps. Workers that come and go
-may have missed numbers. With late="auto" each chooses alone. With H="auto" a choice is only a wish,
-until the group has decided for all; see bucket/metadata.py.
+the same numbers, and algorithm/pacing.py gives them the same stage. It begins with a round that no
+rank has begun to count, so a run with the finished schedule takes the same steps. Before round 0
+there are no times of rounds, so a probe of the link stands in for them.
+
+Workers that come and go may have missed numbers. With late="auto" each chooses alone. With
+H="auto" the writer of a round's manifest chooses for all; see script/joined/protocol.py.
 """
 
 from __future__ import annotations
@@ -15,48 +17,54 @@ from collections.abc import Callable, Sequence
 from statistics import median_low
 from typing import Any, NamedTuple
 
-from thinwire.algorithm.pacing import (
-    COSTLY,
-    NEAR,
-    NEAR_IF_UNEQUAL,
-    Cost,
-    choose,
-    delay,
-    hurries,
-    ladder,
-    slowdown,
-)
+import torch
+
+from thinwire.algorithm.pacing import Budget, Run, first_stages, next_lateness, next_stage
+from thinwire.algorithm.routes import Route, RouteKind
+from thinwire.algorithm.waits import KEPT_ROUNDS, Timing, Wait, WaitEstimate, probe_sizes
+from thinwire.base.flat import Spans
 from thinwire.base.log import LOG, detail
-from thinwire.base.schedules import H_at, Stage, Stages, density_turn
+from thinwire.base.schedules import H_at, Stage, Stages, sparsity_at
 from thinwire.base.streams import has_streams, mark, memory_of
 from thinwire.base.units import format_size
-from thinwire.base.warning import log_warning
 from thinwire.compress import Compressor
+from thinwire.compress.staged import in_stage
+from thinwire.exchange import Auto, Sharded
 from thinwire.replica.site import local
 from thinwire.replica.summary import expected_bytes
 from thinwire.replica.worker import Worker
+from thinwire.runtime.forecaster import Forecaster, Situation
 
-SLOW = 1.25
-"""A warning names the cause if a run takes so many times as long as its steps."""
-QUICK = 0.1
-"""Seconds. A round that computes for less is slow only beside a tiny model, which is no fault."""
-SETTLED = 448
-"""After so many steps, the dense first rounds no longer count as a slow line."""
+CODING_ON_CPU = 6e-8
+CODING_ON_GPU = 5e-10
+"""The seconds of a round's computing for each parameter of a rank, until rounds have shown them: on
+one core, and on a GPU."""
+MAX_CODING_THREADS = 4
+"""More threads hardly shorten it."""
+FORECAST_ROUND = 6
+"""Without a probe, a forecast waits for this round; updates have shrunk enough to show latency."""
+UNKNOWN = -(1 << 50)
+"""In a negated field of `Times`, this gives way to any rank that knows the value."""
 
 
 class Times(NamedTuple):
     """What a rank sends with a round; all ranks get the largest of each number.
 
+    A field that is negated gives them the smallest. Times are in microseconds.
+
     Args:
-        step: microseconds of a local step.
-        coding: microseconds for which the last round has computed.
-        waited: microseconds for which it has waited; 0 if no round is measured.
-        minus_waited: the same negated, so that the ranks get the smallest, too.
+        step: of a local step.
+        coding: for which the last round has computed.
+        waited: for which it has waited; 0 if no round is measured.
+        minus_waited: the same negated.
         size: the bytes of its update.
-        next_size: the bytes of the next round's.
-        settled_size: the bytes of an update once the density has stopped falling.
-        blocks: 1 if the program waits for late rounds by itself, or the device has no room for one.
-        far: 1 if the line is long.
+        transferred: for which it has moved updates to and from a store.
+        blocks: 1 if the program waits for overlapped rounds by itself, or the GPU has no room.
+        far: 1 if the link is long.
+        position: the steps that the run has taken.
+        minus_left: the steps that it has left, negated.
+        minus_alone: the time in which this machine would train on one step's samples of all
+            machines, negated.
     """
 
     step: int = 0
@@ -64,22 +72,47 @@ class Times(NamedTuple):
     waited: int = 0
     minus_waited: int = 0
     size: int = 0
-    next_size: int = 0
-    settled_size: int = 0
+    transferred: int = 0
     blocks: int = 0
     far: int = 0
+    position: int = 0
+    minus_left: int = UNKNOWN
+    minus_alone: int = UNKNOWN
 
     @property
     def wire(self) -> float:
-        """The microseconds of the line itself, given the numbers of all ranks."""
+        """The microseconds of the link itself, given the numbers of all ranks."""
         # A rank that comes early also waits for the others. If the last to come has hardly waited,
-        # the line is fast. On a long one, though, it may have found the frames there already.
-        least, middle = -self.minus_waited, (self.waited - self.minus_waited) / 2
+        # the link is fast, unless it has found the frames there already: at a store or a listener,
+        # or on a long link.
+        least = -self.minus_waited
+        if self.transferred:
+            return max(least, self.transferred)
+        middle = (self.waited + least) / 2
         return middle if self.far else min(middle, 2 * least)
 
 
 NUMBERS = len(Times._fields)
 """How many numbers `Pacer.note` returns."""
+
+
+class _Measured(NamedTuple):
+    """What all ranks know of the last rounds, in seconds."""
+
+    waits: WaitEstimate = WaitEstimate()
+    codings: tuple[float, ...] = ()
+    guessed_coding: float = 0.0
+
+    def after(self, times: Times) -> _Measured:
+        if not times.minus_waited:
+            return self
+        waits = self.waits.after(Timing(times.size, times.wire / 1e6))
+        codings = (*self.codings, times.coding / 1e6)[-KEPT_ROUNDS:]
+        return self._replace(waits=waits, codings=codings)
+
+    def coding(self, count: int) -> float:
+        # A process's first round also loads kernels.
+        return median_low(self.codings[1:][-count:] or (self.guessed_coding,))
 
 
 class Pacer:
@@ -88,30 +121,41 @@ class Pacer:
     Args:
         worker: its H or its lateness is "auto"; else this does nothing.
         now: returns seconds. Tests give their own.
+        route: how its updates travel.
 
     Attributes:
         overlaps: False once the program is known to wait for late rounds by itself.
         speed: this worker's steps for each of the fastest, whose steps H counts.
+        last_step: the run's position at which the program ends; 0 if that is not known.
     """
 
-    def __init__(self, worker: Worker, now: Callable[[], float] = time.monotonic) -> None:
-        self._worker, self._now = worker, now
+    def __init__(
+        self, worker: Worker, now: Callable[[], float] = time.monotonic, route: RouteKind = "peers"
+    ) -> None:
+        self.overlaps = True
+        self.speed = 1.0
+        self.last_step = 0
+        self._worker = worker
+        self._now = now
+        self._route_kind = route
+        self._created = now()
         self._began: float | None = None
         self._event: Any = None
         # The events before and after each step that the device may not have finished.
         self._queued: deque[tuple[Any, Any]] = deque(maxlen=32)
         self._has_room = True
         self._steps: deque[float] = deque(maxlen=32)
-        self._last: tuple[int, float, float] | None = None
-        self._agreed: deque[Times] = deque(maxlen=16)
-        self._bytes: dict[tuple[Compressor, int], int] = {}
-        self._warned_of_loss = self._warned_of_time = False
-        self.overlaps, self.speed, self._multiple, self._near = True, 1.0, 1, NEAR
-        # For late="auto", where H is the program's. A resumed run measures its line anew.
+        self._last_round = Times()
+        self._measured = _Measured()
+        self._agreed = Times()
+        self._bytes: dict[tuple[Compressor, Spans], int] = {}
+        self._multiple = 1
+        self._share: float | None = None
+        # For late="auto", where H is the program's. A resumed run measures its link anew.
         self._lateness = Stages((Stage(0, H_at(worker.settings.H, 0), 1),))
         self._saw_first_round = False
-        self._wish: list[int] = []
         self._adopted = Stages()
+        self._forecaster: Forecaster | None = None
 
     @property
     def _stages(self) -> Stages | None:
@@ -120,18 +164,28 @@ class Pacer:
             return None
         return self._lateness if settings.late == "auto" else settings.auto_stages
 
-    def follow_ratio(self, steps: Sequence[int], own: int) -> None:
-        """Takes the steps that each worker takes in the same time, and those of this one."""
-        self._multiple, self.speed = max(steps), own / max(steps) or 1.0
-        self._near = NEAR if len(set(steps)) == 1 else NEAR_IF_UNEQUAL
+    @property
+    def _route(self) -> Route:
+        return route_of(self._worker, self._route_kind)
 
-    def _whole(self, H: int) -> int:
-        """Returns the nearest H with which a round ends with a step of every worker."""
-        return self._multiple * max(1, round(H / self._multiple))
+    def follow_ratio(self, steps: Sequence[int], samples: Sequence[int], own: int) -> None:
+        """Takes the division of the work among machines.
+
+        Args:
+            steps: that each takes in the same time.
+            samples: of each one's step.
+            own: this machine's number.
+        """
+        self._multiple = max(steps)
+        self.speed = steps[own] / max(steps) or 1.0
+        work = [n * each for n, each in zip(steps, samples, strict=True)]
+        self._share = work[own] / sum(work)
 
     def late_at(self, round: int) -> int:
         """Returns after how many local steps a round is applied."""
         return self._worker.settings.late_at(round, self._lateness.at(round).late)
+
+    # Measuring.
 
     def step_begins(self) -> None:
         """Notes that the program has control again, and no longer waits for a round."""
@@ -192,87 +246,186 @@ class Pacer:
         """What a step takes that neither a round nor another program holds up; 0 at first."""
         return sorted(self._steps)[len(self._steps) // 8] if self._steps else 0.0
 
-    def round_ended(self, round: int, coding: float, waited: float) -> None:
-        """Notes the seconds for which a round has computed, and has waited for other workers."""
-        self._last = round, coding, waited
+    def round_ended(
+        self, round: int, coding: float, waited: float, transferred: float = 0.0
+    ) -> None:
+        """Notes the seconds for which a round has computed, has waited, and has moved updates."""
+        settings = self._worker.settings
+        turn = round // settings.fragments
+        self._last_round = Times(
+            coding=_microseconds(coding),
+            waited=_microseconds(waited),
+            minus_waited=-_microseconds(waited),
+            size=self._size(turn, sparsity_at(settings.H, turn)),
+            transferred=int(1e6 * transferred),
+        )
         self._saw_first_round |= round == 0
 
-    def note(self, round: int) -> list[int]:
-        """Returns the `Times` that travel with a round."""
+    def note(self, round: int, position: int = 0) -> list[int]:
+        """Returns the `Times` that travel with a round which begins after so many steps."""
         if not self._stages:
             return []
-        last, self._last = self._last, None
-        if last is None or not self._steps:
-            return list(Times())
+        worker = self._worker
+        times = self._last_round
+        self._last_round = Times()
+        if not self._steps:
+            return list(Times(position=position))
         # The median, so that an evaluation between two steps does not count.
-        seconds = self.step_seconds * self.speed, *last[1:]
-        step, coding, waited = (max(1, int(1e6 * s)) for s in seconds)
-        sizes = map(self._bytes_of, (last[0], round + 1, 1 << 30))
-        budget = self._worker.placement.budget
-        overlaps = self.overlaps and budget.overlaps and self._finds_room(round)
-        flags = not overlaps, getattr(self._worker.members.transport, "far", False)
-        return list(Times(step, coding, waited, -waited, *sizes, *map(int, flags)))
+        step = _microseconds(self.step_seconds * self.speed)
+        share = 1 / self._route.N if self._share is None else self._share
+        overlaps = self.overlaps and worker.placement.budget.overlaps and self._finds_room(round)
+        # A slower machine can only estimate the steps of the fastest.
+        knows_end = self.speed == 1 and self.last_step >= max(1, position)
+        times = times._replace(
+            step=step,
+            blocks=int(not overlaps),
+            far=int(getattr(worker.members.transport, "far", False)),
+            position=position,
+            minus_left=position - self.last_step if knows_end else UNKNOWN,
+            minus_alone=-int(step / share) if share else UNKNOWN,
+        )
+        return list(times)
 
-    def decide(self, noted: list[int], first: int, position: int) -> None:
-        """Changes the schedule if the ranks' times call for it.
+    # Choosing.
+
+    @property
+    def needs_probe(self) -> bool:
+        """Whether H is "auto", and a dense first round may be too much for the link."""
+        worker = self._worker
+        is_auto = self._stages is not None and worker.settings.auto_stages is not None
+        return is_auto and bool(probe_sizes(worker.whole_spans.d))
+
+    def first_note(self, position: int, is_last: bool) -> list[int]:
+        """Returns the `Times` for `first_stages`; `is_last` if no steps may follow round 0."""
+        device = self._worker.device
+        threads = min(MAX_CODING_THREADS, torch.get_num_threads())
+        each = CODING_ON_CPU / threads if device.type == "cpu" else CODING_ON_GPU
+        times = Times(*self.note(0, position))
+        times = times._replace(coding=_microseconds(each * self._worker.spans.d))
+        return list(times._replace(minus_left=0) if is_last else times)
+
+    def first_stages(self, probed: Wait | None, noted: list[int]) -> Stages:
+        """Returns the schedule with which a run would begin.
+
+        Args:
+            probed: the seconds for which a round will wait; None if that is not known.
+            noted: the largest of each number in the ranks' `first_note`.
+        """
+        times = self._agreed = Times(*noted)
+        self._measured = _Measured(WaitEstimate(probed), guessed_coding=times.coding / 1e6)
+        budget = self._budget(self._measured, times, 0)
+        if budget is None:
+            return Stages()
+        return Stages().then(first_stages(budget, self._run(times, times.position)))
+
+    def begin_with(self, stages: Stages) -> None:
+        """Takes the schedule with which the run begins."""
+        self._adopted = stages
+        self._follow(stages)
+        self._review_forecast(0)
+
+    def proposal(self, noted: list[int], stages: Stages, round: int, first: int) -> Stage | None:
+        """Returns the stage of H="auto" from round `first` on; None to keep the one before.
+
+        This changes nothing, so a round's own thread may call it.
+
+        Args:
+            noted: the largest of each number in all ranks' notes of `round`.
+            stages: the schedule so far.
+            round: the last one that has begun.
+            first: the first round that may change.
+        """
+        times = Times(*noted)
+        budget = self._budget(self._measured.after(times), times, first)
+        if budget is None:
+            return None
+        position = times.position + sum(stages.at(r).H for r in range(round + 1, first))
+        if times.minus_left != UNKNOWN and position >= times.position - times.minus_left:
+            return None  # The run ends before that round.
+        now = stages.at(first)
+        stage = next_stage(now, first, budget, self._run(times, position))
+        return None if stage[1:] == now[1:] else stage._replace(first=first)
+
+    def decide(self, noted: list[int], round: int, first: int) -> None:
+        """Takes the ranks' times, and changes the schedule if these call for it.
 
         Args:
             noted: the largest of each number in all ranks' notes.
+            round: with which they have travelled.
             first: the first round that may change.
-            position: the local steps that the run has taken.
         """
-        times, settings = Times(*noted), self._worker.settings
-        if not (stages := self._stages) or not times.minus_waited:
+        stages = self._stages
+        if not stages:
             return
-        self._agreed.append(times)
-        if len(self._agreed) < 2:
-            return
-        now, cost = stages.at(first), self._cost(times.next_size, first)
-        if settings.auto_stages:
-            H, Hs = self._whole(now.H), [*map(self._whole, ladder(position))]
-            kept = now._replace(H=H, late=min(now.late, H))
-            stage = choose(kept, first, cost, Hs, not times.blocks, self._near)
-            if times.next_size > times.settled_size:
-                stage = stage._replace(hurry=hurries(now, self._cost(times.settled_size, first)))
-        else:
-            now = now._replace(H=H_at(settings.H, first // settings.fragments + 1))
-            stage = choose(now, first, cost, [now.H], overlaps=not times.blocks)
-            # Rounds of several fragments are on their way at once, and one on time would pass them.
-            stage = stage._replace(late=max(stage.late, int(settings.fragments > 1)))
-        if settings.auto_stages and not self._worker.members.fixed:
-            self._wish = list(stage[1:]) if stage[1:] != now[1:] else []
-        elif stage[1:] != now[1:]:
-            self._follow(stages.then([stage._replace(first=first)]), cost)
-        if self._worker.members.is_first and settings.auto_stages:
-            self._warn(stage, cost, position, times.coding / 1e6)
-
-    def take_wish(self) -> list[int]:
-        """Returns once the H, lateness and hurry that this worker would change to; else []."""
-        wish, self._wish = self._wish, []
-        return wish
+        is_auto = self._worker.settings.auto_stages is not None
+        stage = None
+        if is_auto and self._worker.members.fixed:
+            stage = self.proposal(noted, stages, round, first)
+        self._agreed = Times(*noted)
+        self._measured = self._measured.after(self._agreed)
+        if not is_auto:
+            stage = self._next_lateness(stages.at(first), first)
+        if stage is not None:
+            self._follow(stages.then([stage]))
+        if is_auto:
+            self._review_forecast(round)
 
     def adopt(self, chosen: list[list[int]]) -> None:
         """Takes the schedule that the group has decided."""
-        if (stages := Stages().then(chosen)) == self._adopted:
-            return
-        self._adopted, self._wish = stages, []
-        if len(self._agreed) < 2:
+        stages = Stages().then(chosen)
+        if stages != self._adopted:
+            known = self._adopted
+            self._adopted = stages
             self._worker.follow(stages)
-        else:
-            self._follow(stages, self._cost(self._agreed[-1].next_size, stages.chosen[-1].first))
+            self._log_new(stages, known)
 
-    def _cost(self, size: int, round: int) -> Cost:
-        """Returns how long a round with updates of this size will take, judging by the last."""
-        # Early rounds differ much in size, so they are forgotten sooner. The oldest is left out:
-        # the first round of a process also connects, and loads kernels.
-        last, step = list(self._agreed)[1:][-max(3, round // 4) :], self._agreed[-1].step
-        coding = median_low(times.coding for times in last)
-        wire = [times.wire * size / times.size / step for times in last]
-        return Cost(coding / step, wire, self._worker.settings.fragments)
+    def _next_lateness(self, now: Stage, first: int) -> Stage | None:
+        settings = self._worker.settings
+        budget = self._budget(self._measured, self._agreed, first)
+        if budget is None:
+            return None
+        turn = first // settings.fragments
+        cost = budget.cost(turn, 0)._replace(rounds=settings.fragments)
+        now = now._replace(H=H_at(settings.H, turn + 1))
+        stage = next_lateness(now, first, cost, overlaps=not self._agreed.blocks)
+        # Rounds of several fragments are on their way at once, and one on time would pass them.
+        stage = stage._replace(late=max(stage.late, int(settings.fragments > 1)))
+        return None if stage[1:] == now[1:] else stage._replace(first=first)
 
-    def _follow(self, stages: Stages, cost: Cost) -> None:
-        """Takes a schedule with a new last stage, and logs that."""
-        worker, settings, times = self._worker, self._worker.settings, self._agreed[-1]
+    def _budget(self, measured: _Measured, times: Times, round: int) -> Budget | None:
+        """Returns what a round will cost, judging by the last ones; None if that is not known."""
+        # Early rounds differ much in size, so they are forgotten sooner.
+        count = max(3, round // 4)
+        waits = measured.waits.waits(count)
+        if not (waits and times.step):
+            return None
+        step = times.step / 1e6
+        is_large = bool(probe_sizes(self._worker.whole_spans.d))
+        return Budget(
+            coding=measured.coding(count) / step,
+            waits=[Wait(wait.latency / step, wait.per_byte / step) for wait in waits],
+            size=self._size,
+            knows_latency=is_large or measured.waits.latency is not None,
+        )
+
+    def _run(self, times: Times, position: int) -> Run:
+        total = 0 if times.minus_left == UNKNOWN else times.position - times.minus_left
+        return Run(position, total, not times.blocks, self._route.is_billed, self._multiple)
+
+    def _size(self, round: int, sparsity: int) -> int:
+        """Returns the bytes of a whole worker's update, which are the same on all its ranks."""
+        worker = self._worker
+        key = (in_stage(worker.settings.compressor, round, sparsity), worker.whole_spans)
+        if key not in self._bytes:
+            self._bytes[key] = expected_bytes(*key)
+        return self._bytes[key]
+
+    def _follow(self, stages: Stages) -> None:
+        """Takes a schedule with new stages, and logs these."""
+        worker = self._worker
+        settings = worker.settings
+        known = self._stages
+        assert known is not None
         if settings.auto_stages:
             worker.follow(stages)
         else:
@@ -280,45 +433,58 @@ class Pacer:
             plain = isinstance(settings.H, int) and settings.in_step and settings.fragments == 1
             if plain and worker.members.fixed and self._saw_first_round and worker.summary:
                 worker.summary.stages = stages
-        if worker.members.is_first:
-            stage, step = stages.chosen[-1], times.step / 1e6
-            sparser = "; updates reach their final size sooner" * stage.hurry
-            overlap = (
-                f"runs beside the next {stage.late}" if stage.late else "training waits for it"
-            )
+        self._log_new(stages, known)
+
+    # The log.
+
+    def _log_new(self, stages: Stages, known: Stages) -> None:
+        worker = self._worker
+        budget = self._budget(self._measured, self._agreed, stages.chosen[-1].first)
+        if budget is None or not worker.members.is_first:
+            return
+        step = self._agreed.step / 1e6
+        for stage in sorted(set(stages.chosen) - set(known.chosen)):
+            cost = budget.cost(stage.first // worker.settings.fragments, stage.sparsity)
+            overlap = "training waits for it"
+            if stage.late:
+                overlap = f"runs beside the next {stage.late}"
+            limit = f"; updates keep at most 1 entry in {stage.sparsity}" if stage.sparsity else ""
             detail(
                 "from round %d on, a round begins every %d steps, and %s%s. Measured: a step takes "
-                "%.2g s, and a round %.2g s of coding and up to %.2g s on the wire",
-                stage.first, stage.H, overlap, sparser,
-                step, cost.coding * step, cost.slow * step,
+                "%.2g s, and a round %.2g s of compression and up to %.2g s on the link",
+                stage.first, stage.H, overlap, limit, step, cost.coding * step, cost.slow * step,
             )  # fmt: skip
 
-    def _warn(self, stage: Stage, cost: Cost, position: int, coding: float) -> None:
-        """Warns once each if rounds cost loss, and time; `coding` is their seconds of computing."""
-        if delay(stage) > COSTLY and not self._warned_of_loss:
-            self._warned_of_loss = True
-            log_warning(
-                "slow-rounds",
-                "a round takes as long as %.0f local steps, so the run takes H=%d and late=%d. "
-                "That can cost a few percent of loss, most in short runs. To wait for each round "
-                "instead, give H=8", cost.coding + cost.slow, stage.H, stage.late,
-            )  # fmt: skip
-        slow, waits = slowdown(stage, cost), cost.waits(stage.late)
-        if slow > SLOW and position >= SETTLED and not self._warned_of_time:
-            self._warned_of_time = True
-            log_warning(
-                "slow-rounds",
-                "workers %s for %.0f %% of the time. Longer rounds would cost too much loss this "
-                "early in a run; they grow as it goes on. To be faster at that price, give a "
-                "larger H",
-                "wait for the line" if waits > cost.coding else "encode and decode updates",
-                100 * max(waits, cost.coding) / (stage.H * slow),
-                mild=waits <= cost.coding and coding < QUICK,
-            )  # fmt: skip
+    def _review_forecast(self, round: int) -> None:
+        worker = self._worker
+        members = worker.members
+        times = self._agreed
+        is_known = self._measured.waits.probed is not None or round >= FORECAST_ROUND
+        is_complete = worker.present == members.size and times.minus_alone != UNKNOWN
+        if not (members.is_first and is_known and is_complete):
+            return
+        budget = self._budget(self._measured, times, round)
+        stages = worker.settings.auto_stages
+        if budget is None or stages is None:
+            return
+        if self._forecaster is None:
+            shares_machine = len(set(members.machines)) < len(members.machines)
+            rival = "one worker alone" if shares_machine else "the fastest machine alone"
+            self._forecaster = Forecaster(self._route, rival)
+        run = self._run(times, times.position)
+        now = Situation(stages, round, budget, run, times.step / 1e6, -times.minus_alone / 1e6)
+        self._forecaster.review(now, self._now() - self._created)
 
-    def _bytes_of(self, round: int) -> int:
-        worker, settings = self._worker, self._worker.settings
-        C = settings.compressor.in_round(density_turn(settings.H, round // settings.fragments))
-        if (key := (C, worker.spans.d)) not in self._bytes:
-            self._bytes[key] = expected_bytes(C, worker.spans)
-        return self._bytes[key]
+
+def route_of(worker: Worker, kind: RouteKind) -> Route:
+    """Returns how the updates of a worker's rounds travel in a group of this kind."""
+    settings = worker.settings
+    N = max(2, worker.members.size)
+    exchange = settings.exchange
+    if isinstance(exchange, Auto):
+        exchange, _ = exchange.choose(settings.compressor, N)
+    return Route(kind, N, is_sharded=kind == "peers" and isinstance(exchange, Sharded))
+
+
+def _microseconds(seconds: float) -> int:
+    return max(1, int(1e6 * seconds))

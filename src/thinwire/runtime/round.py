@@ -125,6 +125,7 @@ class Round:
         earlier: the late rounds that were still on their way when it began.
         took: the time from its start to its end.
         coding: the part of that time in which it did not wait for other workers.
+        transferred: the seconds of its wait in which updates have moved to and from a store.
         place: this worker's rank in the last attempt.
         steps: the weight decay and the writes since the last round, if the update is evened out.
         large: the ids of the tensors to which the program has made a large write.
@@ -156,6 +157,7 @@ class Round:
     earlier: list[Round] = field(default_factory=list)
     took: Stopwatch = field(default_factory=Stopwatch)
     coding: Stopwatch = field(default_factory=Stopwatch)
+    transferred: float = 0.0
     place: RankInGroup | None = None
     steps: LocalSteps | None = None
     large: list[int] = field(default_factory=list)
@@ -273,6 +275,10 @@ class Round:
     def mark_disturbed(self) -> None:
         """Notes that the round has waited for a worker or a store that was away."""
         self.disturbed = True
+
+    def set_transferred(self, seconds: float) -> None:
+        """Notes for how long its updates have moved, which a store's client can tell."""
+        self.transferred = seconds
 
     def forget_local_steps(self) -> None:
         """Leaves its local steps out of its report, after they have gone into the residual."""

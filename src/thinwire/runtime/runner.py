@@ -79,7 +79,8 @@ class RoundRunner:
         self.local = self.since_meeting = 0
         now = group.system.monotonic
         self.clock = RoundClock(now)
-        self.pacer = Pacer(worker, now)
+        self.pacer = Pacer(worker, now, group.route_kind)
+        group.use_pacer(self.pacer)
         self.progress = Progress(worker, group, now)
         self.on_way: deque[Round] = deque()
         self.counted, self._in_rows = Position(), False
@@ -118,6 +119,10 @@ class RoundRunner:
     def count_from(self, rounds: int, steps: int, pace: int = 0) -> None:
         """Continues as if the run's first `rounds` rounds had had `steps` local steps in all."""
         self.counted = Position(rounds, steps, pace)
+
+    def expect_end(self, steps: float) -> None:
+        """Tells `H="auto"` that the program ends after so many further steps, if that is finite."""
+        self.pacer.last_step = self.position + int(steps) if math.isfinite(steps) else 0
 
     def replace_on_way(self, rounds: Iterable[Round]) -> None:
         """Forgets the rounds on their way, and continues with these from a checkpoint."""
@@ -401,6 +406,9 @@ class RoundRunner:
         if worker.placement.budget.is_measuring:
             # The bytes are not counted, so that a resumed run counts as an uninterrupted one does.
             worker.members.run_coroutine(choose_placement(worker), Stats())
+        if self.begun == 0 and self.pacer.needs_probe:
+            self._plan_first_rounds(called)
+            late = 0 if called else self._late_now()
         meets = self._site_meets(late)
         round = Round.of(worker, self.begun, self.local, late, called, meets, self.group.system)
         self._in_rows = round.in_rows
@@ -409,7 +417,8 @@ class RoundRunner:
             # Only a round on time lets the next write reach the agreed model.
             self.pacer.overlaps = self.pacer.overlaps and not worker.settings.stages
             worker.writes.log_edits()
-        times, others = self.pacer.note(round.number), self._note and self._note(round.number)
+        times = self.pacer.note(round.number, self.position)
+        others = self._note and self._note(round.number)
         run = self._communicate(round, meets and not late)
         round.schedule(run, self.on_way, times, others or ())
         self.counted.reach(self.run_rounds, worker)
@@ -431,6 +440,15 @@ class RoundRunner:
             self._drop(round)
             raise
         yield from self._apply_oldest()
+
+    def _plan_first_rounds(self, called: bool) -> None:
+        """Chooses the stages with which the run begins, by a probe of its links."""
+        worker = self.worker
+        self.announce_wait(0)
+        # `sync()` and `finish()` expect that their round carries what has been learned.
+        note = self.pacer.first_note(self.position, is_last=called)
+        own = self.pacer.first_stages(*self.group.probe(worker, note))
+        self.pacer.begin_with(self.group.agree_on_stages(worker, own))
 
     def _site_meets(self, late: int) -> bool:
         """Returns whether the ranks of this site `Round.meet`; all give the same answer."""
@@ -491,10 +509,11 @@ class RoundRunner:
         usual = report is not None and not (report.skipped or report.dropped or round.disturbed)
         if usual and round.has_times:
             coding = round.coding.seconds
-            self.pacer.round_ended(round.number, coding, round.took.seconds - coding)
+            on_link = round.took.seconds - coding
+            self.pacer.round_ended(round.number, coding, on_link, round.transferred)
         if noted[:times]:
             # The local steps of the next round have begun, unless they have waited for this one.
-            self.pacer.decide(noted[:times], self.begun + round.is_late, self.position)
+            self.pacer.decide(noted[:times], round.number, self.begun + round.is_late)
         took, members = round.took.seconds, worker.members
         if report and not report.took and members.has_peers and not members.is_simulated:
             report = replace(report, took=took, waited=took)  # Its group has no clock of its own.

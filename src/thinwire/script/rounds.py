@@ -16,6 +16,7 @@ from thinwire.internals.torch import is_capturing, unseen_by_autograd
 from thinwire.replica.parameters import Part
 from thinwire.runtime.resumer import COMPARISON
 from thinwire.script.in_step import Peers
+from thinwire.script.loops import TotalStepsEstimator
 from thinwire.script.site_steps import SiteSteps
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.hooked import HookedRounds
@@ -50,6 +51,14 @@ class StateKeeper(ABC):
     def count_step(self) -> tuple[int, int]:
         """Returns a step's weight in the round, and how far it advances the script's progress."""
         return 1, 1
+
+    def batches_of_epoch(self) -> tuple[int, int] | None:
+        """Returns the remaining and the total batches of the epoch; None if they are not known."""
+        return None
+
+    def last_step_of_trainer(self) -> int:
+        """Returns the step at which a trainer has said that it ends; 0 if none has."""
+        return 0
 
     @abstractmethod
     def step_ends(self) -> None:
@@ -110,6 +119,7 @@ class ScriptRounds(HookedRounds):
             self.inner.register_state_dict_post_hook(self._with_state),
         )
         self.state_keeper = make_keeper(self)
+        self._end = TotalStepsEstimator(self.state_keeper.batches_of_epoch)
 
     @property
     def position(self) -> int:
@@ -147,11 +157,19 @@ class ScriptRounds(HookedRounds):
                 for _ in range(skipped):
                     self.runner.local_step_done(self.worth)
                     self._count_step()
+            if self.worker.settings.auto_stages:
+                self._expect_end()
             super()._step_done()
         # Not `else`: the round that has just run may have ended the run.
         if keeper.run_has_ended:
             self.skips.forget()
             self.revert_to_global_model()
+
+    def _expect_end(self) -> None:
+        """Tells the rounds how many steps are left, with the one that they are about to count."""
+        steps = self.script_steps
+        last = self.state_keeper.last_step_of_trainer() or self._end.after_step(steps)
+        self.runner.expect_end(last - steps + 1 if last >= steps else math.inf)
 
     def _count_step(self) -> int:
         """Advances the script's step count, and returns the step's weight."""

@@ -361,16 +361,16 @@ def _tcp(method: Method, job: Job, talk: float, idle: float) -> float:
 
 def relative_size(compressor: Compressor, exchange: Exchange, N: int, round: int) -> float:
     """Returns a round's bytes on the busiest link, divided by those of a run's last rounds."""
-    since = max(change for change in compressor.changes if change <= round)
+    own = link_bytes(compressor.in_round(round), exchange, N)
+    return own / link_bytes(compressor.settled, exchange, N)
+
+
+@lru_cache(maxsize=1024)
+def link_bytes(compressor: Compressor, exchange: Exchange, N: int) -> int:
+    """Returns the bytes on the busiest link in one round, as a proportion to other compressors'."""
     # Only the proportion counts, so a small model and a few workers stand for all.
-    own, last = (_link(compressor, exchange, min(N, 8), r) for r in (since, compressor.changes[-1]))
-    return own / last
-
-
-@lru_cache
-def _link(compressor: Compressor, exchange: Exchange, N: int, round: int) -> int:
-    method = Method(exchange, Sizes(compressor, 1 << 17).in_round(round), 1)
-    ended = run_sizes(method, [Link(1e9, 0.0)] * N, 1, Compute(1.0))
+    method = Method(exchange, Sizes(compressor, 1 << 17), 1)
+    ended = run_sizes(method, [Link(1e9, 0.0)] * min(N, 8), 1, Compute(1.0))
     return max(*ended.sent, *ended.received)
 
 

@@ -1,16 +1,21 @@
-"""What a whole run of the default costs with `H="auto"`: the pacer's rules, on a plan's times."""
+"""What a whole run of the default costs with `H="auto"`: a run's forecast, on a plan's times."""
 
 from __future__ import annotations
 
-import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
-from thinwire.algorithm import pacing
-from thinwire.base.schedules import Stage
-from thinwire.simulate.plan import Cost, Job, relative_size
-
-MEASURING = 3
-"""Rounds that pass before a run makes its first choice."""
+from thinwire.algorithm.forecast import Forecast, forecast
+from thinwire.algorithm.pacing import Budget, Run, first_stages
+from thinwire.algorithm.routes import MeasuredLink, Route, RouteKind
+from thinwire.algorithm.waits import Wait, probe_sizes
+from thinwire.base.flat import Spans
+from thinwire.base.schedules import FIRST_STAGE, Stages
+from thinwire.compress import Compressor
+from thinwire.compress.staged import in_stage
+from thinwire.exchange.traffic import TENSOR
+from thinwire.replica.summary import expected_bytes
+from thinwire.simulate.plan import Cost, Job, link_bytes
 
 
 @dataclass(frozen=True)
@@ -18,7 +23,7 @@ class AutoPlan:
     """A run of `thinwire run` without an option.
 
     Args:
-        H: local steps of its last rounds.
+        H: local steps of its later rounds.
         late: local steps that each of these overlaps.
         rounds: how many it has.
         seconds: how long it takes.
@@ -35,28 +40,51 @@ class AutoPlan:
 
 
 def auto_plan(job: Job, cost: Cost) -> AutoPlan:
-    """Returns what `H="auto"` makes of a job, given the cost of the default's later rounds."""
-    C, exchange = cost.option.preset["compressor"], cost.option.preset["exchange"]
+    """Returns what `H="auto"` makes of a job between peers, given the default's later rounds."""
+    C = cost.option.preset["compressor"]
+    exchange = cost.option.preset["exchange"]
     updates = max(cost.sent, cost.received) - job.statistics
-    line = min(cost.wire, job.link.seconds(updates))
+    settled = link_bytes(C.settled, exchange, job.workers)
 
-    def timed(size: float) -> pacing.Cost:
-        # Latency does not grow with an update.
-        return pacing.Cost(cost.code / job.step, [(cost.wire + (size - 1) * line) / job.step])
+    def on_link(round: int, sparsity: int) -> int:
+        own = link_bytes(in_stage(C, round, sparsity), exchange, job.workers)
+        return updates * own // settled
 
-    stage, position, rounds, seconds, link = Stage(0, H=8, late=0), 0, 0, 0.0, 0.0
-    while position < job.steps:
-        if chooses := rounds >= MEASURING:
-            stage = stage._replace(hurry=pacing.hurries(stage, timed(1)))
-        as_sparse_as = rounds * (rounds + 2) if stage.hurry else rounds
-        size = relative_size(C, exchange, job.workers, as_sparse_as)
-        if chooses:
-            stage = pacing.choose(stage, rounds, timed(size), pacing.ladder(position))
-        # Later rounds are alike, so a hundredth of the run so far is taken at once.
-        n = min(max(1, rounds // 100), math.ceil((job.steps - position) / stage.H))
-        seconds += n * stage.H * job.step * (pacing.slowdown(stage, timed(size)) - 1)
-        link += n * (size * updates + job.statistics)
-        position, rounds = position + n * stage.H, rounds + n
-    training = job.steps * job.step
-    seconds += training
-    return AutoPlan(stage.H, stage.late, rounds, seconds, training / seconds, round(link))
+    transfer = min(cost.wire, job.link.seconds(updates))
+    whole = _whole_run(job, cost, Wait(cost.wire - transfer, transfer / updates), on_link)
+    link = whole.update_bytes + whole.rounds * job.statistics
+    usual = whole.usual
+    seconds = whole.time * job.step
+    return AutoPlan(usual.H, usual.late, whole.rounds, seconds, whole.steps / whole.time, link)
+
+
+def link_to_store(job: Job) -> MeasuredLink:
+    """Returns what a machine's probe would find on a job's link."""
+    up = job.link.seconds(TENSOR) / TENSOR
+    down = job.link.seconds(TENSOR, downwards=True) / TENSOR
+    return MeasuredLink(2 * job.link.latency, up, down)
+
+
+def joined_forecast(job: Job, cost: Cost, kind: RouteKind) -> Forecast:
+    """Returns the whole run of a job in join mode, given the cost of the default."""
+    C: Compressor = cost.option.preset["compressor"]
+    route = Route(kind, job.workers)
+    spans = Spans.of(min(job.params, TENSOR))
+
+    def size(round: int, sparsity: int) -> int:
+        update = expected_bytes(in_stage(C, round, sparsity), spans) * job.params // spans.d
+        return update + 8 * job.channels
+
+    return _whole_run(job, cost, route.wait([link_to_store(job)]), size, route.is_billed)
+
+
+def _whole_run(
+    job: Job, cost: Cost, wait: Wait, size: Callable[[int, int], int], is_billed: bool = False
+) -> Forecast:
+    in_steps = Wait(wait.latency / job.step, wait.per_byte / job.step)
+    budget = Budget(cost.code / job.step, [in_steps], size)
+    run = Run(min(job.steps, FIRST_STAGE.H), job.steps, is_billed=is_billed)
+    stages = Stages()
+    if probe_sizes(job.params):
+        stages = stages.then(first_stages(budget, run))
+    return forecast(stages, 0, budget, run)._replace(steps=job.steps)

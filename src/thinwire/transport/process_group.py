@@ -31,6 +31,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.host import Bytes
+from thinwire.base.traffic import Throttle
 from thinwire.base.units import LINE
 from thinwire.errors import ALL, ConfigError, FrameError, PeerLost, RoundTimeout, TransportError
 from thinwire.internals.torch import is_known
@@ -215,6 +216,7 @@ class DistributedTransport:
         hard: seconds after which a wait ends with a RoundTimeout; None for the group's timeout.
         alone: whether nobody else uses the group, so that no separate one is needed.
         look: called while waiting for others; raises an error if they will never come.
+        throttle: for which sends wait, if the user has capped the link.
 
     Attributes:
         waited: the seconds for which this rank has waited so far, by the rank that it waited for.
@@ -233,6 +235,7 @@ class DistributedTransport:
         hard: float | None = None,
         alone: bool = False,
         look: Callable[[], None] = nothing_wrong,
+        throttle: Throttle | None = None,
     ) -> None:
         given: Any = dist.group.WORLD if group is None else group_of(group)
         if given is None:
@@ -242,6 +245,7 @@ class DistributedTransport:
         self.group: dist.ProcessGroup = given
         self.rank, self.size = self.group.rank(), self.group.size()
         self._header, self._length = header, length
+        self._throttle = throttle or Throttle()
         self._nccl = _is_nccl(given)
         self._device = torch.device("cuda", torch.cuda.current_device()) if self._nccl else host.CPU
         self.waited: dict[int, float] = {}
@@ -297,6 +301,8 @@ class DistributedTransport:
         if step.flush:
             self.flush()
         for post in step.sends:
+            if post.to != self.rank:
+                self._throttle.wait(len(post.frame))
             self._post(post)
         arrived: deque[Bytes] = deque()
         for take in recvs:

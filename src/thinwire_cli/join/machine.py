@@ -41,6 +41,7 @@ def run_machine(
     key: Path | None,
     shared: list[str],
     variables: Variables,
+    max_bandwidth: float | None = None,
 ) -> int:
     """Runs the command as one machine of a run, and returns what `Launcher.run` does.
 
@@ -50,9 +51,10 @@ def run_machine(
         key: the run's key file.
         shared: the user's options that the other machines need, too.
         variables: returns the environment variables that carry the option "join" to the command.
+        max_bandwidth: the user's cap on this machine's link, in bits a second.
     """
     show_log()
-    traffic = Traffic()
+    traffic = Traffic(max_bandwidth)
     # A listener reads its own disk.
     store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
     registry = Registry(store, options.machines)

@@ -17,12 +17,14 @@ from thinwire.base import units
 from thinwire.base.busiest import fewer_or_more, times_fewer
 from thinwire.base.files import check_writable
 from thinwire.base.link import Link
+from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire_cli.mesh import group_code, mesh_code, of_ranks
 from thinwire_cli.output import bars, document, size, write_json
 from thinwire_cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan
 
 if TYPE_CHECKING:
+    from thinwire.algorithm.routes import RouteKind
     from thinwire.simulate.plan import Cost, Job, Overlapped
     from thinwire.simulate.plan_auto import AutoPlan
 
@@ -125,11 +127,21 @@ def plan(
             "the time of a step at speed 1."
         ),
     ] = None,
+    join: Annotated[
+        str | None,
+        typer.Option(
+            metavar="listener|bucket",
+            help="Plan for `thinwire run --listen` or `--join`, with machines that meet there.",
+        ),
+    ] = None,
     json: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write the plan as JSON.")
     ] = None,
 ) -> None:
     """Estimate a run's time and bytes over a link, and show how to start it.
+
+    With --join it gives the forecast of such a run: its speed-up over one machine,
+    the traffic on each link, the time to the first step, and the size of the store.
 
     With --measure run it on the real machines, as one process each: torchrun
     --nnodes 4 ... -m thinwire_cli plan --measure --params 1.1e9 ...; it then
@@ -138,6 +150,7 @@ def plan(
     the slowest line and the slowest step.
     """
     check_writable(json)
+    through = None if join is None else meeting_place(join, measure, cores)
     if cores is not None and not coding:
         raise ConfigError(
             f"--cores {cores} makes workers wait for each other's coding, which --no-coding leaves "
@@ -170,7 +183,40 @@ def plan(
                 drawn.add("coding", 0)
                 job = replace(job, coding=measured_coding())
                 drawn.finish("coding", "measured on this machine")
-    report(replace(job, tokens=batch), each, json, how_coded(coding, measure))
+    job = replace(job, tokens=batch)
+    if through is None:
+        report(job, each, json, how_coded(coding, measure))
+    else:
+        report_joined(job, through, each, json, coding)
+
+
+def meeting_place(join: str, measure: bool, cores: int | None) -> RouteKind:
+    """Returns the value of `--join`; raises a ConfigError if it or another option is wrong."""
+    if measure or cores is not None:
+        raise ConfigError(
+            "--join plans for separate machines, so leave out --measure and --cores. "
+            "`thinwire doctor HOST:PORT` measures the link to a listener"
+        )
+    if join.lower() == "listener":
+        return "listener"
+    if join.lower() == "bucket":
+        return "bucket"
+    raise ConfigError(f"--join {brief(join)}: write --join listener, or --join bucket")
+
+
+def report_joined(
+    job: Job, through: RouteKind, each: tuple[float, ...], json: Path | None, coding: bool
+) -> None:
+    """Prints the plan of a job in join mode; the arguments are like those of `report`."""
+    from thinwire_cli.plan.joined import joined_plan, show_joined
+
+    joined, whole = joined_plan(job, through, each)
+    if json is not None:
+        write_json(json, {**document("plan", None, []), "job": facts(job), "join": vars(joined)})
+    how = "left out, as suits a GPU"
+    if coding:
+        how = "measured on this machine's CPU; for GPUs, give --no-coding"
+    show_joined(joined, whole, job, how)
 
 
 def how_coded(coding: bool, measure: bool) -> str:
@@ -532,7 +578,8 @@ def auto_prospect(job: Job, auto: AutoPlan) -> str:
     late = f" and {auto.late} step{'s' * (auto.late > 1)} of overlap" * bool(auto.late)
     return (
         f"It measures the line, and should end with H = {auto.H}{late}. The machines are "
-        f"{busy(auto.utilisation)} busy. {whole_run(job, auto.seconds, auto.busiest_link)}"
+        f"{busy(auto.utilisation)} busy, and so {job.workers * auto.utilisation:.2f} times as fast "
+        f"as one. {whole_run(job, auto.seconds, auto.busiest_link)}"
     )
 
 

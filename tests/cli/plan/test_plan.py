@@ -340,7 +340,7 @@ def test_evening_costs_a_share_of_the_local_steps_and_memory_but_no_byte() -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("rate", "schedule"), [(1e9, (8, 4, 0, 0)), (1e4, (3, 8, 8, 1))], ids=["fast", "slow"]
+    ("rate", "schedule"), [(1e9, (8, 4, 0, 0)), (1e4, (2, 8, 8, 20))], ids=["fast", "slow"]
 )
 def test_the_bytes_of_auto_are_those_that_the_default_sends(rate, schedule) -> None:
     job = Job(256 * 256, 0.1, 2, Link(rate, 1e-4), steps=96)
@@ -362,7 +362,36 @@ def test_the_bytes_of_auto_are_those_that_the_default_sends(rate, schedule) -> N
     assert planned.busiest_link == pytest.approx(workers[0].stats.link, rel=0.05)
 
 
-@pytest.mark.parametrize(("steps", "H"), [(1, 8), (2000, 16), (1 << 40, 128)])
+def joined(words: str, tmp_path, capsys) -> tuple[dict, str]:
+    job = f"--params 1B --step-time 1s --no-coding --json {tmp_path / 'plan.json'} {words}"
+    with pytest.raises(SystemExit) as stop:
+        main(["plan", *job.split()])
+    assert not stop.value.code
+    out = capsys.readouterr().out
+    assert max(map(len, out.splitlines())) <= 80
+    return json.loads((tmp_path / "plan.json").read_text())["join"], " ".join(out.split())
+
+
+def test_a_plan_for_join_mode_counts_the_load_of_the_listener(tmp_path, capsys) -> None:
+    job = "--workers 8 --bandwidth 100mbit --steps 300 --join"
+    listener, said = joined(f"{job} listener", tmp_path, capsys)
+    assert listener["busiest_link"] == pytest.approx(49 * listener["sent_bytes"])
+    assert "will not pay" in said
+    assert listener["first_step_seconds_with_model"] == pytest.approx(7 * 335, rel=0.05)
+    bucket, said = joined(f"{job} bucket", tmp_path, capsys)
+    assert bucket["speedup"] > 4 * listener["speedup"]
+    assert "will not pay" not in said
+    assert bucket["store_bytes"] == pytest.approx(4e9 + 8 * bucket["sent_bytes"], rel=0.05)
+
+
+def test_the_store_of_a_long_run_stays_bounded_and_slow_machines_add_less(tmp_path, capsys) -> None:
+    job = "--workers 2 --bandwidth 1gbit --steps 600k --speeds 1,4 --join listener"
+    plan, _ = joined(job, tmp_path, capsys)
+    assert 6 * 4e9 <= plan["store_bytes"] <= 8 * 4e9
+    assert 1.2 < plan["speedup"] <= 1.25
+
+
+@pytest.mark.parametrize(("steps", "H"), [(1, 8), (200, 16), (1 << 40, 256)])
 def test_on_a_slow_line_auto_lengthens_its_rounds_with_the_run(steps, H) -> None:
     job = replace(JOB, workers=2, link=Link(1e4, 0.01), steps=steps)
     assert auto_plan(job, cost(BY_NAME[DEFAULT], job)).H == H

@@ -164,11 +164,18 @@ def main() -> None:
     options.add_argument("--steps", type=int, default=STEPS)
     options.add_argument("--width", type=int, default=64)
     options.add_argument("--free-mib", type=int, help="what is left of rank 0's card after a step")
+    options.add_argument("--other-weights", action="store_true", help="as from another file")
+    options.add_argument("--freeze", action="store_true", help="the table does not train")
     args = options.parse_args()
 
     torch.cuda.set_device(CARD)
     dist.init_process_group("nccl", device_id=CARD if args.device_id else None)
     net = Net(args.width)
+    net.table.requires_grad_(not args.freeze)
+    if args.other_weights:
+        with torch.no_grad():
+            net.table.weight.neg_()
+            net.hidden[-1].weight.neg_()
     if args.way == "ddp":
         way = Ddp(net)
     elif args.way == "fsdp2":

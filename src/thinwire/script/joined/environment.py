@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from thinwire.algorithm.routes import RouteKind
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.membership import Incarnation
@@ -40,6 +41,7 @@ class Environment:
         channel: to the launcher; None if that runs on another host.
         open_cache: returns the cache on its disk, given the run's fingerprint and a model's bytes.
         find_next_phase: returns the phase after this one, if a machine has announced it.
+        route_kind: what kind of store it is.
     """
 
     driver: Driver
@@ -47,6 +49,7 @@ class Environment:
     channel: Channel | None = None
     open_cache: Callable[[int, int], DiskCache | None] = lambda run, model_bytes: None
     find_next_phase: Callable[[], Phase | None] = lambda: None
+    route_kind: RouteKind = "folder"
 
 
 class MachineIncarnation(Incarnation):

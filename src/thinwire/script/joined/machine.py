@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 import torch.distributed as dist
 
+from thinwire.algorithm.routes import RouteKind
 from thinwire.base.command import command_options
 from thinwire.base.system import REAL
 from thinwire.base.traffic import LinkMeter
@@ -16,6 +17,7 @@ from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.cache_folder import open_cache
 from thinwire.bucket.driver import followed
 from thinwire.errors import ConfigError
+from thinwire.port.address import SCHEME
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.loaders import MachineData, MachineShape
 from thinwire.script.joined.data.split import StepRatioPlan
@@ -52,6 +54,7 @@ def protocol_for(phase: Phase) -> JoinProtocol:
         channel=launcher_channel(),
         open_cache=partial(_open_cache, identity),
         find_next_phase=phase.successor,
+        route_kind=_route_kind(command_options()["join"]["where"]),
     )
     protocol = JoinProtocol(identity, phase, environment)
     protocol.link_meter = _LINK
@@ -60,6 +63,12 @@ def protocol_for(phase: Phase) -> JoinProtocol:
         # Round metadata compares the batches, which dropout cannot hide.
         protocol.skip_first_checksum()
     return protocol
+
+
+def _route_kind(where: str) -> RouteKind:
+    if where.startswith(SCHEME):
+        return "listener"
+    return "bucket" if "://" in where else "folder"
 
 
 def _open_cache(identity: MachineId, run: int, model_bytes: int) -> DiskCache | None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from thinwire.base.command import command_options, key_of_run
+from thinwire.base.command import bandwidth_limit, command_options, key_of_run
 from thinwire.base.traffic import Traffic
 from thinwire.bucket.calls import Create, Names, StoreCoroutine, get, unless_stopped
 from thinwire.bucket.driver import Driver
@@ -99,7 +99,7 @@ def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
     return phase
 
 
-TRAFFIC = Traffic()
+TRAFFIC = Traffic(bandwidth_limit())
 """What this process has exchanged with the run's store."""
 
 

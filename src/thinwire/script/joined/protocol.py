@@ -6,6 +6,7 @@ Read `joining`, `rounds` and `leave`. They are built from the steps in bucket/ro
 - the heartbeats that the launcher has read, which tell whom a round need not wait for;
 - the choice of the machine whose model seeds a new run;
 - getting the model by the cheapest way, and giving it to others (model/);
+- the choice of the stages of H="auto", by a probe of the links and the times of rounds;
 - waits that no timeout ends while bytes are moving;
 - storing the run again if a new listener has replaced the one that had it;
 - the end of a run whose machines have taken different numbers of steps.
@@ -23,9 +24,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from thinwire.algorithm.waits import Wait, probe_sizes
 from thinwire.base.backoff import doubling
 from thinwire.base.log import LOG
-from thinwire.base.schedules import H_at, Stages
+from thinwire.base.schedules import H_at, Stages, sparsity_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.calls import (
@@ -54,7 +56,7 @@ from thinwire.bucket.manifests import (
     WorkerConfig,
 )
 from thinwire.bucket.membership import Incarnation, RoundMembership, StoreLost, read_membership
-from thinwire.bucket.metadata import RoundMetadata, metadata_in
+from thinwire.bucket.metadata import RoundMetadata, largest_times, metadata_in
 from thinwire.bucket.opening import (
     await_run,
     frozen_checksums,
@@ -67,9 +69,11 @@ from thinwire.bucket.rounds import OpenedRun, StoreRounds
 from thinwire.errors import ConfigError
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change
+from thinwire.runtime.pacer import Pacer, Times, route_of
 from thinwire.runtime.round import Round
 from thinwire.script.joined.channel import HALTED, RUNNING, Channel
 from thinwire.script.joined.environment import Environment, MachineId, MachineIncarnation
+from thinwire.script.joined.links import agree_on_stages, measure_links
 from thinwire.script.joined.model.download import Downloader, Others
 from thinwire.script.joined.model.frozen import frozen_to_replace
 from thinwire.script.joined.model.provider import CHECKPOINT_INTERVAL, ModelProvider
@@ -90,10 +94,11 @@ from thinwire.script.joined.run_state import (
     Metadata,
     RunEnded,
     RunState,
+    first_open_round,
     has_ended,
     most_advanced_of,
+    with_first_sparsity,
     with_most_advanced,
-    with_stages,
 )
 from thinwire.script.joined.transfers import TransferMeter
 from thinwire.script.joined.waits import FIRST_REMINDER, TransferWaits
@@ -130,6 +135,7 @@ class JoinProtocol(StoreRounds):
     """
 
     auto_by_default = True
+    can_cap_link = True
     is_of_script = True
     waits_for_transfers = True
 
@@ -146,6 +152,7 @@ class JoinProtocol(StoreRounds):
         )
         super().__init__(config)
         self.system = driver.system
+        self.route_kind = environment.route_kind
         self.phase = phase
         self.driver = driver
         self.transfers = TransferMeter(self.name, self.system)
@@ -174,6 +181,10 @@ class JoinProtocol(StoreRounds):
         self._disk: DiskCache | None
         self._downloader: Downloader
         self._provider: ModelProvider
+        self._pacer: Pacer
+        # The seconds for which the present round has sent and received updates.
+        self._sending = 0.0
+        self._receiving = 0.0
         # Of the present catching up.
         self._has_chosen_way = False
         self._backlog = 0
@@ -201,6 +212,7 @@ class JoinProtocol(StoreRounds):
         if self.rank == 0:
             log_encryption(self.driver.store)
         opened = yield from self._open_run()
+        yield from self._measure_links(worker)
         token = self.system.random_bytes(4).hex()
         claim = MachineIncarnation(self.rank, opened.settings, token, self.driver, self._channel)
         has_other_frozen = yield from self._get_model(worker, opened, claim)
@@ -281,6 +293,15 @@ class JoinProtocol(StoreRounds):
         """
         return DEFAULT_WAIT + TURN_DELAY * self.rank
 
+    def _measure_links(self, worker: Worker) -> StoreCoroutine[None]:
+        """Probes the links of a new run, before any model is on them."""
+        sizes = probe_sizes(worker.whole_spans.d)
+        if self.N > 1 and sizes and worker.settings.auto_stages:
+            route = route_of(worker, self.route_kind)
+            is_running = partial(_is_running, self._channel)
+            probes = measure_links(self._identity, route, sizes, self.system, is_running)
+            self.state.probed = yield from probes
+
     def _get_model(
         self, worker: Worker, opened: OpenedRun, claim: Incarnation
     ) -> StoreCoroutine[bool]:
@@ -331,10 +352,7 @@ class JoinProtocol(StoreRounds):
 
     def _new_provider(self) -> ModelProvider:
         peers = partial(_peers_in, self._channel)
-
-        def is_running(machine: int) -> bool:
-            return machine not in peers() or peers()[machine].state in RUNNING
-
+        is_running = partial(_is_running, self._channel)
         uploader = Uploader(
             self.fingerprint, self._environment.connect, self.uploads, self.system, is_running,
             may_clean_up=lambda: not catching_up(peers()),
@@ -380,6 +398,7 @@ class JoinProtocol(StoreRounds):
         before = self._manifests.last
         yield from self._begin_round(round)
         self._is_held = False
+        self._sending = self._receiving = 0.0
         counts = False
         while not counts:
             try:
@@ -405,6 +424,7 @@ class JoinProtocol(StoreRounds):
                 self.transfers.end()
         if self._is_held:
             round.mark_disturbed()  # Its time says nothing of the link.
+        round.set_transferred(self._transferred())
         # `_log_changes` names the first round alone, unless it is the first of the run.
         self._warn_if_alone(worker.round - 1, self._excused(), 2 if worker.round > 1 else 1)
         yield from self._end_round(round, number, before)
@@ -428,7 +448,8 @@ class JoinProtocol(StoreRounds):
             yield Pause(next(pauses))
 
     def _metadata_frame(self, round: Round) -> bytes:
-        metadata = replace(self.metadata, times=round.note or [])
+        sparsity = 0 if round.worker.round else sparsity_at(self._site.H, 0)
+        metadata = replace(self.metadata, times=round.note or [], sparsity=sparsity)
         return metadata.seal(self.fingerprint, round.worker.round, self.rank)
 
     # Transfers.
@@ -436,9 +457,11 @@ class JoinProtocol(StoreRounds):
     def _create_update(self, name: str, frame: bytes) -> StoreCoroutine[bool]:
         link_is_free = self._provider.uploader.link_is_free
         link_is_free.clear()
+        began = self.system.monotonic()
         try:
             return (yield from create_update(name, frame, partial(self.transfers.update, "send")))
         finally:
+            self._sending += self.system.monotonic() - began
             link_is_free.set()
             self.transfers.end()
 
@@ -446,10 +469,21 @@ class JoinProtocol(StoreRounds):
         current = self.transfers.current
         if current is not None and current.catches_up:
             return (yield from get_updates(names))
+        began = self.system.monotonic()
         try:
-            return (yield from get_updates(names, partial(self.transfers.update, "receive")))
+            objects = yield from get_updates(names, partial(self.transfers.update, "receive"))
         finally:
             self.transfers.end()
+        if any(objects):
+            self._receiving += self.system.monotonic() - began
+        return objects
+
+    def _transferred(self) -> float:
+        """Returns for how long the last round has needed the link, without waits for machines."""
+        if self.route_kind == "listener" and self.N == 2:
+            # The two updates cross at once, unless one machine comes later than the other.
+            return max(self._sending, self._receiving)
+        return self._sending + self._receiving
 
     def _catch_up(self, round: Round, may_be_lost: bool) -> StoreCoroutine[int]:
         try:
@@ -511,7 +545,7 @@ class JoinProtocol(StoreRounds):
             peers = self._peers
             waited = time - self._requests_seen.setdefault(request.name, time)
             turn = turn_to_store(peers, self.phase.folder, self.rank, self._identity.listens)
-            is_running = request.machine not in peers or peers[request.machine].state in RUNNING
+            is_running = _is_running(self._channel, request.machine)
             is_served = any(peer.uploads and peer.state in RUNNING for peer in peers.values())
             if is_served:
                 self._requests_seen[request.name] = time
@@ -575,9 +609,41 @@ class JoinProtocol(StoreRounds):
         H = self._site.H
         if not isinstance(H, Stages):
             return manifest
-        proposals = [each.proposed_stage for each in metadata.values() if each.proposed_stage]
-        proposal = self._room.proposal(H.chosen[-1], proposals[0] if proposals else [])
-        return with_stages(manifest, round, proposal, H)
+        if H.auto:
+            H = self._next_stages(H, round, metadata)
+        return replace(manifest, stages=H.since(0))
+
+    # The schedule of H="auto".
+
+    def use_pacer(self, pacer: Pacer) -> None:
+        self._pacer = pacer
+
+    def probe(self, worker: Worker, note: list[int]) -> tuple[Wait | None, list[int]]:
+        return self.state.probed, note
+
+    def agree_on_stages(self, worker: Worker, own: Stages) -> Stages:
+        agreed = self._on_first_rank(lambda: unless_stopped(agree_on_stages(own.since(0))))
+        stages = own.then(agreed or own.since(0))
+        self._site.follow(stages.since(0))
+        return stages
+
+    def compatible(self, round: int, frames: Frames) -> Frames:
+        """Leaves out updates of another density, as when a store has lost the first stages."""
+        metadata = metadata_in(frames, self.fingerprint, round) if round == 0 else {}
+        if not metadata:
+            return frames
+        sparsity = metadata[min(metadata)].sparsity
+        return {rank: frames[rank] for rank, each in metadata.items() if each.sparsity == sparsity}
+
+    def _next_stages(self, stages: Stages, round: int, metadata: Metadata) -> Stages:
+        """Returns the schedule for the manifest of a round."""
+        if round == 0:
+            stages = with_first_sparsity(stages, metadata[min(metadata)].sparsity)
+        first = first_open_round(stages, round)
+        noted = largest_times(metadata, list(Times()))
+        proposed = self._pacer.proposal(noted, stages, round, first)
+        stage = self._room.proposal(stages.chosen[-1], proposed)
+        return stages if stage is None else stages.then([stage._replace(first=first)])
 
     # What a round changes in the run state.
 
@@ -752,6 +818,12 @@ class JoinProtocol(StoreRounds):
 
 def _peers_in(channel: Channel | None) -> Peers:
     return {} if channel is None else channel.view().peers
+
+
+def _is_running(channel: Channel | None, machine: int) -> bool:
+    """Returns True unless a heartbeat shows that a machine has ended."""
+    peers = _peers_in(channel)
+    return machine not in peers or peers[machine].state in RUNNING
 
 
 def _others_in(channel: Channel | None, folder: str, machines: int) -> Others:

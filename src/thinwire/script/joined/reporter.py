@@ -20,9 +20,9 @@ from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
 from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, Channel
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.loops import TotalStepsEstimator
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.status import StatusTracker
+from thinwire.script.loops import TotalStepsEstimator
 from thinwire.script.rounds import ScriptRounds
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
@@ -45,7 +45,7 @@ class Reporter:
         self._tracker = StatusTracker(channel)
         self._status = self._tracker.status
         self._losses = LossSum()
-        self._end = TotalStepsEstimator(data)
+        self._end = TotalStepsEstimator(data.batches_of_epoch)
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}
         self._earlier_steps = 0

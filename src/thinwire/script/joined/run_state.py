@@ -7,10 +7,11 @@ in the last manifest.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from thinwire.algorithm.waits import Wait
 from thinwire.base.schedules import Stages
 from thinwire.bucket.layout import RoundManifest
 from thinwire.bucket.metadata import RoundMetadata
@@ -41,6 +42,7 @@ class RunState:
         origin: tells the checkpoints of this run's scripts from others; "" if that is not known.
         began_with_other_weights: whether this machine's first weights were not the run's.
         most_advanced: None before the first round.
+        probed: the seconds for which a round will wait, by the probes of a new run's links.
         stages: the schedule that H="auto" has chosen so far.
         plans: the plans of the machines' steps, once there are several.
         last_step: at which the trainer of the fastest machine ends; 0 if that is not known.
@@ -56,6 +58,7 @@ class RunState:
     origin: str = ""
     began_with_other_weights: bool = False
     most_advanced: MostAdvanced | None = None
+    probed: Wait | None = None
     stages: list[list[int]] | None = None
     plans: list[StepRatioPlan] = field(default_factory=list)
     last_step: int = 0
@@ -77,6 +80,8 @@ class RunState:
         state = RunState(**data)
         if state.most_advanced is not None:
             state.most_advanced = MostAdvanced(*state.most_advanced)
+        if state.probed is not None:
+            state.probed = Wait(*state.probed)
         if state.next_phase is not None:
             state.next_phase = Phase(*state.next_phase)
         state.plans = [StepRatioPlan(tuple(steps), *rest) for steps, *rest in data["plans"]]
@@ -118,12 +123,13 @@ def with_most_advanced(
     return replace(manifest, front=[*max(candidates, key=progress)])
 
 
-def with_stages(
-    manifest: RoundManifest, round: int, proposal: Sequence[int], stages: Stages
-) -> RoundManifest:
-    """Returns a new manifest with the schedule, extended by a proposed stage, if there is one."""
-    if stages.auto and proposal:
-        # Beside an overlapped round, the steps of the next one have begun.
-        first = round + 2 if stages.at(round).late else round + 1
-        stages = stages.then([[first, *proposal]])
-    return replace(manifest, stages=stages.since(0))
+def first_open_round(stages: Stages, round: int) -> int:
+    """Returns the first round whose stage the manifest of a round can still change."""
+    # Beside an overlapped round, the steps of the next one have begun.
+    return round + 2 if stages.at(round).late else round + 1
+
+
+def with_first_sparsity(stages: Stages, sparsity: int) -> Stages:
+    """Returns a schedule whose first stage has the sparsity of the updates in round 0."""
+    first, *later = stages.chosen
+    return replace(stages, chosen=(first._replace(sparsity=sparsity), *later))

@@ -174,6 +174,12 @@ class StateInStore(StateKeeper):
         """Returns the weight of a step for the rounds, and its weight for the script's progress."""
         return self.step_counter.count_step()
 
+    def batches_of_epoch(self) -> tuple[int, int] | None:
+        return self._data.batches_of_epoch()
+
+    def last_step_of_trainer(self) -> int:
+        return self.step_counter.last_step
+
     def keeps_model(self) -> bool:
         """Also true if the script has saved the model, and another machine will do so later."""
         saved = self._rounds.global_model_state.model.read and self._protocol.state.steps_differ
@@ -268,7 +274,6 @@ class StateInStore(StateKeeper):
                 None if g.get("lr") is None else float(g["lr"]) for g in rounds.inner.param_groups
             ],
             seconds=float(f"{pacer.quick_step_seconds:.3g}"),
-            proposed_stage=pacer.take_wish(),
             block=self._block_state(),
         )
         metadata = self.checks.fill_metadata(metadata)

@@ -165,6 +165,7 @@ class ThinwireCallback:
                 # The trainer looks whether it must stop only after a step, or without a batch.
                 control.should_training_stop = True
                 self._wrap(trainer, "get_batch_samples", lambda *_, **__: ([], None))
+        self.rounds.runner.expect_end(state.max_steps - state.global_step)
         if self.rounds.worker.members.is_first and args.world_size > 1:
             for traffic in what_remains(trainer, self.rounds):
                 warn("extra-traffic", traffic)

@@ -223,6 +223,9 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
             if run := skipper_of(rounds, step, self._loaded, anew):
                 self._pace = Pace(trainer, run)
         self.keep_pace()
+        # With several optimizers, Lightning counts the steps of all of them.
+        if len(self.rounds) == 1 and self.lightning_module.automatic_optimization:
+            self.rounds[0].runner.expect_end(last_step(trainer) - trainer.global_step)
 
     def keep_pace(self) -> None:
         """Skips the steps of the rounds that this worker has missed."""

@@ -196,6 +196,11 @@ class MachineData:
         """Returns what a plan must fit: the samples per step, the dataset's size, and H."""
         return Workload([s.samples for s in shapes or self.shapes()], self._dataset_size, self.H)
 
+    def batches_of_epoch(self) -> tuple[int, int] | None:
+        """Returns the remaining and the total batches of the epoch that trains, if there is one."""
+        latest = self.latest_training_pass()
+        return latest.remaining_and_total() if latest else None
+
     @property
     def plan(self) -> StepRatioPlan:
         """The plan that applied to the last training batch."""

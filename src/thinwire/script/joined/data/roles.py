@@ -32,6 +32,7 @@ from torch.utils.data import IterableDataset, SequentialSampler
 from thinwire.base.warning import log_warning
 from thinwire.internals.python import divides_by_result, has_loop_ahead, loop_calls
 from thinwire.script.joined.data.activity import Activity, EventCounts
+from thinwire.script.loops import LIBRARY_PACKAGES
 
 CallStack = tuple[tuple[str, int], ...]
 """The file names and line numbers that lead to a call, innermost first."""
@@ -41,8 +42,6 @@ ReadMode = Literal["own", "dispatched", "split"]
 With "own", each rank reads its own batch. With "dispatched", the first rank reads a batch for each
 rank. With "split", one batch is split among the ranks.
 """
-LIBRARY_PACKAGES = ("torch", "thinwire", "accelerate", "torchdata", "contextlib")
-"""Packages that use a loader only on behalf of their caller. Their frames are not the script's."""
 PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "progressbar")
 """Packages that ask for a length only to draw a progress bar."""
 PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")

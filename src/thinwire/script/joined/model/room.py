@@ -44,17 +44,17 @@ class Room:
         self._has_waited = False
         self._stage_before: Stage | None = None
 
-    def proposal(self, stage: Stage, proposed: list[int]) -> list[int]:
-        """Returns the stage for the next rounds, given the newest one and the pacers' proposal."""
+    def proposal(self, stage: Stage, proposed: Stage | None) -> Stage | None:
+        """Returns the stage for the next rounds, given the newest one and the pacer's proposal."""
         before = self._stage_before
         if not self._accounts:
             self._stage_before = None
-            return proposed or ([*before[1:]] if before else [])
+            return proposed or before
         if not self._has_waited or 2 * stage.H > MAX_H:
-            return [] if before else proposed
+            return None if before else proposed
         self._stage_before = before or stage
         # Twice as long, so that a round still ends with a step of every machine.
-        return [2 * stage.H, *stage[2:]]
+        return stage._replace(H=2 * stage.H)
 
     def round_adds(self, nbytes: int) -> None:
         """Counts the updates of a round."""

@@ -13,10 +13,10 @@ from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
-from thinwire.script.joined.loops import counts_epochs
 from thinwire.script.joined.phases import open_driver
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.speeds.review import Rebalancer
+from thinwire.script.loops import counts_epochs
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import StepSkipper
 
@@ -116,7 +116,7 @@ class StepCounter:
         self._steps = steps
         # Rounded up: a machine that is ahead in its count cannot end before the others.
         self._remainder = max(0, steps[data.machine] - 1)
-        self._rounds.runner.pacer.follow_ratio(steps, steps[data.machine])
+        self._rounds.runner.pacer.follow_ratio(steps, data.work().samples, data.machine)
 
     def _epoch_ends(self, ended: OpenPass) -> None:
         """Corrects for machines that round an epoch's steps differently, with accumulation."""

@@ -1,8 +1,9 @@
 """Estimates a script's total number of steps, from the source code of its training loops.
 
 It understands `for epoch in range(args.epochs)`, a loop over a loader, `while step < steps`, and
-`if step >= steps: break`. It calls none of the script's functions. Training does not depend on the
-estimate: `thinwire status` shows it, and it distinguishes the final evaluation from earlier ones.
+`if step >= steps: break`. It calls none of the script's functions. `thinwire status` shows the
+estimate, and it distinguishes the final evaluation from earlier ones. On a slow link, `H="auto"`
+fits its rounds to it. A wrong estimate makes those too long or too short, but loses no step.
 
 `counts_epochs` inspects the same loops. Its result decides how a slower machine's progress is
 counted.
@@ -15,7 +16,7 @@ import functools
 import inspect
 import linecache
 import operator
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import FrameType
 from typing import Any
@@ -23,9 +24,9 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from thinwire.internals.python import names_of
-from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.roles import LIBRARY_PACKAGES
 
+LIBRARY_PACKAGES = ("torch", "thinwire", "accelerate", "torchdata", "contextlib")
+"""Packages that use a loader only on behalf of their caller. Their frames are not the script's."""
 Loop = ast.For | ast.While
 _OPERATORS: dict[type, Any] = {
     ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul,
@@ -41,11 +42,11 @@ class TotalStepsEstimator:
     """Estimates the last step of one training.
 
     Args:
-        data: this process's data sharding, which knows how many batches the epoch has left.
+        batches: returns the remaining and the total batches of the epoch; None if it cannot tell.
     """
 
-    def __init__(self, data: MachineData) -> None:
-        self._data = data
+    def __init__(self, batches: Callable[[], tuple[int, int] | None]) -> None:
+        self._batches = batches
         self.forget()
 
     def forget(self) -> None:
@@ -61,10 +62,9 @@ class TotalStepsEstimator:
         is_power_of_two = self._calls.bit_count() == 1
         if not (is_power_of_two or self._calls % MAX_ESTIMATE_INTERVAL == 0):
             return self._estimate
-        latest = self._data.latest_training_pass()
         loops = list(_enclosing_loops(inspect.currentframe()))
         ends = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
-        left = _iterations_left(loops, latest.remaining_and_total() if latest else None)
+        left = _iterations_left(loops, self._batches())
         if left is not None:
             if self._baseline is None:
                 self._baseline = (step, left)

@@ -1,0 +1,43 @@
+"""Measures a machine's link to a store, by objects of growing size that it removes again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from thinwire.algorithm.routes import MeasuredLink
+from thinwire.algorithm.waits import PROBE_SECONDS, Timing, probe_is_done, probed_per_byte
+from thinwire.bucket.calls import Create, Remove, StoreCoroutine, get, now
+
+PINGS = 3
+
+
+def probe_link(
+    prefix: str, sizes: Sequence[int], noise: Callable[[int], bytes], seconds: float = PROBE_SECONDS
+) -> StoreCoroutine[MeasuredLink]:
+    """Returns the round trip, and the speed in each direction.
+
+    Args:
+        prefix: for the names of its objects; no other process may have it.
+        sizes: of the objects, ascending; at least two. On a slow link it leaves out the last ones.
+        noise: returns so many random bytes, which no tunnel can compress.
+        seconds: it ends after a transfer whose bytes have taken so long.
+    """
+    trips = []
+    for _ in range(PINGS):
+        began = yield from now()
+        yield from get(prefix)
+        trips.append((yield from now()) - began)
+    up: list[Timing] = []
+    down: list[Timing] = []
+    for size in sizes:
+        data = noise(size)
+        began = yield from now()
+        yield Create(f"{prefix}.{size}", data)
+        written = yield from now()
+        yield from get(f"{prefix}.{size}")
+        up.append(Timing(size, written - began))
+        down.append(Timing(size, (yield from now()) - written))
+        if probe_is_done(up, seconds) or probe_is_done(down, seconds):
+            break
+    yield Remove(tuple(f"{prefix}.{timing.nbytes}" for timing in up))
+    return MeasuredLink(min(trips), probed_per_byte(up), probed_per_byte(down))

@@ -1,0 +1,108 @@
+"""How the machines of a new run learn their links, and agree on the stages of its first rounds.
+
+    links/2         the `MeasuredLink` of machine 2; a listener has none
+    links/stages    the stages of rounds 0 and 1, from the first machine that comes to round 0
+    probes/         the objects of a probe, while it runs
+
+Each object is created once. A machine that is missing only makes the estimate less exact.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+
+from thinwire.algorithm.routes import MeasuredLink, Route
+from thinwire.algorithm.waits import Wait
+from thinwire.base.backoff import doubling
+from thinwire.base.schedules import Stages, check_schedule
+from thinwire.base.system import System
+from thinwire.bucket.calls import MIN_POLL, Create, Pause, StoreCoroutine, get, now
+from thinwire.bucket.link_probe import probe_link
+from thinwire.errors import ConfigError
+from thinwire.script.joined.environment import MachineId
+
+STAGES = "links/stages"
+TIMEOUT = 30.0
+"""Seconds for which a machine waits for the probes of the others."""
+MAX_POLL = 0.25
+LISTENS = b"[]"
+
+
+def measure_links(
+    identity: MachineId,
+    route: Route,
+    sizes: Sequence[int],
+    system: System,
+    is_running: Callable[[int], bool],
+) -> StoreCoroutine[Wait | None]:
+    """Probes this machine's link unless that is known, and waits a while for the other machines.
+
+    Args:
+        identity: this machine's.
+        route: how the run's updates travel.
+        sizes: of the probe's objects.
+        system: has the random bytes.
+        is_running: returns False for a machine that has ended.
+
+    Returns:
+        The seconds for which a round will wait; None if no link is known, or round 0 is over.
+    """
+    if (yield from get("lists/0")) is not None:
+        return None
+    name = f"links/{identity.machine}"
+    deadline = (yield from now()) + TIMEOUT
+    stored: dict[int, bytes] = {}
+
+    def await_links(machines: range) -> StoreCoroutine[bool]:
+        pauses = doubling(MIN_POLL, MAX_POLL)
+        for machine in machines:
+            while machine not in stored and is_running(machine):
+                data = yield from get(f"links/{machine}")
+                if data is not None:
+                    stored[machine] = data
+                elif (yield from now()) > deadline:
+                    break
+                else:
+                    yield Pause(next(pauses))
+        return (yield from now()) <= deadline
+
+    if identity.listens:
+        yield Create(name, LISTENS)
+    elif (yield from get(name)) is None:
+        # They take turns, since they would share the listener's link.
+        takes_turns = route.kind == "listener" and route.N > 2
+        is_in_time = yield from await_links(range(identity.machine if takes_turns else 0))
+        if is_in_time or not _links_in(stored.values()):
+            prefix = f"probes/{system.random_bytes(4).hex()}"
+            link = yield from probe_link(prefix, sizes, system.random_bytes)
+            yield Create(name, json.dumps(link).encode())
+    yield from await_links(range(identity.machines))
+    links = _links_in(stored.values())
+    return route.wait(links) if links else None
+
+
+def _links_in(objects: Iterable[bytes]) -> list[MeasuredLink]:
+    """Returns the links in these objects, but for a listener's and for damaged ones."""
+    links = []
+    for data in objects:
+        with suppress(ValueError, TypeError):
+            link = MeasuredLink(*json.loads(data))
+            if all(0 <= number < math.inf for number in link):
+                links.append(link)
+    return links
+
+
+def agree_on_stages(own: list[list[int]]) -> StoreCoroutine[list[list[int]]]:
+    """Returns the stages that a machine has stored first; this one's if those are damaged."""
+    # A listener has pushed them ahead of the first update. Any answer would wait behind that.
+    data = yield from get(STAGES)
+    if data is None and (yield Create(STAGES, json.dumps(own).encode())):
+        return own
+    with suppress(ValueError, TypeError, LookupError, ConfigError):
+        stages = Stages().then(json.loads(data or (yield from get(STAGES)) or b""))
+        check_schedule(stages)
+        return stages.since(0)
+    return own
