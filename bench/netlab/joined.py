@@ -2,6 +2,7 @@
 
     sudo python bench/netlab/joined.py               # stores its table
     sudo python bench/netlab/joined.py --pretrained  # an unchanged Trainer script; stores its table
+    sudo python bench/netlab/joined.py --slow-link   # the same at a budget of 0.02
 
 The scripts know of one machine only. Their passes sleep, as if they waited for a GPU.
 """
@@ -13,6 +14,7 @@ import atexit
 import hashlib
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -29,6 +31,8 @@ STEP, TRIP = 0.1, 0.05
 """Seconds of a step's forward and backward pass on the fastest machine, and of a round trip."""
 RATE = 100e6
 """Bits per second."""
+PYTHIA = 14_067_712
+"""Its parameters."""
 THINWIRE = [sys.executable, "-m", "thinwire_cli"]
 COMMAND = "python bench/netlab/joined.py"
 RUNS = (
@@ -91,18 +95,22 @@ def train(counts: str, batches: int) -> None:
 
 
 def run(
-    command: Sequence[str], seconds: Sequence[float], home: str, typed: bool = False
+    command: Sequence[str],
+    seconds: Sequence[float],
+    home: str,
+    typed: bool = False,
+    rate: float = RATE,
 ) -> dict[str, Any]:
     """Runs a command on machines whose steps take so many seconds; a single one has no thinwire.
 
     Returns:
-        What the first machine has found; the `steps` of all, and the `bytes` on its link.
+        What the first machine has found; all `steps`, the `bytes` on its link, and the `log`.
     """
     import jobs
     from lab import PORT, Lab
 
     N = len(seconds)
-    with tempfile.TemporaryDirectory() as folder, Lab(max(2, N), RATE, trip=TRIP) as lab:
+    with tempfile.TemporaryDirectory() as folder, Lab(max(2, N), rate, trip=TRIP) as lab:
         key, port = f"{folder}/key", f"{lab.address(0)}:{PORT}"
         subprocess.run([*THINWIRE, "key", key], check=True, capture_output=True)
         with jobs.together() as running:
@@ -112,12 +120,17 @@ def run(
                 prefix += [f"{host}/{N}", *["--speed", f"{seconds[0] / own}"] * typed]
                 inside = ["ip", "netns", "exec", lab.names[host], *prefix * (N > 1)]
                 given = {"STEP_SECONDS": f"{own}", "FOUND": f"{folder}/{host}"}
-                running.append(jobs.start([*inside, *command], given | {"XDG_CACHE_HOME": home}))
-            jobs.wait(running)
+                given["XDG_CACHE_HOME"] = home
+                running.append(jobs.start([*inside, *command], given, Path(folder, "log")))
+            try:
+                jobs.wait(running)
+            finally:
+                sys.stderr.write(log := Path(folder, "log").read_text())
         found = [json.loads(Path(folder, f"{host}").read_text()) for host in range(N)]
         sent = max(lab.counters(lab.names[0]))
     assert len({each["model"] for each in found}) == 1, "the machines have saved different models"
-    return {**found[0], "steps": ", ".join(str(each["steps"]) for each in found), "bytes": sent}
+    steps = ", ".join(str(each["steps"]) for each in found)
+    return {**found[0], "steps": steps, "bytes": sent, "log": log}
 
 
 def named(speeds: Sequence[float]) -> str:
@@ -142,18 +155,43 @@ def paced(batches: int, home: str, chosen: Sequence[int]) -> list[str]:
     return lines
 
 
-def pretrained(home: str, seconds: float, speeds: Sequence[float]) -> list[str]:
-    """Returns the table of the Trainer script, alone and on machines of these speeds."""
+def trainer_command(home: str, windows: int) -> list[str]:
+    """Returns the command that fine-tunes Pythia-14m, for an epoch of so many steps alone."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
-
-    from thinwire.base.units import format_size
 
     script, model = Path(__file__).with_name("joined_trainer.py"), f"{home}/model"
     for kind in (AutoModelForCausalLM, AutoTokenizer):  # The hosts have no way to the hub.
         kind.from_pretrained("EleutherAI/pythia-14m").save_pretrained(model)
+    return [sys.executable, str(script), model, f"{windows}"]
+
+
+def slow_link(home: str, seconds: float, budget: float) -> list[str]:
+    """Returns the table of the Trainer script, alone and on two machines with such a budget."""
+    from thinwire.base.units import format_size
+
+    command = trainer_command(home, 600)
+    lines = ["| machines | seconds | time beside one | forecast | loss | bytes | warnings |"]
+    alone = run(command, [seconds], home)
+    two = run(command, [seconds] * 2, home, rate=budget * PYTHIA / seconds)
+    speedup = float(re.findall(r"forecast.*? ([\d.]+) times as fast", two["log"])[0])
+    warnings = set(re.findall(r"^thinwire: .* \[([a-z-]+)\]$", two["log"], re.MULTILINE))
+    return [
+        *lines,
+        f"| 1, without thinwire | {alone['seconds']:.0f} | 1 | | {alone['loss']:.3f} | | |",
+        f"| 2 | {two['seconds']:.0f} | {two['seconds'] / alone['seconds']:.2f} | "
+        f"{1 / speedup:.2f} | {two['loss']:.3f} | {format_size(two['bytes'])} | "
+        f"{', '.join(sorted(warnings)) or 'none'} |",
+    ]
+
+
+def pretrained(home: str, seconds: float, speeds: Sequence[float]) -> list[str]:
+    """Returns the table of the Trainer script, alone and on machines of these speeds."""
+    from thinwire.base.units import format_size
+
+    command = trainer_command(home, 336)
     lines = ["| speeds | steps | seconds | loss before | loss after | bytes on the first link |"]
     for each in ((1,), speeds):
-        found = run([sys.executable, str(script), model], [seconds / s for s in each], home, True)
+        found = run(command, [seconds / s for s in each], home, True)
         name, sent = named(each), format_size(found["bytes"])
         cells = (name, sent) if each[1:] else ("1, without thinwire", "")
         lines.append(
@@ -173,10 +211,15 @@ def main() -> None:
         "--runs", type=int, nargs="+", default=[*range(len(RUNS))], help="by number"
     )
     parser.add_argument("--pretrained", action="store_true", help="fine-tune Pythia-14m instead")
+    parser.add_argument("--slow-link", action="store_true", help="do so at a budget of 0.02")
     asked = parser.parse_args()
     jobs.compile_kernels()
     with tempfile.TemporaryDirectory() as home:
-        if asked.pretrained:
+        if asked.slow_link:
+            stored_tables.record(
+                "join", "slow", f"{COMMAND} --slow-link", slow_link(home, 0.5, 0.02)
+            )
+        elif asked.pretrained:
             lines = pretrained(home, 0.5, (1, 1 / 2, 1 / 4))
             stored_tables.record("join", "pretrained", f"{COMMAND} --pretrained", lines)
         elif asked == parser.parse_args([]):

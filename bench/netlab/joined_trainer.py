@@ -20,7 +20,8 @@ from transformers import (
     TrainingArguments,
 )
 
-TOKENS, WINDOWS, HELD_OUT = 64, 336, 48
+TOKENS, HELD_OUT = 64, 48
+WINDOWS = int(sys.argv[2])
 FOUND = Path(os.environ["FOUND"])
 
 
@@ -53,6 +54,7 @@ arguments = TrainingArguments(
 trainer = Trainer(model, arguments, None, rows[HELD_OUT:], rows[:HELD_OUT], callbacks=[card])
 before = trainer.evaluate()["eval_loss"]
 steps = trainer.train().global_step
+trainer.save_model()
 found = {"steps": steps, "seconds": time.monotonic() - card.began, "before": before}
 saved = hashlib.sha256(b"".join(t.numpy().tobytes() for t in model.state_dict().values()))
 found |= {"loss": trainer.evaluate()["eval_loss"], "model": saved.hexdigest()}
