@@ -123,7 +123,7 @@ class LocalSGD(torch.optim.Optimizer):
             floating or complex dtype; what is sent and agreed is float32.
         optimizer: the inner optimizer over exactly those parameters. Its state stays local.
         H: local steps per round; or "auto", which measures steps and rounds in a process group,
-            chooses H and `late`, and logs them as a schedule that replays the run; or a schedule
+            fits rounds to the link, and logs a schedule that replays the run; or a schedule
             ((first round, H), ...), such as ((0, 1), (100, 8)) for a round at every step until
             round 100; or a function of the round number, whose result the ranks compare at round 0
             and the powers of two; or `Timed`, for machines of unequal speed: as many steps as fit

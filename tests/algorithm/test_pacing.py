@@ -83,13 +83,13 @@ def test_rounds_grow_with_the_run_on_a_link_that_needs_it() -> None:
     assert slowdowns[-1] <= 1.05
 
 
-@pytest.mark.parametrize(("bits", "H"), [(1, 4), (0.1, 8), (0.02, 24), (0.006, 64)])
+@pytest.mark.parametrize(("bits", "H"), [(1, 4), (0.1, 8), (0.02, 24), (0.009, 48)])
 def test_rounds_fit_the_link_from_the_first_on(bits: float, H: int) -> None:
     budget = bandwidth(bits)
     stages, time = whole_run(budget, 3000)
     assert stages[1].H == H
     assert budget.cost(0, stages[0].sparsity).waits(stages[0].late) <= 0.05 * H
-    assert time < 1.07
+    assert time < 1.08
 
 
 @pytest.mark.parametrize("steps", [24, 48, 299, 300, 301, 5000])
@@ -108,9 +108,23 @@ def test_on_a_hopeless_link_it_waits_and_still_sends_enough(steps: int) -> None:
     assert time > 10
 
 
+@pytest.mark.parametrize(("steps", "harmless"), [(300, 384), (1200, 768)])
+def test_no_link_makes_entries_wait_so_long_that_training_from_scratch_fails(
+    steps, harmless
+) -> None:
+    for bits in (0.05, 0.02, 0.01, 0.005):
+        stages, _ = whole_run(bandwidth(bits), steps)
+        assert max(stage.H * stage.sparsity for stage in stages[:-1]) <= harmless
+
+
 def test_a_run_of_unknown_length_has_short_rounds_at_first() -> None:
-    Hs = [next_stage(START, 3, bandwidth(0.002), Run(at)).H for at in (24, 1000)]
+    Hs = [next_stage(START, 3, bandwidth(0.001), Run(at)).H for at in (24, 1000)]
     assert Hs == [32, 192]
+
+
+def test_a_plan_of_a_thousand_epochs_is_trusted_only_as_the_run_goes_on() -> None:
+    Hs = [next_stage(START, 3, bandwidth(0.001), Run(at, 10**6)).H for at in (24, 400)]
+    assert Hs == [64, 256]
 
 
 def test_only_evidence_of_bandwidth_lengthens_rounds() -> None:

@@ -82,6 +82,13 @@ def test_on_a_fast_link_a_bucket_gets_longer_rounds_than_a_listener() -> None:
     assert found[1].chosen[-1].H >= 8
 
 
+@pytest.mark.slow
+def test_a_long_round_waits_for_a_machine_that_is_a_little_slower() -> None:
+    cluster = play(Scenario(1e9, (Hardware(1e3, 4.0), Hardware(1e3, 4.36)), 384, H=192))
+    assert not cluster.timeline.warnings()
+    check(cluster)
+
+
 def test_latency_alone_makes_no_update_sparser() -> None:
     cluster = play(Scenario(1e7, (Hardware(1e4, 0.02, latency=0.15),) * 2, 160))
     assert {stage.sparsity for stage in stages_of(cluster).chosen} == {0}
@@ -95,8 +102,8 @@ def test_machines_that_begin_with_different_densities_end_with_one_model(
     """As when a listener is replaced between two machines' looks at the first stages."""
     agree = protocol.JoinProtocol.agree_on_stages
 
-    def disagrees(self, worker, own: Stages) -> Stages:
-        agreed = agree(self, worker, own)
+    def disagrees(self, worker, own: Stages, may_choose: bool) -> Stages:
+        agreed = agree(self, worker, own, may_choose)
         if self.rank == other:
             agreed = agreed.then([(0, 8, 8, 3)])
             self._site.follow(agreed.since(0))

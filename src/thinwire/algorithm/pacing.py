@@ -38,11 +38,18 @@ has only so many rounds."""
 ROUNDS_IF_BILLED = 400
 MAX_BILLED_H = 128
 """If bytes cost money, H is at least the steps taken so far over the first, up to the second."""
-MIN_SENT = 0.6
-"""The densities of a run's rounds add up to at least this. Else most of what its workers learn is
-still in their residuals when it ends."""
+TURNOVER_IN_RUNS = 1.67
+TURNOVER_IN_ROOTS = 22.5
+"""An entry waits in a residual for about H times the sparsity: the turnover, in steps. It may be so
+many times a run's steps, and so many times their square root. Training from scratch falls off a
+cliff beyond that: the suite's GPT ends 2 % above one machine's loss with a turnover of 384 in 300
+steps, and 24 % with 480. In 1,200 steps it loses nothing with 480, and 11 % with 960."""
 ASSUMED_STEPS = 320
 """A run of unknown length is taken to have so many steps, or twice those that it has taken."""
+TRUSTED_STEPS = 640
+TRUSTED_GROWTH = 8
+"""A script may plan a thousand epochs, and stop early. So for H, a run counts as no longer than
+the first number, or the second times the steps that it has taken."""
 FILL = 0.9
 BLOCKING_FILL = 0.1
 """The share of H steps that a round should take: if it overlaps with them, and if they wait."""
@@ -50,8 +57,6 @@ LAST_ROUND = 1 / 6
 """The last round may take this share of the run's steps, since all that it leaves out is lost."""
 MAX_LAST_H = 1.75
 """The last round has up to so many times H steps, so that it begins with the run's last step."""
-COSTLY = 16
-"""A longer delay costs some tasks of the suite a few percent of loss."""
 NEAR = 1.05
 """Stages within this factor of the fastest count as equally fast."""
 NEAR_IF_UNEQUAL = 1.015
@@ -175,7 +180,8 @@ class Run(NamedTuple):
 
     def sparsest(self, H: int) -> float:
         """Returns the largest sparsity that its rounds of H steps may have."""
-        return self.length / (MIN_SENT * H)
+        turnover = min(TURNOVER_IN_RUNS * self.length, TURNOVER_IN_ROOTS * math.sqrt(self.length))
+        return turnover / H
 
 
 def delay(stage: Stage) -> int:
@@ -204,7 +210,8 @@ def ladder(run: Run, is_tight: bool = False) -> list[int]:
     """
     longest = max(USUAL_H, run.position // ROUNDS)
     if is_tight:
-        longest = max(longest, run.length // ROUNDS_ON_SLOW_LINK)
+        trusted = max(TRUSTED_STEPS, TRUSTED_GROWTH * run.position)
+        longest = max(longest, min(run.length, trusted) // ROUNDS_ON_SLOW_LINK)
     shortest = LADDER[0]
     if run.is_billed:
         wanted = min(MAX_BILLED_H, max(USUAL_H, run.position // ROUNDS_IF_BILLED))

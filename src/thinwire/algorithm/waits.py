@@ -4,8 +4,8 @@
 
 Only the second part shrinks with a sparser update. A probe measures both before the first round.
 Later, rounds with updates of different sizes show the latency: it is where the line through their
-waits meets size 0. A wait for a slower machine also counts as latency, since fewer bytes do not
-shorten it.
+waits meets size 0. Once updates have their final size, the latency stays as it was found, and any
+change of the wait counts as bandwidth.
 """
 
 from __future__ import annotations
@@ -31,6 +31,10 @@ PROBE_SHARE = 0.01
 PROBE_GROWTH = 4
 PROBE_SECONDS = 0.5
 """A probe ends after a transfer whose bytes have taken so long."""
+SLOW_START_TRIPS = 8
+"""After so many round trips, TCP carries some megabytes in each."""
+MAX_SLOW_START = 2.0
+"""The most seconds that a probe spends on these, since other machines wait for it."""
 RESOLUTION = 0.05
 """Seconds. Transfers that differ by less show the noise of a busy host, and not a link."""
 
@@ -82,9 +86,11 @@ def probed_per_byte(timings: Sequence[Timing]) -> float:
     return seconds / (last.nbytes - before.nbytes) if seconds > RESOLUTION else 0.0
 
 
-def probe_is_done(timings: Sequence[Timing], seconds: float = PROBE_SECONDS) -> bool:
-    """Returns whether a transfer has taken so many seconds longer than the first one."""
-    return timings[-1].seconds - timings[0].seconds > seconds
+def probe_is_done(timings: Sequence[Timing], trip: float, seconds: float = PROBE_SECONDS) -> bool:
+    """Returns whether the last transfer has taken so many seconds longer than a round trip."""
+    # On a long link, the first trips show how TCP opens its window, and not the bandwidth.
+    enough = trip + max(seconds, min(SLOW_START_TRIPS * trip, MAX_SLOW_START))
+    return len(timings) > 1 and timings[-1].seconds > enough
 
 
 @dataclass(frozen=True)
@@ -107,6 +113,11 @@ class WaitEstimate:
     probed: Wait | None = None
     latency: float | None = None
     rounds: tuple[Timing, ...] = ()
+
+    @property
+    def knows_latency(self) -> bool:
+        """Whether anything has told latency from bandwidth yet."""
+        return self.probed is not None or self.latency is not None
 
     def after(self, round: Timing) -> WaitEstimate:
         """Returns the estimate after a further round."""

@@ -27,6 +27,7 @@ def probe_link(
         began = yield from now()
         yield from get(prefix)
         trips.append((yield from now()) - began)
+    trip = min(trips)
     up: list[Timing] = []
     down: list[Timing] = []
     for size in sizes:
@@ -37,7 +38,7 @@ def probe_link(
         yield from get(f"{prefix}.{size}")
         up.append(Timing(size, written - began))
         down.append(Timing(size, (yield from now()) - written))
-        if probe_is_done(up, seconds) or probe_is_done(down, seconds):
+        if probe_is_done(up, trip, seconds) or probe_is_done(down, trip, seconds):
             break
     yield Remove(tuple(f"{prefix}.{timing.nbytes}" for timing in up))
-    return MeasuredLink(min(trips), probed_per_byte(up), probed_per_byte(down))
+    return MeasuredLink(trip, probed_per_byte(up), probed_per_byte(down))

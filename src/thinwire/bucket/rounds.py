@@ -192,6 +192,10 @@ class StoreRounds(Group):
         """Returns whom a round waits for, given the known ranks and the seconds waited."""
         return ranks
 
+    def _allowance(self, round: Round) -> float:
+        """Returns the seconds by which a healthy worker may come later to a round than this one."""
+        return 0.0
+
     def check_round_is_needed(self, round: int, frames: Frames, members: RoundMembership) -> None:
         """Raises an error if a round with just these frames must not take place."""
 
@@ -480,6 +484,7 @@ class StoreRounds(Group):
         is_posted = yield from self._post(worker.round, own)
         took = median_low(self._step_times)
         extra = self._step_time_of_others(worker, took) if has_missed else 0.0
+        extra += self._allowance(round)
         frames = {self.rank: own} if is_posted else {}
         decision = yield from self._manifests.decide(worker, frames, took, extra, self)
         manifest = decision.manifest

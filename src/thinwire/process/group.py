@@ -11,6 +11,7 @@ import torch.distributed as dist
 from isal.isal_zlib import crc32
 
 from thinwire.algorithm.waits import Wait
+from thinwire.base.command import bandwidth_limit
 from thinwire.base.heap import gradient_senders
 from thinwire.base.warning import warn
 from thinwire.base.watch import Deadline, Watch
@@ -42,7 +43,7 @@ from thinwire.runtime.group import Group, warn_of_twins
 from thinwire.runtime.handshake import join
 from thinwire.runtime.pacer import route_of
 from thinwire.runtime.round import Round
-from thinwire.transport import Alone, CommCoroutine, Paced, Private
+from thinwire.transport import Alone, CommCoroutine, Paced, Private, Transport
 from thinwire.transport.board import Impatient
 from thinwire.transport.lines import LINES
 from thinwire.transport.places import check_places, nothing_wrong
@@ -127,6 +128,13 @@ class ProcessGroup(Group):
         exchange = worker.settings.exchange
         if isinstance(with_key(self._ranks), Private) and isinstance(exchange, AllReduce):
             raise ConfigError(NO_SUMS.format(repr(exchange)))
+        ranks = self._ranks.group if isinstance(self._ranks, Private) else self._ranks
+        for own in (exchange, ranks):
+            if bandwidth_limit() is not None and isinstance(own, (AllReduce, Paced, Transport)):
+                raise ConfigError(
+                    f"`thinwire run --max-bandwidth` cannot cap {type(own).__name__}, which sends "
+                    "by itself. Leave out the option, or take the default exchange and group"
+                )
 
     def join(self, worker: Worker) -> None:
         if not worker.members.is_simulated:

@@ -1,4 +1,4 @@
-"""Measures the links of a process group before its first round, by frames of growing size."""
+"""Measures the links of a group before a process's first round, by frames of growing size."""
 
 from __future__ import annotations
 
@@ -50,6 +50,6 @@ def probe_links(
     timings: list[Timing] = []
     for size in probe_sizes(worker.whole_spans.d):
         timings.append((yield from timed(size)))
-        if probe_is_done(timings):
+        if probe_is_done(timings, latency):
             break
     return Wait(latency, probed_per_byte(timings)), noted

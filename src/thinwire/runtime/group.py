@@ -130,12 +130,18 @@ class Group(ABC):
     def probe(self, worker: Worker, note: list[int]) -> tuple[Wait | None, list[int]]:
         """Returns the seconds for which a round will wait, or None; and the ranks' largest times.
 
-        All ranks call this before round 0, each with the `Pacer.first_note` of its own.
+        All ranks call this before their first round, each with the `Pacer.first_note` of its own.
         """
         return None, note
 
-    def agree_on_stages(self, worker: Worker, own: Stages) -> Stages:
-        """Returns the stages with which all workers begin, given those that this one has chosen."""
+    def agree_on_stages(self, worker: Worker, own: Stages, may_choose: bool) -> Stages:
+        """Returns the stages with which all workers begin.
+
+        Args:
+            worker: is about to begin round 0.
+            own: the stages that it would choose.
+            may_choose: False if another worker knows better, should that one come.
+        """
         return own
 
     def before_step(self, worker: Worker) -> None:  # noqa: B027

@@ -2,7 +2,7 @@
 
 Each rank sends its times with a round's first frames. When that round is applied, all ranks have
 the same numbers, and algorithm/pacing.py gives them the same stage. It begins with a round that no
-rank has begun to count, so a run with the finished schedule takes the same steps. Before round 0
+rank has begun to count, so a run with the finished schedule takes the same steps. At first
 there are no times of rounds, so a probe of the link stands in for them.
 
 Workers that come and go may have missed numbers. With late="auto" each chooses alone. With
@@ -150,7 +150,11 @@ class Pacer:
         self._agreed = Times()
         self._bytes: dict[tuple[Compressor, Spans], int] = {}
         self._multiple = 1
+        # This machine's share of a step's samples, the largest one, and the machines without any.
         self._share: float | None = None
+        self._largest_share: float | None = None
+        self._left_out = 0
+        self._has_taken_probe = False
         # For late="auto", where H is the program's. A resumed run measures its link anew.
         self._lateness = Stages((Stage(0, H_at(worker.settings.H, 0), 1),))
         self._saw_first_round = False
@@ -180,6 +184,8 @@ class Pacer:
         self.speed = steps[own] / max(steps) or 1.0
         work = [n * each for n, each in zip(steps, samples, strict=True)]
         self._share = work[own] / sum(work)
+        self._largest_share = max(work) / sum(work)
+        self._left_out = work.count(0)
 
     def late_at(self, round: int) -> int:
         """Returns after how many local steps a round is applied."""
@@ -289,30 +295,45 @@ class Pacer:
     # Choosing.
 
     @property
-    def needs_probe(self) -> bool:
-        """Whether H is "auto", and a dense first round may be too much for the link."""
+    def awaits_probe(self) -> bool:
+        """Whether H is "auto", the model is large enough for a probe, and it has taken none."""
+        if self._has_taken_probe:
+            return False
         worker = self._worker
         is_auto = self._stages is not None and worker.settings.auto_stages is not None
         return is_auto and bool(probe_sizes(worker.whole_spans.d))
 
+    @property
+    def knows_run(self) -> bool:
+        """Whether this worker has timed its steps, and counts them as the run does."""
+        return bool(self._steps) and self.speed == 1 and self._share != 0
+
     def first_note(self, position: int, is_last: bool) -> list[int]:
-        """Returns the `Times` for `first_stages`; `is_last` if no steps may follow round 0."""
+        """Returns the `Times` for `take_probe`; `is_last` if no steps may follow the next round."""
         device = self._worker.device
         threads = min(MAX_CODING_THREADS, torch.get_num_threads())
         each = CODING_ON_CPU / threads if device.type == "cpu" else CODING_ON_GPU
         times = Times(*self.note(0, position))
         times = times._replace(coding=_microseconds(each * self._worker.spans.d))
+        if times.step and self._largest_share is not None:
+            # Joined machines have not compared their times yet; each takes its share in this time.
+            times = times._replace(minus_alone=-int(times.step / self._largest_share))
         return list(times._replace(minus_left=0) if is_last else times)
 
-    def first_stages(self, probed: Wait | None, noted: list[int]) -> Stages:
-        """Returns the schedule with which a run would begin.
+    def take_probe(self, probed: Wait | None, noted: list[int]) -> None:
+        """Takes what stands in for the times of rounds, until there are some.
 
         Args:
             probed: the seconds for which a round will wait; None if that is not known.
             noted: the largest of each number in the ranks' `first_note`.
         """
-        times = self._agreed = Times(*noted)
-        self._measured = _Measured(WaitEstimate(probed), guessed_coding=times.coding / 1e6)
+        self._has_taken_probe = True
+        self._agreed = Times(*noted)
+        self._measured = _Measured(WaitEstimate(probed), guessed_coding=self._agreed.coding / 1e6)
+
+    def first_stages(self) -> Stages:
+        """Returns the schedule with which this worker would begin a run."""
+        times = self._agreed
         budget = self._budget(self._measured, times, 0)
         if budget is None:
             return Stages()
@@ -340,8 +361,6 @@ class Pacer:
         if budget is None:
             return None
         position = times.position + sum(stages.at(r).H for r in range(round + 1, first))
-        if times.minus_left != UNKNOWN and position >= times.position - times.minus_left:
-            return None  # The run ends before that round.
         now = stages.at(first)
         stage = next_stage(now, first, budget, self._run(times, position))
         return None if stage[1:] == now[1:] else stage._replace(first=first)
@@ -400,12 +419,11 @@ class Pacer:
         if not (waits and times.step):
             return None
         step = times.step / 1e6
-        is_large = bool(probe_sizes(self._worker.whole_spans.d))
         return Budget(
             coding=measured.coding(count) / step,
             waits=[Wait(wait.latency / step, wait.per_byte / step) for wait in waits],
             size=self._size,
-            knows_latency=is_large or measured.waits.latency is not None,
+            knows_latency=measured.waits.knows_latency,
         )
 
     def _run(self, times: Times, position: int) -> Run:
@@ -460,8 +478,8 @@ class Pacer:
         members = worker.members
         times = self._agreed
         is_known = self._measured.waits.probed is not None or round >= FORECAST_ROUND
-        is_complete = worker.present == members.size and times.minus_alone != UNKNOWN
-        if not (members.is_first and is_known and is_complete):
+        is_complete = worker.present >= members.size - self._left_out
+        if not (members.is_first and is_known and is_complete) or times.minus_alone == UNKNOWN:
             return
         budget = self._budget(self._measured, times, round)
         stages = worker.settings.auto_stages

@@ -35,6 +35,8 @@ from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Await, Begin, WorkCoroutine, WorkThread, inline
 
 R = TypeVar("R")
+ENDLESS = 1 << 40
+"""A program that plans so many steps, as by `range(sys.maxsize)`, has not planned its end."""
 
 
 class RoundRunner:
@@ -121,8 +123,8 @@ class RoundRunner:
         self.counted = Position(rounds, steps, pace)
 
     def expect_end(self, steps: float) -> None:
-        """Tells `H="auto"` that the program ends after so many further steps, if that is finite."""
-        self.pacer.last_step = self.position + int(steps) if math.isfinite(steps) else 0
+        """Tells `H="auto"` after how many further steps the program ends; inf if unknown."""
+        self.pacer.last_step = self.position + int(steps) if steps < ENDLESS else 0
 
     def replace_on_way(self, rounds: Iterable[Round]) -> None:
         """Forgets the rounds on their way, and continues with these from a checkpoint."""
@@ -406,8 +408,8 @@ class RoundRunner:
         if worker.placement.budget.is_measuring:
             # The bytes are not counted, so that a resumed run counts as an uninterrupted one does.
             worker.members.run_coroutine(choose_placement(worker), Stats())
-        if self.begun == 0 and self.pacer.needs_probe:
-            self._plan_first_rounds(called)
+        if self.pacer.awaits_probe:
+            self._take_probe(called)
             late = 0 if called else self._late_now()
         meets = self._site_meets(late)
         round = Round.of(worker, self.begun, self.local, late, called, meets, self.group.system)
@@ -441,14 +443,17 @@ class RoundRunner:
             raise
         yield from self._apply_oldest()
 
-    def _plan_first_rounds(self, called: bool) -> None:
-        """Chooses the stages with which the run begins, by a probe of its links."""
+    def _take_probe(self, called: bool) -> None:
+        """Gives the pacer the group's probe of its links; a new run begins with stages that fit."""
         worker = self.worker
-        self.announce_wait(0)
+        pacer = self.pacer
+        self.announce_wait(self.begun)
         # `sync()` and `finish()` expect that their round carries what has been learned.
-        note = self.pacer.first_note(self.position, is_last=called)
-        own = self.pacer.first_stages(*self.group.probe(worker, note))
-        self.pacer.begin_with(self.group.agree_on_stages(worker, own))
+        note = pacer.first_note(self.position, is_last=called)
+        pacer.take_probe(*self.group.probe(worker, note))
+        if self.begun == 0:
+            may_choose = called or pacer.knows_run
+            pacer.begin_with(self.group.agree_on_stages(worker, pacer.first_stages(), may_choose))
 
     def _site_meets(self, late: int) -> bool:
         """Returns whether the ranks of this site `Round.meet`; all give the same answer."""

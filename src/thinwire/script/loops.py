@@ -3,7 +3,7 @@
 It understands `for epoch in range(args.epochs)`, a loop over a loader, `while step < steps`, and
 `if step >= steps: break`. It calls none of the script's functions. `thinwire status` shows the
 estimate, and it distinguishes the final evaluation from earlier ones. On a slow link, `H="auto"`
-fits its rounds to it. A wrong estimate makes those too long or too short, but loses no step.
+fits its rounds to it. If the script ends elsewhere, its last steps need a further round.
 
 `counts_epochs` inspects the same loops. Its result decides how a slower machine's progress is
 counted.

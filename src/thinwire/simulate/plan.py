@@ -24,7 +24,7 @@ from functools import lru_cache
 from itertools import pairwise
 
 from thinwire.algorithm.evening import BATCH
-from thinwire.algorithm.pacing import COSTLY, LADDER
+from thinwire.algorithm.pacing import LADDER
 from thinwire.base import host
 from thinwire.base.arguments import whole
 from thinwire.base.busiest import ddp_link, ring_bytes
@@ -73,6 +73,8 @@ USUAL_STEPS = 10_000
 """Steps of a run if no number is given."""
 LEAST_ROUNDS = 10
 """With fewer rounds the workers' models drift far apart, and are averaged too seldom."""
+COSTLY = 16
+"""A larger H costs some tasks of the suite a few percent of loss."""
 MOST_H = 512
 """The largest H that was measured here, so no larger one is recommended."""
 VECTORS_OF_A_ROUND = 5

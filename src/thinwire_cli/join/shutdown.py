@@ -17,6 +17,8 @@ from thinwire_cli.join.registry import TRAINED, Registry
 LAST_ROUND_TIMEOUT = 600.0
 SAVE_TIMEOUT = 300.0
 """Seconds that `thinwire stop` gives a script for its last round, and then for saving."""
+MAX_STEPS_TO_ROUND = 1024
+"""The first of these begins anew with each of so many steps, since rounds may be long."""
 CATCH_UP_TIMEOUT = 300.0
 """A script that is behind a finished run is ended, if it needs more seconds to reach its end."""
 MAX_STEPS_AFTER_END = 8
@@ -44,6 +46,9 @@ class Shutdown:
         self._command = command
         self._channel = command.channel
         self._requested_at = math.inf
+        # The script's steps when the stop was first seen, and when it was last seen.
+        self._steps_at_request = 0
+        self._steps_seen = 0
         self._signalled_at = math.inf
         self._has_seen_finisher = False
         self._run_is_done = False
@@ -77,9 +82,14 @@ class Shutdown:
                 "stopped", "`thinwire stop` was called, so this machine ends after a last round"
             )
             self._requested_at = now
+            self._steps_at_request = status.taken
         # A script that is in no round now has nothing that a last one would wait for.
         has_round = bool(status.holds) and not (is_halted or own.idle_at)
-        if own.is_transferring:
+        is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
+        self._steps_seen = status.taken
+        # A listener's own calls are quick, so only the others' heartbeats show the transfer.
+        peers = self._channel.view().peers.values()
+        if is_stepping or own.is_transferring or any(peer.is_transferring for peer in peers):
             self._requested_at = now  # Its last round is under way.
         if not has_round or self._run_is_done or now - self._requested_at > LAST_ROUND_TIMEOUT:
             self._end_command(BY_REQUEST)

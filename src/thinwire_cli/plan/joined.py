@@ -105,7 +105,7 @@ def _probe_seconds(parameters: int, link: MeasuredLink, route: Route) -> float:
     timings: list[Timing] = []
     for size in probe_sizes(parameters):
         timings.append(Timing(size, link.trip + size * max(link.up, link.down)))
-        if probe_is_done(timings):
+        if probe_is_done(timings, link.trip):
             break
     turns = route.N - 1 if route.kind == "listener" else 1
     return turns * sum(2 * link.trip + (link.up + link.down) * each.nbytes for each in timings)

@@ -19,8 +19,9 @@ from thinwire.algorithm.waits import Wait
 from thinwire.base.backoff import doubling
 from thinwire.base.schedules import Stages, check_schedule
 from thinwire.base.system import System
-from thinwire.bucket.calls import MIN_POLL, Create, Pause, StoreCoroutine, get, now
+from thinwire.bucket.calls import MIN_POLL, Create, Get, Pause, Stopped, StoreCoroutine, get, now
 from thinwire.bucket.link_probe import probe_link
+from thinwire.bucket.manifests import DEFAULT_WAIT
 from thinwire.errors import ConfigError
 from thinwire.script.joined.environment import MachineId
 
@@ -48,10 +49,11 @@ def measure_links(
         is_running: returns False for a machine that has ended.
 
     Returns:
-        The seconds for which a round will wait; None if no link is known, or round 0 is over.
+        The seconds for which a round will wait; None if no link is known.
     """
     if (yield from get("lists/0")) is not None:
-        return None
+        # The run is under way, and a probe would share the link with its rounds.
+        return _wait_of(route, (yield Get(tuple(f"links/{m}" for m in range(route.N)))))
     name = f"links/{identity.machine}"
     deadline = (yield from now()) + TIMEOUT
     stored: dict[int, bytes] = {}
@@ -75,34 +77,46 @@ def measure_links(
         # They take turns, since they would share the listener's link.
         takes_turns = route.kind == "listener" and route.N > 2
         is_in_time = yield from await_links(range(identity.machine if takes_turns else 0))
-        if is_in_time or not _links_in(stored.values()):
+        if is_in_time or _wait_of(route, stored.values()) is None:
             prefix = f"probes/{system.random_bytes(4).hex()}"
             link = yield from probe_link(prefix, sizes, system.random_bytes)
             yield Create(name, json.dumps(link).encode())
     yield from await_links(range(identity.machines))
-    links = _links_in(stored.values())
-    return route.wait(links) if links else None
+    return _wait_of(route, stored.values())
 
 
-def _links_in(objects: Iterable[bytes]) -> list[MeasuredLink]:
-    """Returns the links in these objects, but for a listener's and for damaged ones."""
+def _wait_of(route: Route, objects: Iterable[bytes | None]) -> Wait | None:
+    """Returns the wait by the links in these objects; None if all are a listener's or damaged."""
     links = []
     for data in objects:
         with suppress(ValueError, TypeError):
-            link = MeasuredLink(*json.loads(data))
+            link = MeasuredLink(*json.loads(data or b""))
             if all(0 <= number < math.inf for number in link):
                 links.append(link)
-    return links
+    return route.wait(links) if links else None
 
 
-def agree_on_stages(own: list[list[int]]) -> StoreCoroutine[list[list[int]]]:
-    """Returns the stages that a machine has stored first; this one's if those are damaged."""
-    # A listener has pushed them ahead of the first update. Any answer would wait behind that.
-    data = yield from get(STAGES)
-    if data is None and (yield Create(STAGES, json.dumps(own).encode())):
+def agree_on_stages(own: list[list[int]], may_choose: bool) -> StoreCoroutine[list[list[int]]]:
+    """Returns the stages that a machine has stored first; its own if those are damaged.
+
+    Args:
+        own: the stages that this machine would choose.
+        may_choose: False to leave the choice to the others for a while.
+    """
+    deadline = (yield from now()) + (0.0 if may_choose else DEFAULT_WAIT)
+    pauses = doubling(MIN_POLL, MAX_POLL)
+    try:
+        # A listener has pushed them ahead of the first update. Any answer would wait behind that.
+        data = yield from get(STAGES)
+        while data is None and (yield from now()) < deadline:
+            yield Pause(next(pauses))
+            data = yield from get(STAGES)
+        if data is None and not (yield Create(STAGES, json.dumps(own).encode())):
+            data = yield from get(STAGES)
+    except Stopped:
         return own
     with suppress(ValueError, TypeError, LookupError, ConfigError):
-        stages = Stages().then(json.loads(data or (yield from get(STAGES)) or b""))
+        stages = Stages().then(json.loads(data or b""))
         check_schedule(stages)
         return stages.since(0)
     return own

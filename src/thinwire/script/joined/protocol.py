@@ -33,7 +33,6 @@ from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.calls import (
     MAX_POLL,
     MIN_POLL,
-    REMINDER_INTERVAL,
     Create,
     Names,
     Pause,
@@ -86,7 +85,6 @@ from thinwire.script.joined.peers import (
     catching_up,
     excused,
     holding,
-    seed_machine_of,
     turn_to_store,
 )
 from thinwire.script.joined.phases import Phase
@@ -100,8 +98,9 @@ from thinwire.script.joined.run_state import (
     with_first_sparsity,
     with_most_advanced,
 )
+from thinwire.script.joined.seeding import choose_seed_machine, wait_for_lost_run
 from thinwire.script.joined.transfers import TransferMeter
-from thinwire.script.joined.waits import FIRST_REMINDER, TransferWaits
+from thinwire.script.joined.waits import TransferWaits
 
 R = TypeVar("R")
 PAUSE_TIMEOUT = 10.0
@@ -207,8 +206,11 @@ class JoinProtocol(StoreRounds):
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         if self._channel is not None:
-            yield from self._wait_for_lost_run()
-            yield from self._choose_seed_machine()
+            yield from wait_for_lost_run(self._channel, self.rank, self.phase)
+            step = self.metadata.step - 1
+            self._seed_machine = yield from choose_seed_machine(
+                self._channel, self.rank, self.phase, step
+            )
         if self.rank == 0:
             log_encryption(self.driver.store)
         opened = yield from self._open_run()
@@ -237,43 +239,6 @@ class JoinProtocol(StoreRounds):
         self.driver.has_joined = True
         self._look_for_next_phase()
 
-    def _wait_for_lost_run(self) -> StoreCoroutine[None]:
-        """Returns once the store has the run, or no machine has one that the store has lost."""
-        began = yield from now()
-        pauses = doubling(MIN_POLL, 1.0)
-        next_reminder = FIRST_REMINDER
-        while SETTINGS not in (yield Names("")):
-            holders = holding(self._peers, self.phase.folder)
-            if not holders:
-                return
-            if (yield Pause(next(pauses))) - began > next_reminder:
-                next_reminder += REMINDER_INTERVAL
-                LOG.info(
-                    "%s waits for machine %d, which has the run's model, and stores it at its "
-                    "next round", self.name, holders[0],
-                )  # fmt: skip
-
-    def _choose_seed_machine(self) -> StoreCoroutine[None]:
-        """If there is no run yet, finds the machine with whose model it begins."""
-        began = yield from now()
-        pauses = doubling(MIN_POLL, 1.0)
-        usual = self._seed_machine
-        # Only the first phase begins from what the scripts have loaded.
-        own_step = None if self.phase.folder else self.metadata.step - 1
-        while SETTINGS not in (yield Names("")):
-            must_decide = (yield from now()) - began > DEFAULT_WAIT
-            chosen = seed_machine_of(self._peers, self.rank, usual, own_step, must_decide)
-            if chosen is not None:
-                if chosen == self.rank != usual and own_step:
-                    log_warning(
-                        "missing-checkpoint",
-                        "%s begins a new run from its checkpoint of step %d: machine %d has none",
-                        self.name, own_step, usual,
-                    )  # fmt: skip
-                self._seed_machine = chosen
-                return
-            yield Pause(next(pauses))
-
     def _open_run(self) -> StoreCoroutine[OpenedRun]:
         """Finds the run in the store, or creates it."""
         place = self._config.place
@@ -294,7 +259,7 @@ class JoinProtocol(StoreRounds):
         return DEFAULT_WAIT + TURN_DELAY * self.rank
 
     def _measure_links(self, worker: Worker) -> StoreCoroutine[None]:
-        """Probes the links of a new run, before any model is on them."""
+        """Probes the links of a new run before any model is on them, or reads the run's probes."""
         sizes = probe_sizes(worker.whole_spans.d)
         if self.N > 1 and sizes and worker.settings.auto_stages:
             route = route_of(worker, self.route_kind)
@@ -590,6 +555,12 @@ class JoinProtocol(StoreRounds):
         is_long = waited > max(PAUSE_TIMEOUT, max(self._step_times, default=0.0) / 4)
         return self._tracker.expected(self._peers, ranks, members, is_long) - self.left_out
 
+    def _allowance(self, round: Round) -> float:
+        # Beside overlapped rounds a machine falls behind until the others must wait for it. And one
+        # that is a tenth slower keeps its share of the steps.
+        steps = self._pacer.late_at(round.worker.round) + round.local_steps / 4
+        return steps * self._pacer.step_seconds * self._pacer.speed
+
     def check_round_is_needed(self, round: int, frames: Frames, members: RoundMembership) -> None:
         """Raises `RunEnded` if the round would only change a model that is final."""
         metadata = metadata_in(frames, self.fingerprint, round) if members.left else {}
@@ -621,9 +592,8 @@ class JoinProtocol(StoreRounds):
     def probe(self, worker: Worker, note: list[int]) -> tuple[Wait | None, list[int]]:
         return self.state.probed, note
 
-    def agree_on_stages(self, worker: Worker, own: Stages) -> Stages:
-        agreed = self._on_first_rank(lambda: unless_stopped(agree_on_stages(own.since(0))))
-        stages = own.then(agreed or own.since(0))
+    def agree_on_stages(self, worker: Worker, own: Stages, may_choose: bool) -> Stages:
+        stages = own.then(self._on_first_rank(lambda: agree_on_stages(own.since(0), may_choose)))
         self._site.follow(stages.since(0))
         return stages
 

@@ -1,0 +1,62 @@
+"""What a machine does if its store has no run: it waits for a lost one, or finds who seeds one."""
+
+from __future__ import annotations
+
+from thinwire.base.backoff import doubling
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import MIN_POLL, REMINDER_INTERVAL, Names, Pause, StoreCoroutine, now
+from thinwire.bucket.layout import SETTINGS
+from thinwire.bucket.manifests import DEFAULT_WAIT
+from thinwire.script.joined.channel import Channel
+from thinwire.script.joined.peers import holding, seed_machine_of
+from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.waits import FIRST_REMINDER
+
+
+def wait_for_lost_run(channel: Channel, machine: int, phase: Phase) -> StoreCoroutine[None]:
+    """Returns once the store has the run, or no machine has one that the store has lost."""
+    began = yield from now()
+    pauses = doubling(MIN_POLL, 1.0)
+    next_reminder = FIRST_REMINDER
+    while SETTINGS not in (yield Names("")):
+        holders = holding(channel.view().peers, phase.folder)
+        if not holders:
+            return
+        if (yield Pause(next(pauses))) - began > next_reminder:
+            next_reminder += REMINDER_INTERVAL
+            LOG.info(
+                "machine %d waits for machine %d, which has the run's model, and stores it at its "
+                "next round", machine, holders[0],
+            )  # fmt: skip
+
+
+def choose_seed_machine(
+    channel: Channel, machine: int, phase: Phase, step: int
+) -> StoreCoroutine[int]:
+    """Returns the machine with whose model a new run begins.
+
+    Args:
+        channel: to the launcher, which knows what the other machines have loaded.
+        machine: this one's number.
+        phase: of the run.
+        step: of the checkpoint that this machine's script has loaded; 0 for none.
+    """
+    began = yield from now()
+    pauses = doubling(MIN_POLL, 1.0)
+    usual = phase.seed_machine
+    # Only the first phase begins from what the scripts have loaded.
+    own_step = None if phase.folder else step
+    while SETTINGS not in (yield Names("")):
+        must_decide = (yield from now()) - began > DEFAULT_WAIT
+        chosen = seed_machine_of(channel.view().peers, machine, usual, own_step, must_decide)
+        if chosen is not None:
+            if chosen == machine != usual and own_step:
+                log_warning(
+                    "missing-checkpoint",
+                    "machine %d begins a new run from its checkpoint of step %d: machine %d has "
+                    "none", machine, own_step, usual,
+                )  # fmt: skip
+            return chosen
+        yield Pause(next(pauses))
+    return usual
