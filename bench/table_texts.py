@@ -241,6 +241,15 @@ Seconds include the start of the run, at which the first machine sends its model
 
 {pretrained}
 
+### A slow link
+
+The same script trains an epoch of 600 windows. Two equal machines share a link of 563 kbit/s: a
+[budget](../../docs/slow-links.md#the-budget) of 0.02, as for 1 B parameters with steps of a second
+at 20 Mbit/s. Seconds are from the first step to the saved model. The forecast is the first one in
+the run's own log, and bytes are those of the first machine's interface, in one direction. One seed.
+
+{slow}
+
 ## The commands
 
 For a script's own run, `HOSTS` is `--nnodes 2 --node_rank R --master_addr ADDRESS --master_port

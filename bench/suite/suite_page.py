@@ -154,7 +154,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         "## `qsparse_local_sgd(H=8)`",
         by_workers(rows, "qsparse_local_sgd", (0,)),
         "## Longer and later rounds",
-        '`isoloco` with 4 workers. The delay is H + late; `H="auto"` keeps H within 8 in runs '
-        "of this length.",
+        '`isoloco` with 4 workers. The delay is H + late; in runs of this length `H="auto"` '
+        "goes beyond H = 8 only [on a slow link](budgets.md).",
         by_stage(rows),
     ]

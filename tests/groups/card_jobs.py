@@ -235,6 +235,6 @@ def scores_alone(me: Me, late: int) -> dict[str, Any]:
         optimizer.zero_grad()
         batch = machine_jobs.rows(step, slice(me.process, me.process + 1))
         machine_jobs.loss_of(model, batch).backward()
-        model.rounds[0]._checks_at_step = False  # As on a device.
+        model.rounds[0].state_keeper._checks_at_step = False  # As on a device.
         optimizer.step()
     return both_models(model)
