@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 sys.path += [str(Path(__file__).parent / name) for name in ("suite", "scoreboard", "papers")]
-import budgets
+import budgets_page
 import cifar_line
 import evening
 import in_time
@@ -26,7 +26,7 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "scoreboard": scoreboard_page.page,
     "papers": papers_page.page,
     "suite": suite_page.page,
-    "budgets": budgets.page,
+    "budgets": budgets_page.page,
     "in_time": in_time.page,
     "cifar_line": cifar_line.page,
     "optimizers": optimizers.page,

@@ -90,9 +90,9 @@ def doctor(
     write, read, list and delete there, whether the store has conditional
     writes, and how fast it is. A run that is there notices nothing.
 
-    With a listener's HOST:PORT and its --key, it measures the round trip and the
-    speed in each direction, for `thinwire plan --join listener`. That moves up to
-    22 MB each way, beside the rounds of a run that is there.
+    With a listener's HOST:PORT and its --key, it measures the round trip and
+    the speed in each direction, for `thinwire plan --join listener`. That moves
+    up to 22 MB each way, beside the rounds of a run that is there.
 
     With --gpu it writes thinwire-gpu.json, or --json FILE, and a Markdown file
     beside it: what to send with a report on a card.

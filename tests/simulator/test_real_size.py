@@ -34,6 +34,7 @@ def test_a_frozen_base_is_not_uploaded_before_the_first_step() -> None:
     assert cluster.machines[0].scripts[0].link_at_first_step.sent < 0.01 * 4e9
 
 
+@pytest.mark.slow
 def test_a_machine_on_a_slow_link_returns_after_a_pause() -> None:
     # Its link carries an update in three times a round's steps.
     pause = Fault("hang", 1, step=46, seconds=25)

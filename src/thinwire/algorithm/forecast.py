@@ -6,9 +6,10 @@ A run's log and `thinwire plan` both take their figures from here.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from typing import NamedTuple
 
-from thinwire.algorithm.pacing import MAX_LAST_H, Budget, Run, next_stage
+from thinwire.algorithm.pacing import MAX_LAST_H, Budget, Run, delay, next_stage
 from thinwire.algorithm.routes import Route
 from thinwire.base.schedules import Stage, Stages
 from thinwire.base.traffic import HEADERS
@@ -16,6 +17,9 @@ from thinwire.base.units import format_size
 
 MIN_SPEEDUP = 1.1
 """A run with a smaller speed-up does not pay: a forecast is not that exact."""
+LONG_DELAY = 16
+MANY_ROUNDS = 100
+"""A longer delay costs some tasks of the suite much loss, in runs of up to so many rounds."""
 UNKNOWN_STEPS = 1000
 """If a run's length is not known, the forecast covers so many further steps."""
 
@@ -62,6 +66,7 @@ def planned_rounds(stages: Stages, round: int, budget: Budget, run: Run) -> Iter
         budget: what rounds cost.
         run: as of now.
     """
+    budget = budget._replace(size=cache(budget.size))
     stage = stages.at(round)
     yield Rounds(round, 1, stage)
     end = run.total if run.total >= run.position else run.position + UNKNOWN_STEPS
@@ -69,9 +74,9 @@ def planned_rounds(stages: Stages, round: int, budget: Budget, run: Run) -> Iter
     while run.position < end:
         is_decided = first == round + 1
         stage = stages.at(first) if is_decided else next_stage(stage, first, budget, run)
-        # Later rounds are alike, so a hundredth of those so far is taken at once.
+        # Later rounds are alike, so a sixteenth of those so far is taken at once.
         before_last = int((end - run.position) / stage.H - MAX_LAST_H)
-        number = max(1, min(first // 100, before_last))
+        number = max(1, min(first // 16, before_last))
         yield Rounds(first, number, stage)
         first += number
         run = run._replace(position=run.position + number * stage.H)
@@ -114,6 +119,13 @@ def traffic_in_words(route: Route, update_bytes: float, seconds: float) -> str:
     if route.kind == "listener":
         text += f"; the listener sends {format_size(route.busiest * hourly)}"
     return text
+
+
+def caution(rest: Forecast) -> str:
+    """Returns a further sentence, with its stop before it, if a run's rounds are long; else ""."""
+    if delay(rest.usual) <= LONG_DELAY or rest.rounds > MANY_ROUNDS:
+        return ""
+    return ". So few and long rounds can cost loss: compare a short run with one machine's"
 
 
 def why_it_does_not_pay(rest: Forecast, route: Route) -> str:

@@ -31,6 +31,12 @@ def bandwidth_limit() -> float | None:
     return limit
 
 
+def bandwidth_of_rank() -> float | None:
+    """Returns this rank's equal share of that limit, among the ranks of its machine."""
+    limit = bandwidth_limit()
+    return limit and limit / int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+
+
 def key_of_run(own: str | Path | None = None) -> str | Path | None:
     """Returns the key file that must encrypt the rounds of this process; None if there is none.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterable
 from threading import Lock
 
@@ -146,7 +145,7 @@ class CountedStore(Store):
             self._traffic.add(sent + REQUEST, received + RESPONSE)
 
     def create(self, name: str, data: bytes) -> bool:
-        began = time.monotonic()
+        began = REAL.monotonic()
         created = self._store.create(name, data)
         self._count(sent=len(data))
         self._traffic.up.wait(len(data), began)
@@ -155,14 +154,14 @@ class CountedStore(Store):
     def create_of(self, name: str, pieces: Iterable[bytes | memoryview]) -> bool:
         pieces = tuple(pieces)
         nbytes = sum(map(len, pieces))
-        began = time.monotonic()
+        began = REAL.monotonic()
         created = self._store.create_of(name, pieces)
         self._count(sent=nbytes)
         self._traffic.up.wait(nbytes, began)
         return created
 
     def get(self, name: str) -> bytes | None:
-        began = time.monotonic()
+        began = REAL.monotonic()
         data = self._store.get(name)
         self._count(received=len(data or b""))
         self._traffic.down.wait(len(data or b""), began)

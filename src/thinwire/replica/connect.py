@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Sequence
 from functools import cache
 from hashlib import sha256
@@ -11,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from thinwire.base.command import bandwidth_limit, key_of_run
+from thinwire.base.command import bandwidth_of_rank, key_of_run
 from thinwire.base.text import brief
 from thinwire.base.traffic import Throttle
 from thinwire.errors import ConfigError
@@ -96,13 +95,13 @@ def transport_of(
         hard: seconds after which a wait of a process group ends with a `RoundTimeout`.
         look: called while this rank waits for others to connect; raises an error if they cannot.
     """
-    return _transport(with_key(group), hard, look, throttle=_throttle_of_rank(bandwidth_limit()))
+    return _transport(with_key(group), hard, look, throttle=_throttle_of_rank(bandwidth_of_rank()))
 
 
 @cache
 def _throttle_of_rank(limit: float | None) -> Throttle:
-    """Returns this rank's share of `--max-bandwidth`, for all its optimizers together."""
-    return Throttle(limit and limit / int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+    """Returns one throttle for all optimizers of this rank together."""
+    return Throttle(limit)
 
 
 def _transport(

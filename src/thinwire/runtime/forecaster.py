@@ -7,6 +7,7 @@ from typing import NamedTuple
 from thinwire.algorithm.forecast import (
     MIN_SPEEDUP,
     Forecast,
+    caution,
     forecast,
     traffic_in_words,
     why_it_does_not_pay,
@@ -89,10 +90,10 @@ class Forecaster:
 
     def _inform(self, speedup: float, rest: Forecast, seconds: float, has_end: bool) -> None:
         LOG.info(
-            "%s: %.2f times as fast as %s%s, with a round every %d steps. %s",
+            "%s: %.2f times as fast as %s%s, with a round every %d steps. %s%s",
             "new forecast" if self._logged else "forecast", speedup, self._rival,
             f", {format_seconds(seconds)} of training" if has_end else "", rest.usual.H,
-            traffic_in_words(self._route, rest.update_bytes, seconds),
+            traffic_in_words(self._route, rest.update_bytes, seconds), caution(rest),
         )  # fmt: skip
 
     def _warn(self, speedup: float, rest: Forecast, seconds: float) -> None:

@@ -140,8 +140,9 @@ def plan(
 ) -> None:
     """Estimate a run's time and bytes over a link, and show how to start it.
 
-    With --join it gives the forecast of such a run: its speed-up over one machine,
-    the traffic on each link, the time to the first step, and the size of the store.
+    With --join it gives the forecast of such a run: its speed-up over one
+    machine, the traffic on each link, the time to the first step, and the size
+    of the store.
 
     With --measure run it on the real machines, as one process each: torchrun
     --nnodes 4 ... -m thinwire_cli plan --measure --params 1.1e9 ...; it then

@@ -12,6 +12,7 @@ from typer import echo
 from thinwire.algorithm.forecast import (
     MIN_SPEEDUP,
     Forecast,
+    caution,
     traffic_in_words,
     why_it_does_not_pay,
 )
@@ -132,7 +133,7 @@ def show_joined(plan: JoinedPlan, whole: Forecast, job: Job, coding: str) -> Non
         "forecast": verdict,
         "time": f"{format_seconds(plan.seconds)} for {job.steps:,} steps on each machine "
         f"(--steps); alone {format_seconds(plan.seconds_alone)}",
-        "rounds": f"{plan.rounds:,}; the later ones every {plan.H} steps{overlap}",
+        "rounds": f"{plan.rounds:,}; the later ones every {plan.H} steps{overlap}{caution(whole)}",
         "traffic": f"{traffic_in_words(route, whole.update_bytes, plan.seconds)}. In all, the "
         f"busiest link carries {format_size(plan.busiest_link)} in one direction",
         "first step": f"after {format_seconds(plan.first_step_seconds)} if all machines load the "
