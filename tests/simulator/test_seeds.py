@@ -11,9 +11,11 @@ from tests.simulator.scenario import QUICK_SEEDS, FaultKind, from_seed
 SEEDS = 5000
 AT_ONCE = 20
 """The seeds of one exhaustive test."""
+FOUND_A_FAULT = (211,)
+"""Further seeds that are worth their time in each run of the tests."""
 
 
-@pytest.mark.parametrize("seed", range(QUICK_SEEDS))
+@pytest.mark.parametrize("seed", [*range(QUICK_SEEDS), *FOUND_A_FAULT])
 def test_a_seed_keeps_all_invariants(seed: int) -> None:
     check(play(from_seed(seed)))
 

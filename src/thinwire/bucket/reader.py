@@ -267,12 +267,12 @@ def _with_frozen_in_pieces(place: str, rest: dict[str, Any]) -> StoreCoroutine[d
 
 
 def _cached_checkpoint(like: StateTransfer, run: int) -> StoredCheckpoint | None:
-    """Returns a checkpoint that a machine of the run has left on this computer's disk."""
-    for cache in caches_of(run):
-        if (index := cache.checkpoint()) is not None:
-            found = Driver(cache.store, STORE_TIMEOUT).drive(read_state(index.round, like, run))
-            if found is not None:
-                return found
+    """Returns the newest checkpoint that a machine of the run has left on this computer's disk."""
+    cached = [(index.round, cache) for cache in caches_of(run) if (index := cache.checkpoint())]
+    for round, cache in sorted(cached, key=lambda each: each[0], reverse=True):
+        found = Driver(cache.store, STORE_TIMEOUT).drive(read_state(round, like, run))
+        if found is not None:
+            return found
     return None
 
 
