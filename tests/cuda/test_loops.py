@@ -45,7 +45,7 @@ def test_joined_machines_end_with_one_model_after_a_kill(host: Host, way: list[s
 @pytest.mark.parametrize("way", ["ddp", "fsdp2"])
 def test_a_machine_of_two_ranks_receives_the_tensors_that_differ(host: Host, way: str) -> None:
     """Its model is wide enough for a probe of its link, and H is "auto"."""
-    run = Run(host, "join", (2, 2), ["loop.py", way, "--freeze", "--width", 1100], options=())
+    run = Run(host, "join", (2, 2), ["loop.py", way, "--freeze", "--width", 1300], options=())
     host.finish(run.start(0), other := run.start(1, "--other-weights"))
     assert "1 frozen tensors differ from the run's" in other.output
     assert (host.folder / "run/links/stages").exists()
