@@ -89,9 +89,9 @@ def scaler_as_an_argument(me):
     return {"saved": saved(model), "rounds": model.rounds[0].round, "scale": scaler.get_scale()}
 
 
-def pruned(me):
+def pruned(me, H):
     (model, optimizer), keep = (
-        wrapped(me, classifier().append(nn.BatchNorm1d(10)), H="auto"),
+        wrapped(me, classifier().append(nn.BatchNorm1d(10)), H=H),
         noise(0, 64, 32) > 0.5,
     )
     keep[32:] = True  # The rows of a machine's second rank.

@@ -87,11 +87,13 @@ def test_a_step_with_a_scaler_argument_is_unscaled_and_counted(run) -> None:
 
 
 @layouts
-def test_pruned_weights_are_zero_in_the_saved_model(run) -> None:
-    first, second = run.values(jobs.pruned)
+@pytest.mark.parametrize("H", ["auto", ((0, 8, 0, 0), (3, 4, 4, 0), (5, 4, 0, 0))], ids=str)
+def test_pruned_weights_are_zero_in_the_saved_model(run, H) -> None:
+    first, second = run.values(jobs.pruned, H=H)
     assert first == second
     assert first["pruned"] == 0
     assert run.logs[0].count("has rewritten '0.weight'") == 1
+    assert "differ after local steps" not in run.logs[0]
 
 
 @pytest.mark.parametrize("eval_mode", [False, True])

@@ -165,9 +165,12 @@ class RoundRunner:
         """
         worker, writes, fresh = self.worker, self.worker.writes, self.worker.tracked.fresh
         # Only before a round on time: the ranks of a site may not all find a change in their rows.
-        edits = writes.expects_edits(worker.settings) and not self._late_now()
+        edited = {}
+        if writes.expects_edits(worker.settings) and not self._late_now():
+            before = (p for _, p in worker.named if id(p) in writes.edits.last)
+            edited = {id(p): worker.copies.of(p) for p in before}
         change = writes.find_change(
-            worker.settings, worker.state, worker.ahead, worker.change, edits
+            worker.settings, worker.state, worker.ahead, worker.change, edited
         )
         if change is None or change is worker.change:
             return

@@ -7,7 +7,7 @@ group decides what follows; see `Group.model_changed`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -30,6 +30,8 @@ from thinwire.replica.parameters import (
 from thinwire.replica.site import Named, Site, local
 
 ALONE = Site()
+Edited = Mapping[int, Tensor | None]
+"""By a tensor's identity, its agreed copy; None unless several ranks of a site hold it whole."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -130,7 +132,7 @@ class TrackedModel:
         anchor: Tensor,
         between_rounds: bool,
         before: Change | None,
-        edited: Container[int] = (),
+        edited: Edited,
     ) -> Change | None:
         """Returns what the program has changed since the last look, combined with `before`.
 
@@ -140,7 +142,7 @@ class TrackedModel:
                 model still equal the anchor: what a program writes later counts as learned, such as
                 weights that it clips after each step.
             before: the change that an earlier look before the same round has found.
-            edited: identities of tensors to compare even if torch has counted no write.
+            edited: tensors to compare even if torch has counted no write.
         """
         change, stepped = before, self._trainable()
         if between_rounds:
@@ -186,7 +188,7 @@ class TrackedModel:
         start = flat.read(self._site.pieces(named), device=device)
         return Change(named, start, site=self._site)
 
-    def _loaded(self, anchor: Tensor, edited: Container[int]) -> dict[str, bool]:
+    def _loaded(self, anchor: Tensor, edited: Edited) -> dict[str, bool]:
         """Maps each tensor that differs from the anchor to whether torch has counted the write."""
         stamps = self._stamps()
         # Before the first step each value is compared: many ways to load weights, such as
@@ -203,9 +205,13 @@ class TrackedModel:
         starts = self._site.spans(self.named).starts.tolist()
         loaded = {}
         for t, seen in touched.items():
-            name, p = self.named[t][0], self._site.piece(self.named[t][1])
-            held = anchor[starts[t] : starts[t + 1]].view(p.shape)
-            if not piecewise.equal(held, p):
+            name, tensor = self.named[t]
+            piece = self._site.piece(tensor)
+            held = anchor[starts[t] : starts[t + 1]].view(piece.shape)
+            # Also the other ranks' rows: a site's ranks drift apart unless all find the write.
+            whole = edited.get(id(tensor))
+            is_whole_equal = whole is None or piecewise.equal(whole, local(tensor))
+            if not (is_whole_equal and piecewise.equal(held, piece)):
                 loaded[name] = seen
         return loaded
 

@@ -14,7 +14,7 @@ from thinwire.replica.membership import Membership
 from thinwire.replica.parameters import Given, Part
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import Named
-from thinwire.replica.writes.changes import Change, TrackedModel
+from thinwire.replica.writes.changes import Change, Edited, TrackedModel
 from thinwire.replica.writes.edits import Edits
 from thinwire.replica.writes.frozen import FrozenWatch
 
@@ -48,7 +48,12 @@ class WriteWatch:
         self._just_loaded = True
 
     def find_change(
-        self, settings: Settings, state: RoundState, ahead: bool, before: Change | None, edits: bool
+        self,
+        settings: Settings,
+        state: RoundState,
+        ahead: bool,
+        before: Change | None,
+        edited: Edited,
     ) -> Change | None:
         """Returns what the program has loaded, frozen or added since the last round.
 
@@ -57,7 +62,7 @@ class WriteWatch:
             state: the state of its rounds.
             ahead: whether the model holds local steps.
             before: the change that an earlier call has found since that round.
-            edits: whether to also compare the tensors that the program has edited before. Torch
+            edited: tensors to compare in any case, since the program has edited them before. Torch
                 does not count a write through `.data`.
 
         Raises:
@@ -66,7 +71,7 @@ class WriteWatch:
         if self._tracked.fresh or not ahead or self._just_loaded:
             self.check_frozen(settings, state.round, agreed=True)
         self._just_loaded = False
-        return self._tracked.look(state.anchor, not ahead, before, self.edits.last if edits else ())
+        return self._tracked.look(state.anchor, not ahead, before, edited)
 
     def check_frozen(self, settings: Settings, round: int, agreed: bool) -> None:
         """Checks that the frozen weights are still equal on all workers.
