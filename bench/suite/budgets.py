@@ -14,8 +14,6 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-import torch
-
 sys.path.append(str(Path(__file__).parent.parent))
 import run
 import stored
@@ -75,12 +73,7 @@ def main() -> None:
     names = [*BESIDE_ONE, *BESIDE_DDP]
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--tasks", nargs="*", choices=names, default=names)
-    p.add_argument("--seeds", nargs="+", type=int, default=[0])
-    p.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
-    asked = p.parse_args()
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # Some processors compute with them a hundred times as slowly.
-    stored.origin()
+    asked = run.begin_measuring(p)
     known = run.tasks(Path())
     for name in asked.tasks:
         for seed in asked.seeds:

@@ -107,18 +107,24 @@ def train(task: Task, run: Run, seed: int, **changed: Any) -> dict[str, float]:
     return {**task.score(first), "fewer_bytes": fewer, "alarms": alarms}
 
 
-def main() -> None:
-    p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
-    p.add_argument("--tasks", nargs="*", choices=tasks(Path()), help="by default all")
-    p.add_argument("--workers", nargs="+", type=int, choices=WORKERS, default=WORKERS)
-    p.add_argument("--late", nargs="+", type=int, help="only runs that are so many steps late")
+def begin_measuring(p: argparse.ArgumentParser) -> argparse.Namespace:
+    """Parses the arguments, with --seeds and --out, and sets torch up for the suite's tasks."""
     p.add_argument("--seeds", nargs="+", type=int, default=[0])
     p.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
     asked = p.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Some processors compute with them a hundred times as slowly.
     stored.origin()
+    return asked
+
+
+def main() -> None:
+    p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
+    p.add_argument("--tasks", nargs="*", choices=tasks(Path()), help="by default all")
+    p.add_argument("--workers", nargs="+", type=int, choices=WORKERS, default=WORKERS)
+    p.add_argument("--late", nargs="+", type=int, help="only runs that are so many steps late")
+    asked = begin_measuring(p)
     known = tasks(asked.cifar)
     for name in known if asked.tasks is None else asked.tasks:
         for seed in asked.seeds:

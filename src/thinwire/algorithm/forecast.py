@@ -69,7 +69,7 @@ def planned_rounds(stages: Stages, round: int, budget: Budget, run: Run) -> Iter
     budget = budget._replace(size=cache(budget.size))
     stage = stages.at(round)
     yield Rounds(round, 1, stage)
-    end = run.total if run.total >= run.position else run.position + UNKNOWN_STEPS
+    end = run.total if run.has_end else run.position + UNKNOWN_STEPS
     first = round + 1
     while run.position < end:
         is_decided = first == round + 1
@@ -85,19 +85,19 @@ def planned_rounds(stages: Stages, round: int, budget: Budget, run: Run) -> Iter
 def forecast(stages: Stages, round: int, budget: Budget, run: Run) -> Forecast:
     """Returns what a run costs from now on; the arguments are those of `planned_rounds`."""
     rows = list(planned_rounds(stages, round, budget, run))
-    has_end = run.total >= run.position
     waited = 0.0
     update_bytes = 0
     for row, following in zip(rows, [*rows[1:], None], strict=True):
         late = row.stage.late
         if following is not None:
             late = min(late, following.stage.H)
-        elif has_end:
+        elif run.has_end:
             late = 0  # No steps follow the last round.
         waited += row.number * budget.cost(row.first, row.stage.sparsity).waits(late)
         update_bytes += row.number * budget.size(row.first, row.stage.sparsity)
     rounds = sum(row.number for row in rows)
-    steps = run.total - run.position if has_end else sum(r.number * r.stage.H for r in rows[1:])
+    planned = sum(row.number * row.stage.H for row in rows[1:])
+    steps = run.total - run.position if run.has_end else planned
     usual = rows[max(0, len(rows) - 2)].stage
     return Forecast(steps, rounds * budget.coding, waited, rounds, update_bytes, usual)
 
@@ -122,7 +122,7 @@ def traffic_in_words(route: Route, update_bytes: float, seconds: float) -> str:
 
 
 def caution(rest: Forecast) -> str:
-    """Returns a further sentence, with its stop before it, if a run's rounds are long; else ""."""
+    """Returns a remark to append to a forecast if its rounds are few and long; else nothing."""
     if delay(rest.usual) <= LONG_DELAY or rest.rounds > MANY_ROUNDS:
         return ""
     return ". So few and long rounds can cost loss: compare a short run with one machine's"

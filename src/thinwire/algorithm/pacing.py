@@ -165,9 +165,14 @@ class Run(NamedTuple):
     multiple: int = 1
 
     @property
+    def has_end(self) -> bool:
+        """Whether the step at which it ends is known, and not yet passed."""
+        return self.total >= self.position
+
+    @property
     def length(self) -> int:
         """Its steps, known or assumed."""
-        return self.total if self.total >= self.position else max(ASSUMED_STEPS, 2 * self.position)
+        return self.total if self.has_end else max(ASSUMED_STEPS, 2 * self.position)
 
     @property
     def near(self) -> float:

@@ -49,6 +49,10 @@ class Wait(NamedTuple):
         """Returns the wait for so many bytes."""
         return self.latency + self.per_byte * nbytes
 
+    def in_steps(self, step_seconds: float) -> Wait:
+        """Returns a wait that was given in seconds as a number of local steps."""
+        return Wait(self.latency / step_seconds, self.per_byte / step_seconds)
+
 
 class Timing(NamedTuple):
     """The seconds that so many bytes have taken."""

@@ -65,7 +65,7 @@ class Forecaster:
             return
         # A later forecast covers the same steps, so the slow last round weighs the same in it.
         first = self._first or now
-        has_end = first.run.total >= first.run.position
+        has_end = first.run.has_end
         if not has_end and seconds_so_far < MIN_SECONDS:
             return
         self._next_round = now.round + self._gap

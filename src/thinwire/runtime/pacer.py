@@ -363,7 +363,7 @@ class Pacer:
         position = times.position + sum(stages.at(r).H for r in range(round + 1, first))
         now = stages.at(first)
         stage = next_stage(now, first, budget, self._run(times, position))
-        return None if stage[1:] == now[1:] else stage._replace(first=first)
+        return _if_changed(stage, now, first)
 
     def decide(self, noted: list[int], round: int, first: int) -> None:
         """Takes the ranks' times, and changes the schedule if these call for it.
@@ -409,7 +409,7 @@ class Pacer:
         stage = next_lateness(now, first, cost, overlaps=not self._agreed.blocks)
         # Rounds of several fragments are on their way at once, and one on time would pass them.
         stage = stage._replace(late=max(stage.late, int(settings.fragments > 1)))
-        return None if stage[1:] == now[1:] else stage._replace(first=first)
+        return _if_changed(stage, now, first)
 
     def _budget(self, measured: _Measured, times: Times, round: int) -> Budget | None:
         """Returns what a round will cost, judging by the last ones; None if that is not known."""
@@ -421,7 +421,7 @@ class Pacer:
         step = times.step / 1e6
         return Budget(
             coding=measured.coding(count) / step,
-            waits=[Wait(wait.latency / step, wait.per_byte / step) for wait in waits],
+            waits=[wait.in_steps(step) for wait in waits],
             size=self._size,
             knows_latency=measured.waits.knows_latency,
         )
@@ -502,6 +502,11 @@ def route_of(worker: Worker, kind: RouteKind) -> Route:
     if isinstance(exchange, Auto):
         exchange, _ = exchange.choose(settings.compressor, N)
     return Route(kind, N, is_sharded=kind == "peers" and isinstance(exchange, Sharded))
+
+
+def _if_changed(stage: Stage, now: Stage, first: int) -> Stage | None:
+    """Returns a stage that begins with round `first`; None if it changes nothing."""
+    return None if stage[1:] == now[1:] else stage._replace(first=first)
 
 
 def _microseconds(seconds: float) -> int:

@@ -81,8 +81,7 @@ def joined_forecast(job: Job, cost: Cost, kind: RouteKind) -> Forecast:
 def _whole_run(
     job: Job, cost: Cost, wait: Wait, size: Callable[[int, int], int], is_billed: bool = False
 ) -> Forecast:
-    in_steps = Wait(wait.latency / job.step, wait.per_byte / job.step)
-    budget = Budget(cost.code / job.step, [in_steps], size)
+    budget = Budget(cost.code / job.step, [wait.in_steps(job.step)], size)
     run = Run(min(job.steps, FIRST_STAGE.H), job.steps, is_billed=is_billed)
     stages = Stages()
     if probe_sizes(job.params):

@@ -18,7 +18,7 @@ LAST_ROUND_TIMEOUT = 600.0
 SAVE_TIMEOUT = 300.0
 """Seconds that `thinwire stop` gives a script for its last round, and then for saving."""
 MAX_STEPS_TO_ROUND = 1024
-"""The first of these begins anew with each of so many steps, since rounds may be long."""
+"""Rounds may be long, so each step restarts `LAST_ROUND_TIMEOUT`, for up to this many steps."""
 CATCH_UP_TIMEOUT = 300.0
 """A script that is behind a finished run is ended, if it needs more seconds to reach its end."""
 MAX_STEPS_AFTER_END = 8
