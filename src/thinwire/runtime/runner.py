@@ -166,7 +166,7 @@ class RoundRunner:
         worker, writes, fresh = self.worker, self.worker.writes, self.worker.tracked.fresh
         # Only before a round on time: the ranks of a site may not all find a change in their rows.
         edited = {}
-        if writes.expects_edits(worker.settings) and not self._late_now():
+        if not worker.ahead and writes.expects_edits(worker.settings) and not self._late_now():
             before = (p for _, p in worker.named if id(p) in writes.edits.last)
             edited = {id(p): worker.copies.of(p) for p in before}
         change = writes.find_change(
