@@ -350,3 +350,12 @@ def test_mistakes_are_named(
         monkeypatch.delitem(sys.modules, f"thinwire.port.{module}")
     with pytest.raises(ConfigError, match=r"pip install 'thinwire\[port\]'"):
         served.client()
+
+
+@pytest.mark.parametrize(("narrow", "lanes"), [(0, 4), (1e15, 1)])
+def test_only_a_link_with_bandwidth_gets_lanes(served, monkeypatch, narrow, lanes) -> None:
+    monkeypatch.setattr("thinwire.port.store.NARROW", narrow)
+    store = served.client()
+    for size in (20_000, 200_000):
+        assert store.create(str(size), bytes(size))
+    assert len(store._store._connection._calls) == lanes

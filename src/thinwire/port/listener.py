@@ -45,9 +45,10 @@ SERVING = (
     # A connection without a session does not keep its place.
     ("grpc.server_handshake_timeout_ms", 20_000),
     ("grpc.max_connection_idle_ms", 20_000),
-    # A client that is gone without notice is detected within a minute.
+    # These detect a client that is gone without notice. The timeout is also TCP's, whose
+    # retransmissions take over half a minute on a congested link.
     ("grpc.keepalive_time_ms", 30_000),
-    ("grpc.keepalive_timeout_ms", 30_000),
+    ("grpc.keepalive_timeout_ms", 120_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.max_ping_strikes", 0),
     # Two listeners never share a port.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 import weakref
 from collections.abc import Iterable
 
@@ -19,6 +20,8 @@ from thinwire.port.messages import PIECE, Follow, Kind
 
 FAR, LARGE = 0.01, PIECE
 """Seconds of a round trip and bytes of an object; above both, a client opens lanes."""
+NARROW = 1 << 17
+"""Bytes a second. On a slower link, lanes would only drop each other's packets, and stall."""
 
 
 class PortStore(Store):
@@ -50,7 +53,9 @@ class PortStore(Store):
         self.changes: threading.Event = threading.Event()
         self._connection: Connection | None = None
         self._closer: weakref.finalize[..., PortStore] | None = None
-        self._lock, self._lanes = threading.Lock(), 1
+        self._lock = threading.Lock()
+        self._lanes = 1
+        self._is_narrow = False
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
@@ -58,16 +63,21 @@ class PortStore(Store):
 
     def create(self, name: str, data: bytes) -> bool:
         connection = self._connected()
-        if self._lanes == 1 and connection.trip > FAR and len(data) > LARGE:
+        needs_lanes = connection.trip > FAR and len(data) > LARGE and not self._is_narrow
+        if needs_lanes and self._lanes == 1:
             self._lanes = LANES
             connection.close()
             connection = self._connected()
+        began = time.monotonic()
         try:
             created, there = connection.ask(Kind.CREATE, self._at(name), data)
         except OSError:
             # Each try is encrypted anew, and so begins with random bytes that no other object has.
             self._unanswered.setdefault(name, set()).add(data[:START])
             raise
+        finally:
+            if len(data) >= LARGE // 4:  # A smaller object shows only the latency.
+                self._is_narrow = len(data) < NARROW * (time.monotonic() - began)
         return there in self._unanswered.pop(name, ()) or created
 
     def get(self, name: str) -> bytes | None:
@@ -103,6 +113,8 @@ class PortStore(Store):
         with self._lock:
             if self._connection is not None and self._connection.is_open():
                 return self._connection
+            if self._is_narrow:
+                self._lanes = 1
             try:
                 self._connection = Connection(
                     self._address, self._key, self._follow, self.changes, self._lanes, self._traffic

@@ -45,6 +45,7 @@ class Meter:
     def _reset(self) -> None:
         self._window: deque[_Sample] = deque(maxlen=4096)
         self._steps_taken = 0
+        self._waited = 0.0
         self._last_active = math.inf
         # The clock at the last step, without all waits for rounds.
         self._worked_until = math.inf
@@ -68,8 +69,10 @@ class Meter:
             if seconds > 0:
                 # The estimate rises only slowly, so that a pause does not pass for a slow step.
                 self._step_seconds = min(seconds, 1.1 * self._step_seconds)
-        # A script that waits for a round is not idle.
-        if has_stepped or status.waits_since:
+        # A script that waits for a round is not idle. On a congested link, a whole wait may pass
+        # while the launcher sends one heartbeat.
+        if has_stepped or status.waits_since or status.waited != self._waited:
+            self._waited = status.waited
             self._steps_taken = status.taken
             self._last_active = now
         idle_timeout = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * self._step_seconds)

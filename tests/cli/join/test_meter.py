@@ -63,3 +63,9 @@ def test_the_history_of_a_week_stays_small_and_covers_it() -> None:
     assert MAX_HISTORY_POINTS / 2 <= len(points := read_history(data)) <= MAX_HISTORY_POINTS
     assert len(data) < HISTORY_LIMIT
     assert points[-1].time - points[0].time > 6.8 * 86400
+
+
+def test_a_wait_that_the_launcher_has_not_seen_is_no_pause() -> None:
+    record, status = after(meter := Meter(), 100, 0.2)
+    status.waited += 28.0
+    assert meter.update_heartbeat(record, status, 130.0).idle_at == 0
