@@ -31,6 +31,7 @@ from thinwire.script.joined.data.split import (
     shard_lengths,
     shards_by_start,
 )
+from thinwire.script.joined.speeds.batch_size import batch_factor
 from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN, Workload
 
 
@@ -332,6 +333,13 @@ class MachineData:
             global_batch_size = round(role.batch_size * reading_ranks(role) / shard.fraction)
             text += f"; a batch of all machines together has {global_batch_size:,} samples"
         LOG.info("the loader of %s trains, so it is divided: %s", role.source_line, text)
+        if len(self.sharded_loaders) == 1:
+            factor = batch_factor(self.work().samples, self.plan.steps)
+            LOG.info(
+                "a step covers %.3g times the data, and so do a warm-up, a schedule or an EMA that "
+                "counts steps. To train as one machine does, divide its batch size by %.3g; a run "
+                "of many thousand steps can keep it", factor, factor,
+            )  # fmt: skip
         if 0 < full_length * shard.fraction < 1 and self.plan.steps[self.machine]:
             text = f"has %d batches, too few to divide. Use a smaller batch size. {OWN_DATA_HINT}"
             self.roles.warn(role, text, full_length)

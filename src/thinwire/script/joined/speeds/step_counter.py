@@ -9,12 +9,14 @@ from dataclasses import replace
 from fractions import Fraction
 from threading import current_thread, main_thread
 
+from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.phases import open_driver
 from thinwire.script.joined.protocol import JoinProtocol
+from thinwire.script.joined.speeds.batch_size import advice_for, batch_factor
 from thinwire.script.joined.speeds.review import Rebalancer
 from thinwire.script.loops import counts_epochs
 from thinwire.script.rounds import ScriptRounds
@@ -52,6 +54,7 @@ class StepCounter:
         # A histogram of the number of batches between two steps.
         self._batches: Counter[int] = Counter()
         self._fetched = 0
+        self._may_advise = not protocol.phase.folder and rounds.worker.site.rank == 0
         self._unread: list[int] = []
         # These are copies, since an overlapped round runs in a thread, and ends at a different step
         # on each rank.
@@ -96,6 +99,8 @@ class StepCounter:
             self._fetched = fetched
         self._follow_plan()
         runner = self._rounds.runner
+        if self._may_advise and latest is not None and runner.pacer.last_step:
+            self._advise_on_batch_size(latest, runner.pacer.last_step)
         own = self._steps[data.machine]
         if not own:
             return runner.until_meeting, 1  # It waits in that round until the run has ended.
@@ -107,6 +112,21 @@ class StepCounter:
             self._unread = self._first_unread(latest)
         progress = step_weight if (self.scale or 1) > 1 else 1
         return step_weight, progress
+
+    def _advise_on_batch_size(self, latest: OpenPass, steps: int) -> None:
+        """Logs the batch size for a short run, once its length is known."""
+        self._may_advise = False
+        data = self._data
+        role = latest.role
+        accumulates = max(role.accumulates, self._batches_per_step)
+        _, batches = latest.remaining_and_total()
+        # A script with a fixed number of steps loses none; it trains on more data.
+        has_whole_epochs = batches > 0 and steps % math.ceil(batches / accumulates) == 0
+        counts_epochs = has_whole_epochs if self.last_step else data.counts_epochs
+        if counts_epochs and latest.is_sharded and self.speed == 1:
+            factor = batch_factor(data.work().samples, self._steps)
+            if advice := advice_for(steps, factor, role.batch_size, accumulates):
+                LOG.info("%s", advice)
 
     def _follow_plan(self) -> None:
         data = self._data

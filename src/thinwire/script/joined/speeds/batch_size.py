@@ -1,0 +1,50 @@
+"""Tells a short run which batch size keeps the steps that one machine would take."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+SHORT_RUN = 2000
+"""Steps. Shorter runs lose much by a larger batch; see bench/results/jobs.md."""
+
+
+def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
+    """Returns how many times the fastest machine's samples all train on during one of its steps.
+
+    Args:
+        samples: those of one step, for each machine.
+        ratio: the steps that the machines take in the same time.
+
+    Example:
+        >>> batch_factor([8, 8, 8], (1, 1, 1)), batch_factor([8, 8], (4, 1))
+        (3.0, 1.25)
+    """
+    work = [steps * each for steps, each in zip(ratio, samples, strict=True)]
+    return sum(work) / max(work)
+
+
+def advice_for(steps: int, factor: float, batch_size: int, accumulates: int) -> str:
+    """Returns the advice for a run that counts epochs; "" if it needs none.
+
+    Args:
+        steps: of the whole run.
+        factor: see `batch_factor`.
+        batch_size: of this machine's loader.
+        accumulates: its batches in a step.
+    """
+    if steps >= SHORT_RUN or factor < 1.2:
+        return ""
+    fewer = round(accumulates / factor)
+    smaller = max(1, round(batch_size / factor))
+    # Less accumulation comes first: it keeps the GPU as busy, and BatchNorm's batches as large.
+    if abs(fewer * factor / accumulates - 1) < 0.15:
+        change = f"accumulate gradients over {fewer} in place of {accumulates} batches"
+    elif smaller < batch_size:
+        change = f"use a batch size of {smaller} in place of {batch_size}"
+    else:
+        return ""
+    return (
+        f"this run has only {steps:,} steps, where one machine alone would take about "
+        f"{round(steps * factor):,}, and so short a run learns less in fewer steps. Unless you have "
+        f"divided the batch already, {change}, likewise on all machines, and keep the learning rate"
+    )
