@@ -52,6 +52,22 @@ def test_a_higher_learning_rate_takes_its_place() -> None:
     assert after == pytest.approx(before / 2)
 
 
+def test_a_learning_rate_that_has_decayed_gets_none() -> None:
+    (move,) = random_moves(1)
+    assert factors([move] * 6, [1.0] * 6)[-1] > 1
+    assert factors([move] * 6, [1.0] + [0.5] * 5) == [1] * 6
+
+
+@pytest.mark.parametrize(("hidden", "rises"), [((False, False), True), ((False, True), False)])
+def test_a_small_hidden_matrix_limits_it_beside_large_weights(hidden, rises) -> None:
+    sample = Sample.of(Spans(("large", "small"), ((500,), (20, 25))))
+    start = np.repeat(np.float32([1000, 1]), 500)
+    boost = Boost.at(start)
+    for n in (1, 2, 3):
+        boost = boost.after(start + n, sample, 8, 0.1, 4, hidden)
+    assert (boost.factor > 1) == rises
+
+
 def test_short_rounds_are_judged_together() -> None:
     assert set(factors([move for move in random_moves(6) for _ in range(4)], steps=2)) == {1}
 

@@ -13,6 +13,7 @@ from thinwire.algorithm.brake import Brake
 from thinwire.algorithm.evening import Gain
 from thinwire.algorithm.sample import Sample
 from thinwire.base.flat import Spans
+from thinwire.runtime.evened import gains_of
 
 slow = pytest.mark.slow
 
@@ -57,7 +58,7 @@ def test_it_holds_with_owners_of_segments_and_in_sites(N, shards, fragments) -> 
     assert cluster.train(480).models[0].loss() < 0.01
 
 
-@pytest.mark.parametrize("gain", [0.3, 1.0, 2.0])
+@pytest.mark.parametrize("gain", [0.3, 1.0, 1.4, 2.0])
 def test_with_the_lead_no_delay_makes_an_error_grow(gain) -> None:
     """The manual's argument, for entries that are sent at random times."""
     draws = np.random.default_rng(0)
@@ -100,7 +101,11 @@ def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
     worker.zero_grad()
     cluster.all.step()
     assert worker.residual.any()
-    assert torch.equal(cluster.held()[0], worker.anchor - worker.residual / 2)
+    sizes = torch.tensor(worker.worker.spans.sizes)
+    leads = torch.tensor([gain.lead for gain in gains_of(worker.worker, worker.round)])
+    assert leads.min() >= 0.5
+    ahead = worker.anchor - worker.residual * leads.repeat_interleave(sizes)
+    assert torch.equal(cluster.held()[0], ahead)
 
 
 @pytest.mark.slow

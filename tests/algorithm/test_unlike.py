@@ -107,11 +107,27 @@ def test_gradients_that_are_still_scaled_get_a_scaled_shift() -> None:
     worker, found = Pair().train(56).workers[0].worker, []
     for scale in (None, torch.tensor(4.0)):
         for _, p in worker.named:
-            p.grad = torch.zeros_like(p)
+            p.grad = torch.full_like(p, 1.0 if scale is None else 4.0)
         worker.with_correction(None, scale)
         found.append(torch.cat([p.grad.flatten() for _, p in worker.named]))
-    assert found[0].any()
+    assert (found[0] != 1).any()
     assert torch.equal(found[1], 4 * found[0])
+
+
+def test_a_weight_without_a_gradient_gets_no_shift() -> None:
+    worker = Pair().train(56).workers[0].worker
+    for _, p in worker.named:
+        p.grad = torch.zeros_like(p)
+    worker.with_correction(None)
+    assert worker.drift.has_begun
+    assert not any(p.grad.any() for _, p in worker.named)
+
+
+@pytest.mark.slow
+def test_the_shifts_of_two_workers_stay_opposite() -> None:
+    first, second = (each.worker.drift._known.shifts for each in Pair().train(240).workers)
+    for a, b in zip(first, second, strict=True):
+        assert torch.cosine_similarity(a.flatten(), b.flatten(), dim=0) < -0.999
 
 
 def test_with_a_bound_the_log_names_what_is_not_corrected(caplog) -> None:

@@ -8,9 +8,13 @@ reach the optimum, they would so learn much less. Their moves show it: each cont
     boost = boost exp(DOWN (c - BENT))      if c is below BENT
 
 At a rate that fits, c falls below STRAIGHT within a few moves, and the boost stays at exactly 1.
-Three limits keep it from overshooting: 1.5 N^(3/4), which makes up for the missing steps; moves
-of a fifth of the weights' size, which training from scratch has without a boost; and a rising
-learning rate, since a warm-up is low on purpose. The brake still acts on each tensor.
+The brake still acts on each tensor, and these limits keep the boost from overshooting:
+
+- 1.5 N^(3/4), which makes up for the missing steps.
+- Moves of a fifth of the weights' size, which training from scratch has without a boost. That holds
+  for the hidden matrices alone, too. A SIREN's are tiny beside its other weights, and a few long,
+  orthogonalized moves fill them with noise that it never unlearns.
+- A learning rate that is low on purpose: in a warm-up, or once it has decayed.
 
 The constants were chosen on the suite's fine-tunings with four workers.
 """
@@ -18,12 +22,13 @@ The constants were chosen on the suite's fine-tunings with four workers.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
 
 from thinwire.algorithm.brake import TINY
-from thinwire.algorithm.sample import Sample, Values
+from thinwire.algorithm.sample import PerTensor, Sample, Values
 
 STEPS = 8
 """A move has at least so many local steps; momentum makes shorter ones agree at any rate."""
@@ -35,6 +40,8 @@ FOLLOWS = 1 / 16
 LONGEST = 0.2
 """No boost lengthens a move beyond this share of the weights' norm."""
 HIGHEST = 8.0
+DECAYED = 0.6
+"""Below this share of its peak, a learning rate lets the boost only fall."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -48,6 +55,7 @@ class Boost:
         moves: how many there were.
         steps: the local steps of the present move.
         lr: the learning rate at the end of the last move.
+        peak_lr: the highest of these rates.
 
     Example:
         >>> from thinwire.base.flat import Spans
@@ -66,13 +74,22 @@ class Boost:
     moves: int = 0
     steps: int = 0
     lr: float = 0.0
+    peak_lr: float = 0.0
 
     @staticmethod
     def at(values: Values, factor: float = 1.0) -> Boost:
         """Returns the boost of an anchor whose earlier moves are not known."""
         return Boost(values, np.zeros_like(values), factor)
 
-    def after(self, values: Values, sample: Sample, steps: int, lr: float, N: int) -> Boost:
+    def after(
+        self,
+        values: Values,
+        sample: Sample,
+        steps: int,
+        lr: float,
+        N: int,
+        hidden: Sequence[bool] = (),
+    ) -> Boost:
         """Returns the boost after a round.
 
         Args:
@@ -81,6 +98,7 @@ class Boost:
             steps: the round's local steps.
             lr: the learning rate at their end.
             N: the round's workers.
+            hidden: whether each tensor is a hidden matrix.
         """
         if self.steps + steps < STEPS:
             return replace(self, steps=self.steps + steps)
@@ -94,8 +112,19 @@ class Boost:
             c = math.fsum(weights * cosines) / weights.sum() - 1 / math.sqrt(weights.sum())
             straight = STRAIGHT[min(self.moves, len(STRAIGHT)) - 1]
             rises = self.lr / lr if lr > self.lr else math.exp(UP * max(0.0, c - straight))
-            size = math.sqrt(math.fsum(sample.dots(values, values)) / math.fsum(squares))
+            if lr < DECAYED * self.peak_lr:
+                rises = min(1.0, rises)
+            size = _size_in_moves(sample.dots(values, values), squares, hidden)
             factor *= min(rises * math.exp(DOWN * min(0.0, c - BENT)), LONGEST * size)
         factor = max(1.0, min(factor, 1.5 * N**0.75, HIGHEST))
         earlier = self.earlier + np.float32(FOLLOWS) * (move - self.earlier)
-        return Boost(values, earlier, factor, self.moves + 1, 0, lr)
+        return Boost(values, earlier, factor, self.moves + 1, 0, lr, max(lr, self.peak_lr))
+
+
+def _size_in_moves(weights: PerTensor, moves: PerTensor, hidden: Sequence[bool]) -> float:
+    """Returns the norm of the weights over that of their move, given each tensor's squares."""
+    ratio = math.fsum(weights) / math.fsum(moves)
+    matrices = np.flatnonzero(hidden)
+    if moves[matrices].any():
+        ratio = min(ratio, math.fsum(weights[matrices]) / math.fsum(moves[matrices]))
+    return math.sqrt(ratio)

@@ -20,8 +20,12 @@ from thinwire.algorithm.sample import PerTensor, Sample, Values
 
 WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
 """Each average follows the one before it at this rate: they are 4, 7, 14 and 29 rounds old."""
-MARGINS = (-0.015, 0.015, 0.035, 0.035)
-"""Added to their cosines. Weight decay slowly undoes old moves in a sound run, too."""
+MARGINS = (0.035, 0.065, 0.085, 0.085)
+"""Added to their cosines. Weight decay, and the noise of compression, undo old moves in a sound
+run, too."""
+NON_IID_MARGIN = 0.1
+"""Added, too, if the workers' data differ. Their opposite updates are sent in different rounds, and
+so undo each other without any overshoot."""
 DOWN, UP = 3.0, 0.3
 """The RATE for a negative and for a positive cosine."""
 GENTLY = 0.05
@@ -63,13 +67,16 @@ class Brake:
         earlier = np.zeros((len(WEIGHTS), len(values)), np.float32)
         return Brake(np.ones(len(sample.counts)), values, earlier)
 
-    def after(self, values: Values, sample: Sample, full: PerTensor) -> Brake:
+    def after(
+        self, values: Values, sample: Sample, full: PerTensor, is_non_iid: bool = False
+    ) -> Brake:
         """Returns the brake after a round; a tensor that has not moved keeps its state.
 
         Args:
             values: the sample of the new anchor.
             sample: its layout.
             full: each tensor's gain without the brake.
+            is_non_iid: whether the workers' data are known to differ.
         """
         move = values - self.values
         norms = np.sqrt(sample.dots(move, move))
@@ -79,6 +86,8 @@ class Brake:
         cosines = sample.dots(self.earlier, move) / (lengths + TINY)
         # The cosine of n entries is uncertain by 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
+        if is_non_iid:
+            c += NON_IID_MARGIN
         level = np.log(self.factors * full)
         c -= PULL * level.clip(max=0)
         step = np.where(c < 0, DOWN, UP) * c * moved

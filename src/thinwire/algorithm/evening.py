@@ -29,6 +29,9 @@ BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 BAND, BANDS = 128, 4
 """A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
 the work at the same loss; sixteen cost loss (bench/results/evening.md)."""
+MAX_LEAD = 0.8
+"""What a worker does not train ahead by, it learns again during an overlapped round. With half, a
+model that reaches its optimum within one round swings around it for dozens."""
 
 
 class LocalSteps(NamedTuple):
@@ -73,7 +76,8 @@ class Gain(NamedTuple):
         """The share of its pending updates by which a worker trains ahead of the anchor."""
         # Never further than its own steps have gone: else workers would swing against each other.
         # The boost counts as steps, or a late round would add them again before it shows them.
-        return 1 / max(2.0, self.factor / self.boost)
+        factor = self.factor / self.boost
+        return max(1 / max(2.0, factor), MAX_LEAD / max(1.0, factor))
 
 
 class Team(NamedTuple):

@@ -4,14 +4,17 @@ Workers with other classes pull against each other for good, and their mean lear
 each takes out of its gradients what is its own, g = gradient - shift. The shifts sum to about zero,
 so the workers together still follow the gradient of all data. There are two rules for them:
 
-    by updates:    shift = LASTS shift + rate (q - mean q) |mean g of the round| / |q|
+    by updates:    shift = LASTS shift + rate (q - mean q) |mean g of a round| / |mean q|
     by gradients:  shift = KEPT shift + RATE (C(mean g of the round) - the workers' mean of that)
 
-q is the update that the worker has sent, and the norms are each tensor's. The first rule sends no
-byte, and so works over a bucket. It acts only once compression has let an update through, which is
-too slow for many workers. The second sends a second update to all other workers. A process group
-takes it if it does not gather, or if steps stay long once a worker has learned its own data, as
-those of Muon, Lion and LARS do.
+q is the update that the worker has sent. The norms are each tensor's, averaged over some hundred
+rounds. If they followed each round, every worker would scale its differences in another way each
+time, and the shifts would no longer cancel: their sum then pushes the model away for good.
+
+The first rule sends no byte, and so works over a bucket. It acts only once compression has let an
+update through, which is too slow for many workers. The second sends a second update to all other
+workers. A process group takes it if it does not gather, or if steps stay long once a worker has
+learned its own data, as those of Muon, Lion and LARS do.
 
 Neither begins before the data are seen to differ: by algorithm/unlike.py, or for such steps by a
 sample of the gradients.
@@ -48,8 +51,13 @@ R = TypeVar("R")
 DRIFT = "drift"
 """The key in a worker's state."""
 KEPT, RATE = 0.97, 1.0
-LASTS, GENTLE, BOLD, CALMS = 0.998, 0.08, 0.5, 0.9
-"""Of the rule by updates, for `MOMENTUM` steps: rate = GENTLE + BOLD CALMS^rounds."""
+LASTS = 0.998
+PLAIN_RATE = 0.1
+HIDDEN_RATE = 0.04
+"""The rates of the rule by updates, for `MOMENTUM` steps. A hidden matrix has the larger outer step
+size, and so answers a shift more strongly."""
+NORM_RATE = 0.01
+"""The rate at which the average norms follow those of each round."""
 MOMENTUM = 8
 """A shift needs about so many steps to show in an update, so shorter rounds get a lower rate."""
 SAMPLE, TENSORS = 256, 16
@@ -69,11 +77,14 @@ class Known:
         count: rounds since the shifts began; 0 before, and `ASKS` if this rank calls for them.
         shifts: float32, for each tensor as this rank holds it.
         signs: of this worker's sample minus the mean of all, in the last rounds.
+        norms: (2, tensors), the average norms of this rank's mean gradient and of the mean update;
+            empty before the rule by updates has measured any.
     """
 
     count: int = 0
     shifts: list[Tensor] = field(default_factory=list)
     signs: list[Tensor] = field(default_factory=list)
+    norms: list[Tensor] = field(default_factory=list)
 
 
 class Drift:
@@ -148,14 +159,14 @@ class Drift:
         ):
             if grad is None:
                 continue
+            # Where the batch gives no gradient, Adam would make a full step of the shift alone.
+            used = shift.to(grad.device) * (grad != 0)
             if scale is None:
-                corrected = grad.sub_(shift.to(grad.device))
+                corrected = grad.sub_(used)
             else:
                 factor = scale.to(grad.device)
                 # The optimizer skips a step that has overflowed.
-                corrected = (grad.sub_(shift.to(grad.device) * factor) / factor).nan_to_num_(
-                    0, 0, 0
-                )
+                corrected = (grad.sub_(used.mul_(factor)) / factor).nan_to_num_(0, 0, 0)
             total.add_(self._site.piece(p, corrected).to(total.device))
 
     def gradient_lengths(self) -> list[Tensor]:
@@ -167,13 +178,19 @@ class Drift:
         return list(norms.div_(steps).nan_to_num_(0.0, 0.0, 0.0))
 
     def follow(
-        self, outcome: Outcome, lengths: Sequence[Tensor], steps: int, at: Address
+        self,
+        outcome: Outcome,
+        lengths: Sequence[Tensor],
+        hidden: Sequence[bool],
+        steps: int,
+        at: Address,
     ) -> CommCoroutine[None]:
         """Computes the next shifts by the updates of a round that has gathered them.
 
         Args:
             outcome: what the round has received.
             lengths: what `gradient_lengths` returned when it began.
+            hidden: whether each tensor is a hidden matrix.
             steps: its local steps.
             at: this rank's address in its site.
         """
@@ -183,19 +200,28 @@ class Drift:
             self.begin()
         known, device = self._known if self.has_begun else self._coming, outcome.ctx.device
         share, sent, mean = min(1.0, steps / MOMENTUM), outcome.ctx.zeros(), outcome.ctx.zeros()
-        rate = share * (GENTLE + BOLD * CALMS ** (share * (known.count - 1)))
         for tile in outcome.tiles():
             kernels.active(device).add_entries(sent[tile.low : tile.high], tile.sent, self.stretch)
             tile.mean(mean[tile.low : tile.high])
         shifts = [LASTS**share * shift for shift in known.shifts]
         own = list(map(self._site.piece, self._params, shifts))
-        each = zip(own, flat.pieces(sent, own), flat.pieces(mean, own), lengths, strict=False)
-        for rows, q, of_all, length in each:
-            # The larger norm, so that a shift never moves by more than twice rate |mean g|.
-            factor = rate * length.to(device) / torch.maximum(q.norm(), of_all.norm())
-            rows.add_(q.sub_(of_all).mul_(factor).nan_to_num_(0.0, 0.0, 0.0).to(rows.device))
+        norms = known.norms
+        if lengths:
+            latest = torch.stack([each.norm() for each in flat.pieces(mean, own)])
+            norms = _averaged(
+                norms, [torch.stack([*lengths]).to(device), latest], share * NORM_RATE
+            )
+            of_gradients, of_updates = norms
+            # The larger norm, so that no sudden long update moves a shift far.
+            factors = of_gradients / torch.maximum(of_updates, latest)
+            differences = flat.pieces(sent.sub_(mean), own)
+            for rows, move, factor, is_hidden in zip(
+                own, differences, factors, hidden, strict=True
+            ):
+                rate = share * (HIDDEN_RATE if is_hidden else PLAIN_RATE)
+                rows.add_(move.mul_(rate * factor).nan_to_num_(0.0, 0.0, 0.0).to(rows.device))
         yield from self._site.broadcast_in_site(self._params, at, shifts)
-        self._coming = Known(known.count + 1, shifts)
+        self._coming = Known(known.count + 1, shifts, norms=norms)
 
     def frame(self, ctx: RoundContext, asks: bool = False) -> bytes:
         """Returns what this rank sends with a round, and begins the next round's sum.
@@ -300,6 +326,11 @@ def _body(frame: Bytes, rank: int, ctx: RoundContext) -> memoryview:
         return unseal(frame, ctx.address(rank, DRIFT_PART), Kind.HELLO, Kind.UPDATE)[1]
     except FrameError as error:
         raise FrameError(f"{error}. Use the same optimizer and thinwire on all ranks") from error
+
+
+def _averaged(averages: list[Tensor], latest: list[Tensor], rate: float) -> list[Tensor]:
+    pairs = zip(averages or latest, latest, strict=True)
+    return [average.to(new.device).lerp(new, rate) for average, new in pairs]
 
 
 def _sample(grad: Tensor, entries: int) -> Tensor:

@@ -9,7 +9,7 @@ others, but not their earlier moves; so its gains may differ for a while, which 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -163,6 +163,7 @@ class Monitor:
         self,
         anchor: Tensor,
         full: PerTensor | None,
+        hidden: Sequence[bool],
         settings: Settings,
         site: Site,
         at: Address,
@@ -174,6 +175,7 @@ class Monitor:
         Args:
             anchor: this rank's, after the round.
             full: each tensor's gain without the brake; None if the method has no gains.
+            hidden: whether each tensor is a hidden matrix.
             settings: the run's.
             site: this rank's site; all its ranks must call this.
             at: this rank's address there, in the finished round.
@@ -194,11 +196,12 @@ class Monitor:
             self._aside = {name: self._aside[name] for name in frozen}
         if full is not None:
             brake = self._brake or Brake.at(self._trend.values, sample)
-            self._brake = brake.after(values, sample, full)
+            self._brake = brake.after(values, sample, full, self.data_differs)
             # With fragments, a round may begin while another still changes the factor on all.
             if settings.fragments == 1:
                 boost = self._boost or Boost.at(brake.values)
-                self._boost = boost.after(values, sample, H_at(settings.H, at.round), lr, N)
+                steps = H_at(settings.H, at.round)
+                self._boost = boost.after(values, sample, steps, lr, N, hidden)
                 # Both answer the same overshoot, and together they would all but stop a tensor.
                 fell = max(1.0, boost.factor / self._boost.factor)
                 self._brake = replace(self._brake, factors=(self._brake.factors * fell).clip(max=1))

@@ -35,7 +35,7 @@ def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None
     # Not sooner, since late rounds of the other fragments may have begun on some ranks.
     if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
-    usual = np.where(_hidden(worker, outer), *outer.gains(worker.present, inner.adaptive, turn))
+    usual = np.where(hidden_of(worker), *outer.gains(worker.present, inner.adaptive, turn))
     return usual * _boost(worker)
 
 
@@ -45,19 +45,23 @@ def _boost(worker: Worker) -> float:
     return 1.0 if shifts else worker.monitor.boost
 
 
-def _hidden(worker: Worker, outer: Evened) -> tuple[bool, ...]:
+def hidden_of(worker: Worker) -> tuple[bool, ...]:
+    """Returns whether each tensor is a hidden matrix, whose update is orthogonalized."""
+    outer = worker.settings.outer
+    if not isinstance(outer, Evened):
+        return ()
     return hidden_in(outer, worker.whole_spans, worker.convolutions)
 
 
 def gains_of(worker: Worker, round: int) -> list[Gain] | None:
     """Returns each tensor's gain in a round; None if updates go as they are."""
-    outer, full = worker.settings.outer, full_gains(worker, round)
+    full = full_gains(worker, round)
     risen = full_gains(worker, round, round // len(worker.parts))
-    if full is None or risen is None or not isinstance(outer, Evened):
+    if full is None or risen is None:
         return None
     braked = (full * worker.monitor.factors).tolist()
     boosted = partial(Gain.of, boost=_boost(worker))
-    return list(map(boosted, braked, risen.tolist(), _hidden(worker, outer)))
+    return list(map(boosted, braked, risen.tolist(), hidden_of(worker)))
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:

@@ -57,7 +57,7 @@ from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.consistency import follow_changes
-from thinwire.runtime.evened import full_gains, update_of
+from thinwire.runtime.evened import full_gains, hidden_of, update_of
 from thinwire.runtime.late_copies import LateCopies
 from thinwire.runtime.site_meeting import SiteMeeting, report_of_site
 from thinwire.runtime.unlike import follow_updates
@@ -480,7 +480,14 @@ class Round:
         worker, at = self.worker, replace(self.worker.at_site, round=number)
         settings, full = worker.settings, full_gains(worker, number)
         found = yield from worker.monitor.after_round(
-            worker.anchor, full, settings, worker.site, at, self.lr, worker.present
+            worker.anchor,
+            full,
+            hidden_of(worker),
+            settings,
+            worker.site,
+            at,
+            self.lr,
+            worker.present,
         )
         # On every machine, since its owner may see no other log.
         if found and worker.site.rank == 0:

@@ -21,6 +21,7 @@ from thinwire.base.warning import log_warning
 from thinwire.exchange.outcome import Outcome
 from thinwire.replica.site import all_in_site
 from thinwire.replica.worker import Worker
+from thinwire.runtime.evened import hidden_of
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import Address
 
@@ -49,7 +50,7 @@ def follow_updates(
         elif monitor.comparison.found and gathers:
             note_unlike_data(worker, at.round)
     if monitor.data_differs and gathers and corrects:
-        yield from worker.drift.follow(outcome, lengths, steps, at)
+        yield from worker.drift.follow(outcome, lengths, hidden_of(worker), steps, at)
 
 
 def note_unlike_data(worker: Worker, round: int) -> None:
