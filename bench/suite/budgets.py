@@ -14,6 +14,8 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from torch import nn
+
 sys.path.append(str(Path(__file__).parent.parent))
 import run
 import stored
@@ -35,9 +37,9 @@ NAME, COMMAND = "budgets", "python bench/suite/budgets.py"
 BESIDE_DDP = [name for name in TASKS if name not in (*run.COSTLY, *BESIDE_ONE)]
 
 
-def chosen(task: Task, steps: int, bits: float) -> tuple[Stages, float]:
+def chosen(model: nn.Module, steps: int, bits: float) -> tuple[Stages, float]:
     """Returns the schedule that the product's rule gives a run, and its time in steps."""
-    trained = [(name, p) for name, p in task.model(0).named_parameters() if p.requires_grad]
+    trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     spans = Spans.of_tensors(trained)
 
     def size(round: int, sparsity: int) -> int:
@@ -63,7 +65,7 @@ def measure(name: str, task: Task, bits: float, seed: int) -> stored.Row:
         steps = EPOCH // MACHINES
     if not bits:
         return {"loss": run.train(task, run.Run(methods[0], 1, 1), seed)["loss"]}
-    stages, time = chosen(task, steps, bits)
+    stages, time = chosen(task.model(0), steps, bits)
     schedule = tuple(map(tuple, stages.chosen))
     found = run.train(task, run.Run(methods[1], MACHINES), seed, H=schedule)
     return {"loss": found["loss"], "time": round(time / task.steps, 3), "H": stages.text}

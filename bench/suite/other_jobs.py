@@ -1,0 +1,130 @@
+"""Jobs of many kinds on four machines, beside one machine and DDP; and each heuristic switched off.
+
+    python bench/suite/other_jobs.py --mnist DIR --cifar DIR --seeds 0 1 2    # half an hour
+    python bench/suite/other_jobs.py --mnist DIR --cifar DIR --ablate         # an hour
+    python bench/suite/other_jobs.py --jobs linear siren
+
+Results go to bench/results/jobs.json, and jobs.md is generated from them. Runs that are stored
+already are left out, so several processes can share the jobs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import math
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parent.parent))
+import jobs
+import run
+import stored
+from budgets import chosen
+from heuristics import HEURISTICS, observed
+from jobs import Job
+from jobs_page import BUDGET, MACHINES, page
+from non_iid_jobs import non_iid_jobs
+from suite_tasks import Task
+
+import thinwire as tw
+
+NAME = "jobs"
+COMMAND = "python bench/suite/other_jobs.py"
+DEPEND_ON_BATCH = ("contrastive", "moe", "stairs", "onecycle")
+"""Their loss is no mean over samples, so DDP with a divided batch is not one machine's training."""
+
+
+def with_thinwire(job: Job, seed: int, divisor: int) -> float:
+    """Returns a job's loss with the schedule that `H="auto"` chooses."""
+    stages, _ = chosen(job.model(), job.steps * divisor // MACHINES, BUDGET)
+    schedule = tuple(map(tuple, stages.chosen))
+    return jobs.train(job, seed, MACHINES, divisor, **tw.isoloco(H=schedule))
+
+
+class Measurement:
+    """Measures and stores the runs of one job and seed."""
+
+    def __init__(self, name: str, seed: int, folder: Path) -> None:
+        self._name = name
+        self._seed = seed
+        self._folder = folder
+
+    def of_job(self, job: Job, ablates: bool) -> None:
+        train = partial(jobs.train, job, self._seed)
+        self._row("alone", 1, train)
+        divided = partial(with_thinwire, job, self._seed, MACHINES)
+        if job.shards is not None:
+            self._thinwire(MACHINES, divided, HEURISTICS if ablates else ("correction",))
+            return
+        self._row("ddp", 1, partial(train, MACHINES))
+        self._thinwire(1, partial(with_thinwire, job, self._seed, 1), HEURISTICS if ablates else ())
+        if self._name in DEPEND_ON_BATCH:
+            self._row("ddp", MACHINES, partial(train, MACHINES, MACHINES))
+        if self._name != "long":
+            self._thinwire(MACHINES, divided, ())
+
+    def of_task(self, task: Task) -> None:
+        """Switches each heuristic off in a task of suite.md, with overlapped rounds of 8 steps."""
+        keeps_batch = self._name.startswith("one-")
+        how = run.Run("joined" if keeps_batch else "isoloco", MACHINES, late=8)
+        divisor = 1 if keeps_batch else MACHINES
+        self._thinwire(divisor, lambda: run.train(task, how, self._seed)["loss"], HEURISTICS)
+
+    def _thinwire(self, divisor: int, train: Callable[[], float], off: tuple[str, ...]) -> None:
+        acted = self._row("thinwire", divisor, train)["acted"]
+        # Without a heuristic that has never acted, a run has the same bits.
+        for heuristic in (each for each in off if each in acted):
+            self._row("thinwire", divisor, train, heuristic)
+
+    def _row(
+        self, method: str, divisor: int, train: Callable[[], float], off: str = ""
+    ) -> stored.Row:
+        key = {
+            "job": self._name,
+            "method": method,
+            "divisor": divisor,
+            "off": off,
+            "seed": self._seed,
+        }
+        if known := stored.find(stored.rows_of(NAME, self._folder), **key):
+            return known[0]
+        with observed(off) as seen:
+            try:
+                loss = train()
+            except tw.NonFiniteError:
+                loss = math.inf
+        found: stored.Row = {"loss": float(f"{loss:.5g}") if math.isfinite(loss) else None}
+        if method == "thinwire":
+            found |= {"acted": sorted(seen.acted), "warnings": sorted(seen.warnings)}
+        stored.store(NAME, COMMAND, key, found, self._folder)
+        return found
+
+
+def main() -> None:
+    p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    p.add_argument("--mnist", type=Path, default=Path("mnist"), help="the folder of its IDX files")
+    p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
+    p.add_argument("--jobs", nargs="*", help="by default all")
+    p.add_argument("--ablate", action="store_true", help="switch heuristics off, also in suite.md")
+    asked = run.begin_measuring(p)
+    known = jobs.jobs(asked.mnist) | non_iid_jobs(asked.mnist, asked.cifar)
+    tasks = run.tasks(asked.cifar) if asked.ablate else {}
+    names = [*known, *(name for name in tasks if not name.endswith("-long"))]
+    if unknown := set(asked.jobs or ()) - set(names):
+        p.error(f"no such jobs: {', '.join(sorted(unknown))}. Choose from {', '.join(names)}")
+    gc.freeze()  # Each new optimizer searches all objects.
+    for seed in asked.seeds:
+        for name in names if asked.jobs is None else asked.jobs:
+            measurement = Measurement(name, seed, asked.out)
+            if name in known:
+                measurement.of_job(known[name], asked.ablate)
+            else:
+                measurement.of_task(tasks[name])
+    stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
+
+
+if __name__ == "__main__":
+    main()
