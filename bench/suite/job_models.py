@@ -13,6 +13,8 @@ from torch.nn.functional import cross_entropy, mse_loss, softplus
 
 
 class Model(nn.Module):
+    """A model with its losses."""
+
     def score(self, *rows: Tensor) -> Tensor:
         """Returns the loss by which held-out data judge it."""
         return self(*rows)
@@ -59,6 +61,8 @@ def convnet() -> Model:
 
 
 class Sine(nn.Module):
+    """A SIREN's activation."""
+
     def forward(self, x: Tensor) -> Tensor:
         return (30 * x).sin()
 
@@ -92,6 +96,8 @@ class PINN(Model):
 
 
 class Factors(Model):
+    """Predicts a rating from a row of each of two tables."""
+
     def __init__(self) -> None:
         super().__init__()
         self.users = table(300, 8, 0.1)
@@ -102,6 +108,8 @@ class Factors(Model):
 
 
 class VAE(Model):
+    """A variational autoencoder of digits."""
+
     def __init__(self) -> None:
         super().__init__()
         self.encoder = mlp(196, 64, 16)
@@ -116,6 +124,8 @@ class VAE(Model):
 
 
 class Diffusion(Model):
+    """Predicts the noise in the middle of a digit."""
+
     def __init__(self) -> None:
         super().__init__()
         self.network = mlp(72, 96, 96, 64, activation=nn.SiLU)
@@ -175,6 +185,8 @@ class Contrastive(Model):
 
 
 class LSTM(Model):
+    """Reads a sequence, and predicts one number."""
+
     def __init__(self) -> None:
         super().__init__()
         self.cell = nn.LSTM(2, 32, batch_first=True)
@@ -186,6 +198,8 @@ class LSTM(Model):
 
 
 class GNN(Model):
+    """Three layers of message passing."""
+
     def __init__(self) -> None:
         super().__init__()
         self.layers = nn.ModuleList(nn.Linear(width, 32) for width in (8, 64, 64))
@@ -212,6 +226,8 @@ class Regularized(Model):
 
 
 class Experts(Regularized):
+    """A mixture of four experts, of which a router chooses one."""
+
     def __init__(self) -> None:
         super().__init__()
         self.router = nn.Linear(32, 4)
@@ -227,6 +243,8 @@ class Experts(Regularized):
 
 
 class VQVAE(Regularized):
+    """An autoencoder with a codebook."""
+
     def __init__(self) -> None:
         super().__init__()
         self.encoder = mlp(196, 64, 32)
