@@ -11,8 +11,9 @@ import typer
 
 from thinwire.errors import ConfigError
 from thinwire_cli.output import document, echo, size, write_json
+from thinwire_cli.overview import overview
 from thinwire_cli.place import place_of
-from thinwire_cli.status import open_run, overview
+from thinwire_cli.status import open_run
 
 
 def bucket_status(

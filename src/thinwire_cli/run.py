@@ -129,6 +129,14 @@ def run(
             "By default it is measured; once one is typed, machines without one count as 1.",
         ),
     ] = None,
+    restart: Annotated[
+        bool,
+        typer.Option(
+            "--restart",
+            help="Start a joined machine's command again if it fails or hangs, until the run is "
+            "done. Five failures in a row without progress end it, and so does a signal.",
+        ),
+    ] = False,
     max_bandwidth: Annotated[
         str | None,
         typer.Option(
@@ -148,8 +156,10 @@ def run(
 
     Both work with the trainers of Hugging Face and Lightning. Exit code,
     signals and output are the command's own. But a joined machine exits with 0
-    only if the run is done, or after `thinwire stop`: a loop can keep it going.
+    only if the run is done, or after `thinwire stop`.
     """
+    if not hasattr(os, "fork"):
+        raise ConfigError("`thinwire run` needs Linux or macOS; on Windows, use WSL")
     given = _once([*map(_named_value, values or ()), *([] if H is None else [("H", _steps(H))])])
     settings = {name: given.pop(name) for name in SETTINGS if name in given}
     settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
@@ -163,11 +173,11 @@ def run(
     if limit is not None:
         chosen["max_bandwidth"] = limit
     joining = None
-    if own_data or (join, listen, machine, speed) != (None,) * 4:
+    if own_data or restart or (join, listen, machine, speed) != (None,) * 4:
         from thinwire_cli.join.options import check, parse_join_options
 
         joining = parse_join_options(join, listen, machine, own_data, command, key is not None)
-        joining = replace(joining, speed=speed)
+        joining = replace(joining, speed=speed, restarts=restart)
         check(joining, command, chosen)
     elif file:
         read_key_file(file)

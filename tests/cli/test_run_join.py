@@ -26,6 +26,7 @@ from thinwire_cli import main
 from thinwire_cli.join import registry, slurm
 from thinwire_cli.join.heartbeat import Heartbeat
 from thinwire_cli.join.options import JoinOptions, check, parse_join_options
+from thinwire_cli.join.resize import settle_size
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
 QUICK = (
@@ -412,9 +413,72 @@ def test_slurm_numbers_the_machines_and_the_command_sees_one(
     joining = parse_join_options(None, "n0:7077", None, False, command)
     check(joining, command, {"key": "key", "settings": {}})
     assert joining == JoinOptions("thinwire://n0:7077", None, 1, 3, False)
-    assert slurm.single_node_environment(SLURM) == {
-        "SLURM_NODEID": "0", "SLURM_NNODES": "1", "SLURM_NODELIST": "n1", "SLURMD_NODENAME": "n1",
-        "SLURM_JOB_ID": "7",
-    }  # fmt: skip
+    outside = {
+        "SLURM_NODEID": "0",
+        "SLURM_NNODES": "1",
+        "SLURM_NODELIST": "n1",
+        "SLURMD_NODENAME": "n1",
+    }
+    assert slurm.single_node_environment(SLURM, command) == outside
+    gpus = {"SLURM_GPUS_ON_NODE": "8"}
+    assert slurm.single_node_environment(SLURM | gpus, ["python"]) == outside | gpus
+    only_task = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_NTASKS": "1"}
+    assert slurm.single_node_environment(SLURM, ["python"]) == outside | only_task
     with pytest.raises(ConfigError, match="24 tasks for 3 machines"):
         slurm.machine_of({**SLURM, "SLURM_NTASKS": "24"})
+
+
+def test_the_ranks_of_a_whole_kubernetes_job_are_hidden() -> None:
+    job = {"RANK": "2", "WORLD_SIZE": "4", "MASTER_ADDR": "job-master-0", "PET_NNODES": "4"}
+    alone = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "PET_NNODES": "1"}
+    assert slurm.single_node_environment(job, ["python"]) == alone
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("works_at", "starts", "code"), [(3, 3, 0), (9, 5, 1)])
+def test_restart_repeats_a_command_up_to_a_limit(machines, works_at, starts, code) -> None:
+    script = f'echo >> starts; [ "$(wc -l < starts)" -eq {works_at} ]'
+    started = machines.start("--join run --machine 0/1 --restart", "sh", "-c", script)
+    assert ("gives up" in started.stderr.read(), started.wait(30)) == (bool(code), code)
+    assert len(Path("starts").read_text()) == starts
+
+
+@pytest.mark.slow
+def test_a_signal_ends_the_restarts_and_a_run_without_steps_takes_another_size(machines) -> None:
+    script = 'echo "$WANDB_RUN_GROUP $THINWIRE_MACHINES"; exec cat'
+    groups = set()
+    for N in (3, 2):
+        started = machines.start(f"--join run --machine 0/{N} --restart", "sh", "-c", script)
+        group, size = started.stdout.readline().split()
+        groups.add(group)
+        started.terminate()
+        assert (int(size), started.wait(30)) == (N, -signal.SIGTERM)
+    assert len(groups) == 1
+
+
+def test_a_store_that_deletes_nothing_stops_and_continues_many_times(monkeypatch) -> None:
+    def refuse(names) -> None:
+        raise PermissionError("Access Denied")
+
+    writer, reader = registry_of(0), registry_of(1)
+    monkeypatch.setattr(writer.store, "remove", refuse)
+    for _ in range(3):
+        for act, is_stopped in ((writer.ask_to_stop, True), (writer.continue_run, False)):
+            writer.poll()
+            act()
+            reader.poll()
+            assert reader.stop == is_stopped
+
+
+def test_only_a_stopped_run_with_a_model_takes_another_size() -> None:
+    old = registry_of(0)
+    old.write(registry.HEARTBEATS, 0, (1, 1, 1), Heartbeat("failed", run=old.seed).to_bytes())
+    for name in ("run.json", "machines/ranks/0"):
+        old.store.create(name, b"1")
+    new = registry.Registry(old.store, 3)
+    with pytest.raises(ConfigError, match="call `thinwire stop`"):
+        settle_size(new, decides=True)
+    old.ask_to_stop()
+    settle_size(new, decides=True)
+    assert new.find() == old.seed
+    assert (new.store.get("run.json"), new.store.names("machines/ranks")) == (b"1", [])

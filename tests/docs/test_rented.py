@@ -1,4 +1,4 @@
-"""The loops of docs/rented.md repeat a command that `thinwire run` takes, until it exits with 0."""
+"""In each recipe of docs/rented.md, `thinwire run --restart` is the process that gets SIGTERM."""
 
 import os
 import re
@@ -13,19 +13,22 @@ import typer
 from thinwire_cli import app
 
 PAGE = (Path(__file__).parents[2] / "docs" / "rented.md").read_text()
-LOOPS = re.findall(r"^ *(until .*?; done)$", PAGE, re.DOTALL | re.MULTILINE)
+RECIPES = re.findall(r"^ *(exec .*?train\.py)$", PAGE, re.DOTALL | re.MULTILINE)
 
 
 @pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
 @pytest.mark.parametrize("number", range(3), ids=["shell", "Slurm", "SkyPilot"])
-def test_a_loop_starts_its_machine_again_until_the_run_is_done(number: int, tmp_path) -> None:
-    stand_ins = {"thinwire": 'echo "$@" >> calls; [ "$(wc -l < calls)" -eq 3 ]', "sleep": ":"}
-    for name, body in stand_ins.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
-        (tmp_path / name).chmod(0o755)
+def test_the_launcher_takes_the_place_of_the_shell(number: int, tmp_path) -> None:
+    (tmp_path / "thinwire").write_text('#!/bin/sh\necho $$ "$@"\n')
+    (tmp_path / "thinwire").chmod(0o755)
     given = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_ARRAY_TASK_ID": "0", "MACHINE": "0"}
-    subprocess.run(["bash", "-c", LOOPS[number]], cwd=tmp_path, env=given, timeout=30, check=True)
-    *_, last = calls = (tmp_path / "calls").read_text().splitlines()
-    name, *words = shlex.split(last)
+    script = f"echo $$; {RECIPES[number]}; false"
+    printed = subprocess.check_output(["bash", "-c", script], env=given, timeout=30, text=True)
+    shell, launcher, name, *words = shlex.split(printed)
     parsed = typer.main.get_command(app).commands[name].make_context(name, words).params
-    assert (len(calls), parsed["machine"], parsed["command"][-1]) == (3, "0/4", "train.py")
+    assert launcher == shell
+    assert (parsed["restart"], parsed["machine"], parsed["command"][-1]) == (
+        True,
+        "0/4",
+        "train.py",
+    )

@@ -30,7 +30,8 @@ from thinwire.bucket import layout
 from thinwire.bucket.reader import newest_model
 from thinwire.runtime import state_dict
 from thinwire.snapshots import content
-from thinwire_cli.status import open_run, overview
+from thinwire_cli.overview import overview
+from thinwire_cli.status import open_run
 
 SAMPLES = Path(__file__).with_name("samples")
 

@@ -243,10 +243,10 @@ def test_a_slower_script_follows_the_rate_and_ends_with_the_run(train, data, wir
 @pytest.mark.parametrize("job", [jobs.steps, jobs.epochs])
 def test_a_machine_that_would_only_hold_up_the_run_gets_its_model(train, job, typed) -> None:
     ends, logs = train(job, seconds=(0.1, 5.0), typed=typed, warns=True)
-    assert ends[0]["ratios"][-1] == (1, 0)
-    assert all(log.count("it takes no part") == 1 for log in logs)
+    assert ends[0]["ratios"][-1] == ((1, 0) if typed else (16, 1))
+    assert logs[0].count("it takes no part" if typed else "rounds do not wait for it") == 1
     assert "sent nothing in time" not in logs[0]
-    if job is jobs.epochs:
+    if job is jobs.epochs and typed:
         assert sorted(ends[0]["seen"][-1]) == list(range(ROWS))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -149,6 +149,7 @@ class Machine:
         scripts: each start of its script.
         is_done: whether its loop has ended.
         received_before_fault: the bytes that its link had received when its last fault struck.
+        on_call: is told of each of its store calls.
         errors: those with which its scripts and launchers have failed.
     """
 
@@ -177,6 +178,8 @@ class Machine:
         self._hangs_until = self._slow_until = self._outage_until = 0.0
         self._faults = [fault for fault in scenario.faults if fault.machine == number]
         self._furthest_step = 0
+        self._deadlocked: Process | None = None
+        self.on_call: Callable[[Process, str, str], None] = lambda process, kind, name: None
         self._scheduler.after(hardware.starts_at, self._start_launcher)
 
     @property
@@ -238,14 +241,19 @@ class Machine:
     def _run_machine(self, process: Process) -> int:
         """Does what `thinwire_cli.join.machine.run_machine` does."""
         N = len(self.scenario.machines)
+        restarts = self.scenario.restarts
         if not self.listens:
             store = self.open_store(process)
-            options = JoinOptions(str(store), None, self.number, N, own_data=False)
+            options = JoinOptions(
+                str(store), None, self.number, N, own_data=False, restarts=restarts
+            )
             return Launcher(options, Registry(store, N, process), self).run(None)
         self._is_claimed = False
         process.wait_until(lambda: self.listener is None or not self.listener.is_open)
         self.listener = Listener(self.disk.folder, self.link, process)
-        options = JoinOptions("/run", Address.of("0.0.0.0:7077"), self.number, N, own_data=False)
+        options = JoinOptions(
+            "/run", Address.of("0.0.0.0:7077"), self.number, N, own_data=False, restarts=restarts
+        )
         keeper = PortKeeper(self, Registry(self.disk.folder, None, process), self.number)
         return Launcher(options, Registry(self.disk.folder, N, process), self).run(keeper)
 
@@ -293,6 +301,8 @@ class Machine:
         process.sleep(self.hardware.step_seconds * (SLOWDOWN if is_slow else 1))
         while (left := self._hangs_until - self._scheduler.now) > 1e-9:
             process.sleep(left)
+        if process is self._deadlocked:
+            process.wait_until(lambda: False)
 
     def has_stepped(self, script: Script) -> None:
         self._furthest_step = max(self._furthest_step, script.step)
@@ -313,6 +323,8 @@ class Machine:
         self._faults.append(fault)
 
     def _on_call(self, process: Process, kind: str, name: str, is_after: bool) -> None:
+        if is_after:
+            self.on_call(process, kind, name)
         if self._scheduler.now < self._outage_until and not self.listens:
             process.sleep(1e-3)
             raise ConnectionError("the network is unreachable")
@@ -360,6 +372,9 @@ class Machine:
             self._pause(fault.seconds)
         elif fault.kind == "hang":
             self._hangs_until = now + fault.seconds
+        elif fault.kind == "deadlock":
+            self._deadlocked = self.scripts[-1].process
+            self._deadlocked.on_exit.append(lambda: self._cluster.trouble_until(RESTART_SECONDS))
         elif fault.kind == "slow steps":
             self._slow_until = now + fault.seconds
         elif fault.kind == "slow link":

@@ -10,7 +10,7 @@ from thinwire.base.units import format_seconds
 
 FaultKind = Literal[
     "kill", "crash", "SIGTERM", "pause", "hang", "slow steps", "slow link", "empty disk",
-    "lost listener", "failed call", "outage", "lost folder",
+    "lost listener", "failed call", "outage", "lost folder", "deadlock",
 ]  # fmt: skip
 """
 kill            the machine loses its power, and returns with its disk
@@ -18,6 +18,7 @@ crash           only its script dies; the launcher reports that
 SIGTERM         the script may save; the machine returns with its disk
 pause           all its processes and its link stand still
 hang            its script stands still in a step, while the launcher sends heartbeats
+deadlock        the same, until the script is killed
 slow steps      its steps take five times as long
 slow link       its link carries a fifth
 empty disk      another machine takes its place
@@ -82,6 +83,7 @@ class Scenario:
         save_every: steps between two checkpoints of a script; 0 for none.
         handles_sigterm: whether a script then saves and exits; else it dies.
         status_interval: seconds between two looks of a launcher. The real 0.1 is slow to simulate.
+        restarts: whether the launchers have `--restart`.
         seed: of the random numbers that processes draw.
     """
 
@@ -98,6 +100,7 @@ class Scenario:
     save_every: int = 0
     handles_sigterm: bool = True
     status_interval: float = 2.0
+    restarts: bool = False
     seed: int = 0
 
     def crossing_seconds(self) -> float:
@@ -122,6 +125,16 @@ CROSSING_SECONDS = (0.3, 3.0, 3.0, 30.0, 30.0, 300.0)
 
 
 def from_seed(seed: int) -> Scenario:
+    """Returns the scenario of a seed. Some have `--restart`, and of those some a deadlock."""
+    scenario = replace(_drawn(seed), restarts=seed % 4 == 2)
+    if seed % 16 == 2:
+        machine = seed // 16 % len(scenario.machines)
+        deadlock = Fault("deadlock", machine, step=scenario.steps // 2, counts="all")
+        scenario = replace(scenario, faults=(*scenario.faults, deadlock))
+    return scenario
+
+
+def _drawn(seed: int) -> Scenario:
     """Returns a short run with up to three faults."""
     draw = random.Random(seed)
     N = draw.choice((2, 2, 2, 3, 3, 4))
@@ -156,7 +169,7 @@ def from_seed(seed: int) -> Scenario:
 
 
 def _fault(draw: random.Random, scenario: Scenario) -> Fault:
-    kind = draw.choice(get_args(FaultKind)[:-1])
+    kind = draw.choice(get_args(FaultKind)[:-2])
     machine = draw.randrange(len(scenario.machines))
     if kind == "lost listener" and scenario.listener is not None:
         machine = scenario.listener

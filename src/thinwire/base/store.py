@@ -157,9 +157,18 @@ def lasts(error: BaseException) -> bool:
         or any(
             getattr(error, n, 0) in (401, 403, 405, 501) for n in ("status", "status_code", "code")
         )
+        or _status_behind(error) in (405, 501)
         or type(error).__name__ in _REFUSALS
         or str(error).startswith("Forbidden")  # gcsfs raises a plain OSError.
     )
+
+
+def _status_behind(error: BaseException) -> int | None:
+    """Returns the HTTP status of an error of s3fs, which keeps botocore's as the cause."""
+    answer = getattr(error.__cause__, "response", None)
+    if not isinstance(answer, Mapping):
+        return None
+    return int(answer.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
 
 
 def _says_it_exists(error: BaseException) -> bool:
@@ -171,10 +180,8 @@ def _says_it_exists(error: BaseException) -> bool:
     """
     if isinstance(error, FileExistsError) or type(error).__name__ == "ResourceExistsError":
         return True
-    # s3fs raises EINVAL for many answers, and keeps botocore's error as the cause.
-    answer = getattr(error.__cause__, "response", None)
-    if isinstance(answer, Mapping):
-        return bool(answer.get("ResponseMetadata", {}).get("HTTPStatusCode") == 412)
+    if (status := _status_behind(error)) is not None:
+        return status == 412
     return getattr(error, "errno", None) == errno.EINVAL or any(
         getattr(error, name, 0) == 412 for name in ("status", "status_code", "code")
     )
@@ -321,10 +328,10 @@ class FolderStore(Backend):
                 return path.read_bytes()
             except (FileNotFoundError, NotADirectoryError):
                 if again:
-                    # NFS may remember for half a minute that there was no such file. To list the
-                    # folder makes it look.
-                    with suppress(OSError):
-                        os.listdir(path.parent)
+                    # NFS may remember for half a minute that there was no such file. To open the
+                    # folder makes it look; all its names would be one for each round so far.
+                    with suppress(OSError), os.scandir(path.parent) as entries:
+                        next(entries, None)
         return None
 
     def names(self, folder: str) -> list[str]:
@@ -390,6 +397,7 @@ class UrlStore(Backend):
         # memory:// belongs to this process, whose threads could come between look and write.
         self._one_call = _ONE if self._protocol == "memory" else threading.RLock()
         self._fs: Any = None
+        self._has_conditions = False
         try:
             self._connect()
         except Exception as error:
@@ -443,6 +451,7 @@ class UrlStore(Backend):
                 fs.pipe_file(self._at(name), b"2", mode="create")
         except Exception as error:
             if created and _says_it_exists(error):
+                self._has_conditions = True
                 return True
             if not lasts(error):
                 raise
@@ -463,6 +472,10 @@ class UrlStore(Backend):
             except FileExistsError:
                 return False
             except Exception as error:
+                if _status_behind(error) == 501 and not self._has_conditions:
+                    # Only clients that decide something have asked by `probe`.
+                    self.exclusive = False
+                    return self.create(name, data)
                 # Some stores raise another error if the object exists.
                 if lasts(error) or not fs.exists(self._at(name)):
                     raise

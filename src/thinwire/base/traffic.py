@@ -114,6 +114,10 @@ class LinkMeter:
         self._read = read
         self._reported = (0, 0)
 
+    def total(self) -> tuple[int, int]:
+        """Returns all bytes sent and received."""
+        return self._read()
+
     def since_last_report(self) -> tuple[int, int]:
         """Returns the bytes sent and received that no training has reported at its end."""
         sent, received = self._read()

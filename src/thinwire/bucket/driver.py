@@ -118,7 +118,7 @@ class Driver:
         self.outages = 0
         self.on_transfer: Callable[[bool], None] = lambda is_moving: None
         self._launcher = launcher
-        self._has_reached_store = False
+        self._has_reached_store = launcher is not None  # A launcher has, before its command began.
         self._warned_of_removal = False
         self._pool = system.thread_pool(PARALLEL_CALLS, "thinwire-bucket")
 

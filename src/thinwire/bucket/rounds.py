@@ -462,7 +462,8 @@ class StoreRounds(Group):
                 continue
             began = yield from now()
             self._takes_other_density(decision.manifest)
-            self._site.encode(self.rank, self.fingerprint, posts=False)
+            senders = 1 + max(decision.frames)
+            self._site.encode(self.rank, self.fingerprint, posts=False, senders=senders)
             yield from self._apply(round, decision, began, update=b"")
         return worker.round - first
 

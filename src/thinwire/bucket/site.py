@@ -132,7 +132,7 @@ class WholeWorker:
 
     # Running a round.
 
-    def encode(self, rank: int, run: int, posts: bool) -> bytes:
+    def encode(self, rank: int, run: int, posts: bool, senders: int = 0) -> bytes:
         """Begins an attempt at the round, and returns the worker's compressed update.
 
         Args:
@@ -140,6 +140,7 @@ class WholeWorker:
             run: the run's fingerprint.
             posts: whether the worker uploads an update. If it only replays the round, the result
                 is b"".
+            senders: one more than the highest rank in the round, if that is known.
 
         Raises:
             NonFiniteError: the update contains a NaN or an infinity.
@@ -147,7 +148,10 @@ class WholeWorker:
         worker = self.worker
         round = self.round
         assert round is not None
-        with self._calls.on_all_ranks(self.encode, rank=rank, run=run, posts=posts):
+        with self._calls.on_all_ranks(
+            self.encode, rank=rank, run=run, posts=posts, senders=senders
+        ):
+            self._N = max(self._N, senders)  # The run may have had more workers in earlier rounds.
             self._drop_attempt()
             gather = over_a_bucket(worker.settings.exchange)
             assert isinstance(gather, Gather)

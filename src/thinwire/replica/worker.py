@@ -479,6 +479,11 @@ class Worker:
         """Makes `state_dict` of the model return what the model holds, since no round follows."""
         self.reads_own = True
 
+    @property
+    def may_overlap(self) -> bool:
+        """Whether a round may run in a second thread, which can abort a process that uses MPS."""
+        return self.named[0][1].device.type != "mps"
+
     # The correction of its gradients.
 
     @property

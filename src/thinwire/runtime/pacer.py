@@ -280,6 +280,7 @@ class Pacer:
         step = _microseconds(self.step_seconds * self.speed)
         share = 1 / self._route.N if self._share is None else self._share
         overlaps = self.overlaps and worker.placement.budget.overlaps and self._finds_room(round)
+        overlaps = overlaps and worker.may_overlap
         # A slower machine can only estimate the steps of the fastest.
         knows_end = self.speed == 1 and self.last_step >= max(1, position)
         times = times._replace(

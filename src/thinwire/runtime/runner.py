@@ -394,6 +394,8 @@ class RoundRunner:
         return self.on_way[0].work.is_completed() or self.local + 1 >= self._steps_of_round()
 
     def _late_now(self) -> int:
+        if not self.worker.may_overlap:
+            return 0
         if self.worker.change is not None:
             # All ranks must first take over what the program has changed, without local steps.
             return 0

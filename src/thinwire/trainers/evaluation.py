@@ -227,6 +227,8 @@ class _Trained:
 
     def look(self, module: nn.Module, makes_data: bool) -> None:
         """Shows the agreed weights for a call that does not train, if it is an evaluation."""
+        for call in self._rounds.on_other_pass:
+            call()
         unsure = module.training or torch.is_grad_enabled()
         self._passes += unsure and not self.in_graph
         if makes_data:

@@ -32,6 +32,7 @@ class HookedRounds(LocalSGD):
         before_step, after_step: functions that are called around each local step.
         after_inner_step: those that are called when the weights have moved, before any round.
         on_training_pass: those that get the arguments of a step's forward passes.
+        on_other_pass: those that are called for each forward pass that does not train.
         on_score: those that are called when an evaluation begins, once between two steps.
         on_rollout: those that are called before a forward pass that makes training data.
         skips: counts backward passes, to find steps that the program has left out.
@@ -49,6 +50,7 @@ class HookedRounds(LocalSGD):
         self.after_step: list[Callable[[], None]] = []
         self.after_inner_step: list[Callable[[], None]] = []
         self.on_training_pass: list[Callable[[Any], None]] = []
+        self.on_other_pass: list[Callable[[], None]] = []
         self.on_score: list[Callable[[], None]] = []
         self.on_rollout: list[Callable[[], None]] = []
         self.skips, self.on_detach = SkippedSteps(), ExitStack()

@@ -5,6 +5,8 @@ These modules decide. They are given a clock and a store, so tests/simulator run
     launcher.py     admits the machine, runs its command, and chooses the exit code
     supervisor.py   sends this machine's heartbeats, and acts on those of the others
     shutdown.py     ends the command after `thinwire stop`, or when the run is done without it
+    hangs.py        tells a script that hangs from one that evaluates or waits
+    resize.py       continues a stopped run with another number of machines
     peer_log.py     logs what has happened to the other machines
     port_keeper.py  keeps a listener's port open for as long as other machines need it
     registry.py     the heartbeats in the run's store

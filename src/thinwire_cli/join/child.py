@@ -9,14 +9,20 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import NoReturn
+
+import psutil
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.script.joined.channel import NOTIFIED, STOPPING, FolderChannel
 from thinwire_cli.join import keeper
 
-_KEEPER = "import os, runpy; runpy.run_path(os.environ.pop('_KEEPER'), run_name='__main__')"
+_KEEPER = (
+    "import os, runpy, sys; sys.path.append(os.environ.pop('_KEEPER_PATH')); "
+    "runpy.run_path(os.environ.pop('_KEEPER'), run_name='__main__')"
+)
 """Keeps our name out of the keeper's arguments. Otherwise a signal to all processes of that name
 would look like a signal to the whole process group, and would never reach the command."""
 
@@ -79,6 +85,7 @@ class Child:
             with self._theirs as theirs:
                 theirs.set_inheritable(True)
                 own = {"_KEEPER": keeper.__file__, "_KEEPER_FOLDER": str(self._channel.folder)}
+                own["_KEEPER_PATH"] = str(Path(psutil.__file__).parents[1])
                 keeper_process = subprocess.Popen(
                     [sys.executable, "-I", "-S", "-c", _KEEPER, str(theirs.fileno()), *command],
                     env={**environment, **own},

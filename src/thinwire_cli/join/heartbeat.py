@@ -48,7 +48,10 @@ class Heartbeat:
         waiting: the share of the time in which it has recently waited for rounds.
         waited: the seconds for which it has waited for rounds since this start.
         first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
-        transfer, upload: see `Status`.
+        transfer, upload, H, left_out: see `Status`.
+        since_step, since_round: the seconds since its script's last step and round; -1 for none.
+        is_hung: see `HangWatch`.
+        sent, received: the bytes on its link since this start.
     """
 
     state: State = "starting"
@@ -76,11 +79,18 @@ class Heartbeat:
     is_transferring: bool = False
     transfer: list[Any] = field(default_factory=list)
     upload: list[Any] = field(default_factory=list)
+    H: int = 0
+    left_out: float = 0.0
+    since_step: int = -1
+    since_round: int = -1
+    is_hung: bool = False
+    sent: int = 0
+    received: int = 0
 
     @property
     def urgent(self) -> tuple[object, ...]:
         """What the other machines must learn at once when it changes."""
-        script = (self.first_step, self.holds, self.has_rounds, self.idle_at)
+        script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
         link = (self.is_transferring, self.transfer[:3], bool(self.upload))
         return self.state, self.reason, script, link
 
@@ -136,6 +146,24 @@ def read_history(data: bytes | None) -> list[Point]:
         return []
     points = (Point(*row) for row in rows if isinstance(row, list) and len(row) == 6)
     return [p for p in points if all(map(_is_number, p._replace(loss=p.loss or 0.0)))]
+
+
+class Event(NamedTuple):
+    """What has happened to a machine, such as "has failed". Events are stored among its points."""
+
+    time: float
+    step: int
+    text: str
+
+
+def read_events(data: bytes | None) -> list[Event]:
+    """Returns the events in a history's object; none if it is damaged or too large."""
+    rows = _parsed(data, HISTORY_LIMIT)
+    if not isinstance(rows, list):
+        return []
+    events = (Event(*row) for row in rows if isinstance(row, list) and len(row) == 3)
+    sound = (e for e in events if all(map(_is_like, e, Event(0.0, 0, ""))))
+    return [event._replace(text=one_line(event.text, MAX_REASON)) for event in sound]
 
 
 def _parsed(data: bytes | None, limit: int) -> Any:

@@ -1,7 +1,7 @@
 """A subreaper between `thinwire run` and its command, which signals and kills the process tree.
 
 A parent-death signal would not be enough: torchrun's ranks have their own sessions, and outlive it.
-On Linux this process, the keeper, adopts such orphans. It imports only the standard library.
+On Linux this process, the keeper, adopts such orphans. It imports nothing of thinwire.
 
 Its arguments are a socket to the parent, and the command. The parent sends one byte for each
 signal. It receives the command's exit code, or the reason why the command cannot start.
@@ -30,6 +30,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
+import psutil
+
 STOP_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT")
 FORWARDED_SIGNALS = (*STOP_SIGNALS, "SIGUSR1", "SIGUSR2")
 SHELLS = ("sh", "ash", "bash", "busybox", "csh", "dash", "fish", "ksh", "tcsh", "zsh")
@@ -41,6 +43,7 @@ ORPHAN_GRACE_PERIOD = 300.0
 """Seconds that orphans have to save a checkpoint after the command itself has exited."""
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
+_SEEN: set[psutil.Process] = set()
 
 
 class Process(NamedTuple):
@@ -262,21 +265,17 @@ def _monitor_signals(parent_fd: int, keeper_fd: int) -> NoReturn:
 
 
 def _descendants(exclude: int) -> dict[int, Process]:
-    """Returns the living descendants of this process by pid; empty except on Linux."""
+    """Returns the living descendants of this process by pid."""
+    # Only Linux lets this process adopt orphans, so those that it has seen are remembered.
+    _SEEN.update(psutil.Process().children(recursive=True))
     processes = {}
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, ValueError):
-            # The fields follow the program's name, which may itself contain a parenthesis.
-            _, _, fields = (entry / "stat").read_bytes().rpartition(b")")
-            state, parent, group = fields.split()[:3]
-            if state != b"Z":
-                processes[int(entry.name)] = Process(int(parent), int(group), False)
-    own_pid = os.getpid()
-    return {
-        pid: process._replace(is_shell=_is_shell(pid))
-        for pid, process in processes.items()
-        if pid != exclude and own_pid in _ancestors(pid, processes)
-    }
+    for process in _SEEN:
+        with suppress(psutil.Error, OSError):
+            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                group = os.getpgid(process.pid)
+                processes[process.pid] = Process(process.ppid(), group, _is_shell(process))
+    processes.pop(exclude, None)
+    return processes
 
 
 def _ancestors(pid: int, tree: dict[int, Process]) -> Iterator[int]:
@@ -294,13 +293,15 @@ def _all_ancestors_are_shells(pid: int, tree: dict[int, Process]) -> bool:
     return all(tree[ancestor].is_shell for ancestor in _ancestors(pid, tree))
 
 
-def _is_shell(pid: int) -> bool:
-    with suppress(OSError):
-        return Path(os.readlink(f"/proc/{pid}/exe")).name in SHELLS
+def _is_shell(process: psutil.Process) -> bool:
+    with suppress(psutil.Error):
+        # A new object, since psutil caches the name, and a shell may have replaced itself.
+        return Path(psutil.Process(process.pid).exe()).name in SHELLS
     return False
 
 
 def _ignores(pid: int, signum: int) -> bool:
+    """Returns False except on Linux; psutil does not tell."""
     with suppress(OSError, ValueError, IndexError):
         status = Path(f"/proc/{pid}/status").read_bytes()
         ignored_mask = int(status.partition(b"SigIgn:")[2].split()[0], 16)

@@ -9,23 +9,36 @@ from typing import NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.text import one_line
+from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME
-from thinwire.script.joined.channel import State
+from thinwire.script.joined.channel import State, Status
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, Heartbeat
 from thinwire_cli.join.host import Admission, Command, Host
 from thinwire_cli.join.keeper import STOP_SIGNALS
 from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.port_keeper import PortKeeper
-from thinwire_cli.join.registry import HEARTBEATS, NEW_RUN, SILENCE_TIMEOUT, Registry, Version
+from thinwire_cli.join.registry import (
+    HEARTBEATS,
+    NEW_RUN,
+    SILENCE_TIMEOUT,
+    Registry,
+    Unreachable,
+    Version,
+)
+from thinwire_cli.join.resize import settle_size
 from thinwire_cli.join.shutdown import Shutdown
 from thinwire_cli.join.supervisor import Intervals, Supervisor
 from thinwire_cli.signals import Interrupted
 
 TIMEOUT_AFTER_SIGNAL = 1.0
 """Seconds for which a machine that was told to stop tries to send its last heartbeat."""
+MAX_FUTILE_STARTS = 5
+"""With `--restart`, so many starts in a row may fail without getting anywhere."""
+FRUITFUL_SECONDS = 600.0
+"""A start has got somewhere if it has reached a new step, or has trained for so long."""
 
 
 class Outcome(NamedTuple):
@@ -52,6 +65,8 @@ class Launcher:
         self._system = registry.system
         self._host = host
         self._stopped_by = 0
+        self._futile_starts = 0
+        self._hangs = 0
 
     def run(self, port: PortKeeper | None) -> int:
         """Returns the exit code for a loop around the command.
@@ -71,12 +86,7 @@ class Launcher:
                 "This machine continues that run. For a new run, stop all machines first",
             )
         try:
-            while (code := self._start()) is None:
-                log_warning(
-                    "old-run",
-                    "another machine has brought the run that it trains, so the command starts "
-                    "again and continues that run. For a new run, stop all machines first",
-                )
+            code = self._start_until_done()
         except ConfigError:
             if port is not None:
                 port.serve_after_command(has_failed=True, stopped_by=0)
@@ -84,6 +94,40 @@ class Launcher:
         if port is not None:
             port.serve_after_command(code != 0, self._stopped_by)
         return code
+
+    def _start_until_done(self) -> int:
+        while True:
+            try:
+                code = self._start()
+            except Unreachable as error:
+                if not self._restarts_after(str(error)):
+                    raise
+                continue
+            if code is None:
+                log_warning(
+                    "old-run",
+                    "another machine has brought the run that it trains, so the command starts "
+                    "again and continues that run. For a new run, stop all machines first",
+                )
+            elif not code or not self._restarts_after(f"the command has ended with code {code}"):
+                return code
+
+    def _restarts_after(self, failure: str) -> bool:
+        """Returns whether the command starts again, after a pause that doubles each time."""
+        if self._stopped_by or not self._options.restarts:
+            return False
+        self._futile_starts += 1
+        if self._futile_starts >= MAX_FUTILE_STARTS:
+            log_warning(
+                "stopped",
+                "%s. It has failed %d times without getting further, so this machine gives up. "
+                "Fix the error, and run the same command again", failure, self._futile_starts,
+            )  # fmt: skip
+            return False
+        pause = timing.HEARTBEAT_INTERVAL * 2 ** (self._futile_starts - 1)
+        log_warning("machine-away", "%s. This machine starts again in %g s", failure, pause)
+        self._system.sleep(pause)
+        return True
 
     # Admission.
 
@@ -94,6 +138,7 @@ class Launcher:
             The exit code; None if the command must start again, in another run.
         """
         registry = self._registry
+        settle_size(registry, decides=self._machine == 0 and not self._options.by_port)
         if self._options.may_be_host and registry.find() is None:
             log_warning(
                 "unreachable",
@@ -137,15 +182,26 @@ class Launcher:
             reached=last.reached,
         )
         with self._host.new_command() as command:
-            intervals = Intervals(self._host.status_interval, self._poll_interval())
-            supervisor = Supervisor(registry, self._machine, first, command, checksum, intervals)
-            return self._supervise(supervisor, command, admission)
+            kills = self._hangs if self._options.restarts else None
+            supervisor = Supervisor(
+                registry, self._machine, first, command, checksum, self._intervals(), kills
+            )
+            began = self._system.monotonic()
+            code = self._supervise(supervisor, command, admission)
+            status = command.channel.status() or Status()
+        has_lasted = status.rounds > 0 and self._system.monotonic() - began > FRUITFUL_SECONDS
+        # A script that fails at the same step again will do so for ever, however long it takes.
+        if supervisor.reached > last.reached or (has_lasted and status.step != last.step):
+            self._futile_starts = 0
+        return code
 
-    def _poll_interval(self) -> float:
+    def _intervals(self) -> Intervals:
+        status = self._host.status_interval
         where = self._options.where
         is_object_store = "://" in where and not where.startswith(SCHEME)
-        # Each request to an object store costs money.
-        return timing.HEARTBEAT_INTERVAL if is_object_store else timing.HEARTBEAT_INTERVAL / 5
+        if is_object_store:  # Each request costs money.
+            return Intervals(status, timing.HEARTBEAT_INTERVAL, timing.IDLE_INTERVAL)
+        return Intervals(status, timing.HEARTBEAT_INTERVAL / 5, idle=0.0)
 
     def _send_only(self, last: Heartbeat, start: int, state: State, reason: str) -> None:
         """Sends the one heartbeat of a start whose command does not run."""
@@ -208,6 +264,9 @@ class Launcher:
             supervisor.end("stopped", "", 0.0)
             return None
         state, reason, code = outcome_of(command, code, supervisor.shutdown)
+        if supervisor.hung_for and state == "failed":
+            self._hangs += 1
+            reason = f"it has hung for {format_seconds(round(supervisor.hung_for))}, and was killed"
         if self._stopped_by:
             timeout = TIMEOUT_AFTER_SIGNAL
         elif state == "finished":

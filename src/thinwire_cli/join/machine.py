@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import socket
@@ -30,7 +31,9 @@ from thinwire_cli.join.host import Admission, Command
 from thinwire_cli.join.launcher import Launcher
 from thinwire_cli.join.options import WILDCARD_HOSTS, JoinOptions
 from thinwire_cli.join.registry import Registry
+from thinwire_cli.join.resize import settle_size
 from thinwire_cli.join.serving import Server
+from thinwire_cli.join.shutdown import SAVE_TIMEOUT
 
 Variables = Callable[[dict[str, Any]], dict[str, str]]
 
@@ -63,7 +66,7 @@ def run_machine(
         port = None
         if options.listen is not None:
             assert key is not None
-            registry.find()  # A wrong key or size is refused before the port opens.
+            settle_size(registry, decides=True)  # It refuses a wrong key before the port opens.
             server = Server(
                 Path(options.where), options.listen, key.resolve(), options.machine, traffic
             )
@@ -111,7 +114,9 @@ class _RealHost:
             where = str(replace(options.listen, host=host))
         # srun needs its job's variables, and sets those of its tasks itself.
         is_srun = Path(self.words[0]).name == "srun"
-        environment = dict(os.environ) if is_srun else slurm.single_node_environment(os.environ)
+        environment = (
+            dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
+        )
         environment |= self._variables({
             "where": where,
             "machine": options.machine,
@@ -129,6 +134,12 @@ class _RealHost:
         environment["THINWIRE_MACHINES"] = str(options.machines)
         # Else each machine would order a set of strings, such as its classes, in its own way.
         environment.setdefault("PYTHONHASHSEED", str(admission.seed))
+        # Else torchrun kills its ranks 30 s after a signal, amid their checkpoint.
+        environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", f"{SAVE_TIMEOUT:.0f}")
+        group = f"thinwire-{admission.seed:08x}"
+        environment.setdefault("WANDB_RUN_GROUP", group)
+        tags = {"thinwire.run": group, "thinwire.machine": str(options.machine)}
+        environment.setdefault("MLFLOW_RUN_CONTEXT", json.dumps(tags))
         return environment
 
     def greet(self) -> None:

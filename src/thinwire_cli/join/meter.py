@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
+from thinwire.base.text import one_line
 from thinwire.script.joined.channel import Status
-from thinwire_cli.join.heartbeat import RECENT, Heartbeat, Point
+from thinwire_cli.join.heartbeat import ENDED, RECENT, Event, Heartbeat, Point
 
 WINDOW_SECONDS = 60.0
 """Speed and waiting time are averaged over a sliding window of at least this many seconds."""
@@ -24,7 +27,10 @@ MIN_LOSS_SECONDS = 1.0
 MIN_LOSS_STEPS = 5
 """A reported loss is the mean over at least `MIN_LOSS_SECONDS`, and at least this many steps."""
 MAX_HISTORY_POINTS = 300
-"""The maximum number of points in a history. Beyond it, every other point is dropped."""
+"""The maximum number of points in a history. Beyond it, they are thinned out evenly."""
+MAX_EVENTS = 30
+MAX_EVENT_TEXT = 100
+"""A history keeps so many of the latest events, each with so many characters."""
 
 
 class _Sample(NamedTuple):
@@ -46,6 +52,9 @@ class Meter:
         self._window: deque[_Sample] = deque(maxlen=4096)
         self._steps_taken = 0
         self._waited = 0.0
+        self._rounds = 0
+        self._stepped_at = 0.0
+        self._round_at = 0.0
         self._last_active = math.inf
         # The clock at the last step, without all waits for rounds.
         self._worked_until = math.inf
@@ -61,7 +70,11 @@ class Meter:
         if status.waits_since:
             waited += max(0.0, now - status.waits_since)
         has_stepped = status.taken > self._steps_taken
+        if status.rounds != self._rounds:
+            self._rounds = status.rounds
+            self._round_at = now
         if has_stepped:
+            self._stepped_at = now
             # Counted from the last step: one that ends right after a wait is no quick one.
             worked_until = now - waited
             seconds = (worked_until - self._worked_until) / (status.taken - self._steps_taken)
@@ -98,6 +111,12 @@ class Meter:
             is_transferring=bool(status.moving_since) and now - status.moving_since >= MIN_TRANSFER,
             transfer=list(status.transfer) if now - status.transfer_since >= MIN_TRANSFER else [],
             upload=list(status.upload),
+            H=status.H,
+            left_out=round(status.left_out, 3),
+            since_step=round(now - self._stepped_at) if status.taken else -1,
+            since_round=round(now - self._round_at) if status.rounds else -1,
+            sent=status.traffic[0],
+            received=status.traffic[1],
         )
 
     def _update_window(self, sample: _Sample) -> tuple[float, float]:
@@ -142,9 +161,11 @@ class History:
     Args:
         points: the points of its earlier incarnations.
         interval: the minimum number of seconds between two points.
+        events: those of its earlier incarnations.
     """
 
-    def __init__(self, points: list[Point], interval: float) -> None:
+    def __init__(self, points: list[Point], interval: float, events: Sequence[Event] = ()) -> None:
+        self.events = list(events)
         self.points = points
         self.interval = interval
         if points:
@@ -180,10 +201,38 @@ class History:
         self._last = heartbeat
         self._losses = []
         if len(self.points) > MAX_HISTORY_POINTS:
-            # Keep every other point, counting back from the newest.
-            self.points = self.points[-1::-2][::-1]
-            self.interval *= 2
+            self._thin_out()
         return True
+
+    def _thin_out(self) -> None:
+        """Keeps the newest point of each period, so that many restarts leave older ones alone."""
+        times = [point.time for point in self.points]
+        began = min(times)
+        period = 2 * (max(times) - began) / MAX_HISTORY_POINTS
+        self.interval = max(self.interval, period)
+        newest = {(point.time - began) // self.interval: point for point in self.points[1:]}
+        self.points = [self.points[0], *newest.values()]
+
+    def add_event(self, heartbeat: Heartbeat, text: str) -> None:
+        """Records what has happened to the machine at the time of a heartbeat."""
+        event = Event(heartbeat.time, heartbeat.step, one_line(text, MAX_EVENT_TEXT))
+        self.events = [*self.events, event][-MAX_EVENTS:]
+
+    def to_bytes(self) -> bytes:
+        """Returns what `read_history` and `read_events` take."""
+        return json.dumps([*self.points, *self.events], separators=(",", ":")).encode()
+
+
+def event_between(before: Heartbeat, after: Heartbeat) -> str:
+    """Returns what has happened between two heartbeats of one start; "" for nothing of note."""
+    if after.state in ENDED and before.state not in ENDED:
+        separator = " " if after.state == "stopped" else ": "
+        return f"has {after.state}{separator if after.reason else ''}{after.reason}"
+    if after.is_hung != before.is_hung:
+        return "hangs" if after.is_hung else "makes progress again"
+    if after.has_rounds and not before.has_rounds:
+        return "takes part again" if after.start > 1 else "takes part"
+    return ""
 
 
 def _four_digits(value: float) -> float:

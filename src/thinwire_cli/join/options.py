@@ -39,6 +39,7 @@ class JoinOptions:
         may_be_host: whether the user gave `where` as a bare name, which may be a host name.
         speed: this machine's steps per second, in any unit that all machines share; None if the
             user did not set it.
+        restarts: whether the launcher starts a command again that has failed, or hangs.
     """
 
     where: str
@@ -48,6 +49,7 @@ class JoinOptions:
     own_data: bool
     may_be_host: bool = False
     speed: float | None = None
+    restarts: bool = False
 
     @property
     def by_port(self) -> bool:
@@ -111,8 +113,6 @@ def _parse_machine(machine: str | None) -> tuple[int, int]:
 
 def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
     """Raises a ConfigError if the command or another option is incompatible with join mode."""
-    if not hasattr(os, "fork"):
-        raise ConfigError("--join and --listen need Linux or macOS; on Windows, use WSL")
     if joining.by_port and not options["key"]:
         raise ConfigError(
             "a port needs --key FILE. `thinwire key run.key` makes one; copy it to each machine"

@@ -22,7 +22,7 @@ class PeerLog:
         for machine, heartbeat in heartbeats.items():
             last_error = self._last_errors.get(machine, heartbeat.error)
             self._last_errors[machine] = heartbeat.error
-            if heartbeat.has_rounds and heartbeat.state == "training":
+            if heartbeat.has_rounds and heartbeat.state == "training" and not heartbeat.is_hung:
                 self._logged_reasons.pop(machine, None)
             where = f"at step {heartbeat.step:,}" if heartbeat.step else "before its first step"
             reason = heartbeat.reason
@@ -30,6 +30,9 @@ class PeerLog:
                 event = f"has failed {where}: {reason}"
             elif heartbeat.state in ("stopping", "stopped"):
                 event = f"was stopped {where}, {reason}"
+            elif heartbeat.is_hung:
+                reason = "hangs"
+                event = f"seems to hang {where}"
             elif heartbeat.error != last_error:  # A loop has restarted it between two polls.
                 reason = heartbeat.error
                 event = f"has failed: {reason}"

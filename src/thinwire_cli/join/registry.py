@@ -5,6 +5,8 @@
     machines/starts/2/3         machine 2 was admitted for the third time
     machines/records/2.3.17.1   the 17th heartbeat of that start; its urgent part has changed once
     machines/records/stop       `thinwire stop` was called
+    machines/records/stop.over  the run has continued since, in a store that deletes nothing; the
+                                next request is then named stop-1
     machines/history/2.3.17     its steps and losses over time
 
 No store can replace an object safely, so each heartbeat is a new one, and older ones are removed.
@@ -21,6 +23,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
 from typing import NamedTuple, TypeVar
 
 from thinwire.base.log import LOG
@@ -28,11 +32,21 @@ from thinwire.base.store import EncryptedStore, Store, lasts
 from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire_cli.join.heartbeat import ENDED, Heartbeat, Point, finisher, read_history
+from thinwire_cli.join.heartbeat import (
+    ENDED,
+    Event,
+    Heartbeat,
+    Point,
+    finisher,
+    read_events,
+    read_history,
+)
 
 R = TypeVar("R")
 HEARTBEAT_INTERVAL = 2.0
 """Seconds between two heartbeats of a machine."""
+IDLE_INTERVAL = 5.0
+"""The same for a machine that takes no steps, in a bucket that bills each request."""
 TAKEOVER_TIMEOUT = 8.0
 """Seconds without a new heartbeat after which a machine's number is free."""
 SILENCE_TIMEOUT = 60.0
@@ -49,8 +63,16 @@ TRIED = "machines/tried"
 STOP = "stop"
 TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
-NEW_RUN = "For a new run, remove its folder, or name another with --join"
+NEW_RUN = "For a new run, name another folder with --join"
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
+
+
+class OtherSize(ConfigError):
+    """The run has another number of machines than this one was told."""
+
+
+class Unreachable(ConfigError):
+    """The store has not answered in time, and may do so later."""
 
 
 class Version(NamedTuple):
@@ -139,8 +161,7 @@ class Registry:
         is_named = self.call(lambda: "run" in store.names("machines"))
         if not is_named and (creates or seed is not None):
             seed = self.system.random_bits(31) if seed is None else seed
-            own = json.dumps({"machines": self.N, "seed": seed}).encode()
-            self.call(lambda: store.create(RUN, own))
+            self.call(partial(self.name_run, seed))
         while (seed := self.find()) is None:
             if self.system.monotonic() - began > CONNECT_TIMEOUT:
                 raise ConfigError(f"no run has appeared in {store}: start machine 0 first")
@@ -149,6 +170,10 @@ class Registry:
             self.seed = seed
             self.seen = {}
         return seed
+
+    def name_run(self, seed: int) -> None:
+        """Stores the run's size and seed, unless the store has them."""
+        self.store.create(RUN, json.dumps({"machines": self.N, "seed": seed}).encode())
 
     def wait_for_restore(self, machine: int) -> bool:
         """Returns whether a client brings a run to an empty listener, which may replace another."""
@@ -205,9 +230,10 @@ class Registry:
                 f"{store}: {RUN} is encrypted or damaged; give the run's --key. {NEW_RUN}"
             )
         if self.N not in (0, N):
-            raise ConfigError(
+            raise OtherSize(
                 f"--machine gives {self.N} machines, but the run in {store} has {N} machines: "
-                f"give --machine I/{N}. {NEW_RUN}"
+                f"give --machine I/{N}. To change the number, call `thinwire stop`, and start all "
+                f"machines with the new one. {NEW_RUN}"
             )
         self.N = N
         return seed
@@ -247,7 +273,8 @@ class Registry:
                 continue
             at = old.at if old is not None and old.version == version else self.watched
             self.seen[machine] = Seen(heartbeat, version, None if is_first else at)
-        self.stop = STOP in names and self._get(f"{HEARTBEATS}/{STOP}") == self._stop_request()
+        stop = self._stop_name()
+        self.stop = stop in names and self._get(f"{HEARTBEATS}/{stop}") == self._stop_request()
 
     def _get(self, name: str) -> bytes | None:
         try:
@@ -302,12 +329,32 @@ class Registry:
 
     def histories(self, machines: Iterable[int]) -> dict[int, list[Point]]:
         """Returns the history of each of these machines."""
-        found: dict[int, list[Point]] = {machine: [] for machine in machines}
+        return {m: read_history(data) for m, data in self._histories(machines).items()}
+
+    def events(self, machines: Iterable[int]) -> dict[int, list[Event]]:
+        """Returns what has happened to each of these machines."""
+        return {m: read_events(data) for m, data in self._histories(machines).items()}
+
+    def _histories(self, machines: Iterable[int]) -> dict[int, bytes | None]:
+        found: dict[int, bytes | None] = dict.fromkeys(machines)
         for _ in range(2):  # Its writer may have replaced one meanwhile.
-            for machine, (_, name) in _newest(self.store.names(HISTORY), self.N).items():
-                if found.get(machine) == []:
-                    found[machine] = read_history(self._get(f"{HISTORY}/{name}"))
+            newest = _newest(self.store.names(HISTORY), self.N)
+            for machine in found.keys() & newest.keys():
+                found[machine] = found[machine] or self._get(f"{HISTORY}/{newest[machine].name}")
+            if all(found[machine] for machine in found.keys() & newest.keys()):
+                break
         return found
+
+    def why_writes_fail(self) -> str:
+        """Returns the error with which the store answers a write; "" if it has none."""
+        name = f"{TRIED}/status"
+        try:
+            self.store.create(name, bytes(1 << 14))
+            self.store.remove([name])
+        except Exception as error:
+            # Whoever only watches a run need not have the right to write.
+            return "" if lasts(error) else self.store.explain(error)
+        return ""
 
     # Writing.
 
@@ -349,13 +396,28 @@ class Registry:
 
     def ask_to_stop(self) -> None:
         """Tells all machines to end after a last round."""
-        self.store.remove([f"{HEARTBEATS}/{STOP}"])
-        self.store.create(f"{HEARTBEATS}/{STOP}", self._stop_request())
+        self.poll()
+        if self.stop:
+            return
+        self.continue_run()  # A request of another run may have the name.
+        self.store.create(f"{HEARTBEATS}/{self._stop_name()}", self._stop_request())
 
     def continue_run(self) -> None:
         """Takes back the request to stop."""
-        self.store.remove([f"{HEARTBEATS}/{STOP}"])
+        name = self._stop_name()
+        try:
+            if name in self.names:
+                self.store.remove([f"{HEARTBEATS}/{name}"])
+        except Exception as error:
+            if not lasts(error):
+                raise
+            self.store.create(f"{HEARTBEATS}/{name}.over", b"")
+            self.names.add(f"{name}.over")
         self.stop = False
+
+    def _stop_name(self) -> str:
+        names = (f"{STOP}-{number}" if number else STOP for number in count())
+        return next(name for name in names if f"{name}.over" not in self.names)
 
     def _stop_request(self) -> bytes:
         return f"stop run {self.seed}".encode()
@@ -417,7 +479,7 @@ class Registry:
                 advice = "it with `thinwire doctor`"
                 if store.restarts:
                     advice = "the address, that the listener still runs, and that its port is open"
-                raise ConfigError(f"{store} cannot be reached ({why}). Check {advice}")
+                raise Unreachable(f"{store} cannot be reached ({why}). Check {advice}")
             if not has_warned:
                 # Machines may start in any order, so the listener need not be there yet.
                 log_warning(

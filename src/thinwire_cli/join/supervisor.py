@@ -2,33 +2,40 @@
 
 from __future__ import annotations
 
-import json
 import math
 import threading
 from dataclasses import replace
 from typing import NamedTuple
 
 from thinwire.base.system import Thread
+from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.script.joined.channel import ClusterView, Peer, State, Status, transfer_of
 from thinwire_cli.join import registry as timing
+from thinwire_cli.join.hangs import HangWatch
 from thinwire_cli.join.heartbeat import ENDED, Heartbeat
 from thinwire_cli.join.host import Command
-from thinwire_cli.join.meter import History, Meter
+from thinwire_cli.join.meter import History, Meter, event_between
 from thinwire_cli.join.peer_log import PeerLog
 from thinwire_cli.join.registry import HEARTBEATS, HISTORY, SILENCE_TIMEOUT, Registry, Version
 from thinwire_cli.join.shutdown import Shutdown
 
 READ_ALL_INTERVAL = 20.0
 """Seconds after which all heartbeats are read again, for their steps and losses."""
+IDLE_REFRESH = 120.0
+"""The same, and the seconds between two histories, while a machine saves requests."""
 
 
 class Intervals(NamedTuple):
-    """Seconds between two reads of the script's status, and between two polls of the store."""
+    """Seconds between two reads of the script's status, and between two polls of the store.
+
+    While the script takes no steps, polls and heartbeats are at least `idle` seconds apart.
+    """
 
     status: float
     store: float
+    idle: float
 
 
 class Supervisor:
@@ -41,10 +48,12 @@ class Supervisor:
         command: has not started yet.
         checksum: of that command.
         intervals: how often it looks.
+        kills: how often the command was killed for a hang; None if nothing would restart it.
 
     Attributes:
         shutdown: ends the command when it must.
         run_was_replaced: whether it has killed the command, since the store now has another run.
+        hung_for: the seconds without progress after which it has killed the command; else 0.
     """
 
     def __init__(
@@ -55,9 +64,14 @@ class Supervisor:
         command: Command,
         checksum: int,
         intervals: Intervals,
+        kills: int | None,
     ) -> None:
         self.shutdown = Shutdown(registry, command)
         self.run_was_replaced = False
+        self.hung_for = 0.0
+        self._hangs = HangWatch(kills or 0)
+        self._ends_hangs = kills is not None
+        self._began = registry.system.monotonic()
         self._registry = registry
         self._system = registry.system
         self._machine = machine
@@ -71,7 +85,12 @@ class Supervisor:
         self._status = Status()
         self._meter = Meter()
         points = registry.call(lambda: registry.histories([machine]))[machine]
-        self._history = History(points, timing.HEARTBEAT_INTERVAL)
+        events = registry.call(lambda: registry.events([machine]))[machine] if points else []
+        self._history = History(points, timing.HEARTBEAT_INTERVAL, events)
+        self._stored_events = events
+        last = registry.seen.get(machine)
+        if last is not None and last.heartbeat.state not in ENDED:
+            self._history.add_event(last.heartbeat, "has fallen silent")
         self._final: tuple[State, str] | None = None
 
         # The last heartbeat that the store has taken.
@@ -118,7 +137,8 @@ class Supervisor:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
             # The progress of a transfer can wait for the next poll.
             is_urgent = self._has_urgent_news and not (has_failed or self._heartbeat.transfer)
-            if not is_urgent and now - self._polled_at < self._intervals.store:
+            interval = self._intervals.idle if self._saves_requests(now) else self._intervals.store
+            if not is_urgent and now - self._polled_at < interval:
                 continue
             try:
                 self._exchange(now)
@@ -131,11 +151,27 @@ class Supervisor:
     def _has_urgent_news(self) -> bool:
         return self._sent is None or self._sent.urgent != self._heartbeat.urgent
 
+    @property
+    def reached(self) -> int:
+        """The highest step of all the machine's starts."""
+        return self._heartbeat.reached
+
+    def _saves_requests(self, now: float) -> bool:
+        """Returns whether requests cost money, and no round of this machine needs fresh news."""
+        status = self._status
+        has_no_rounds = (
+            not (status.holds or status.waits_since) and now - self._began > SILENCE_TIMEOUT
+        )
+        is_idle = self._heartbeat.idle_at > 0 or has_no_rounds
+        return is_idle and self._intervals.idle > 0 and self._final is None
+
     # This machine's heartbeat.
 
     def _measure(self, now: float) -> None:
         status = self._status = self._channel.status() or self._status
         heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
+        before = self._heartbeat
+        self._watch_for_hang(status, now)
         state, reason = self._final or self._running_state()
         if state in ENDED:
             heartbeat = replace(
@@ -147,7 +183,26 @@ class Supervisor:
             reason=reason,
             error=reason if state == "failed" else heartbeat.error,
             command=self._checksum if status.taken else heartbeat.command,
+            is_hung=self._hangs.is_hung and state == "training",
         )
+        if event := event_between(before, self._heartbeat):
+            self._history.add_event(replace(heartbeat, time=round(self._system.time(), 1)), event)
+
+    def _watch_for_hang(self, status: Status, now: float) -> None:
+        hangs = self._hangs
+        was_hung = hangs.is_hung
+        hangs.look(status, (seen.heartbeat for seen in self._registry.seen.values()), now)
+        if hangs.is_hung and not was_hung:
+            log_warning(
+                "machine-away",
+                "this machine's script seems to hang at step %d: it has made no progress for %s. "
+                "%s killed and started again if that lasts while the others train on",
+                status.step, format_seconds(round(hangs.seconds)),
+                "It is" if self._ends_hangs else "With --restart, it would be",
+            )  # fmt: skip
+        if hangs.is_hopeless and self._ends_hangs and not (self.hung_for or self._final):
+            self.hung_for = hangs.seconds
+            self._command.kill()
 
     def _running_state(self) -> tuple[State, str]:
         if self._channel.is_stopping():
@@ -172,18 +227,22 @@ class Supervisor:
     def _send_history(self, heartbeat: Heartbeat, now: float) -> None:
         is_last = heartbeat.state in ENDED
         has_new_point = self._history.add(heartbeat, is_last)
-        is_due = now - self._history_sent_at >= 3 * timing.HEARTBEAT_INTERVAL
-        if is_last or (has_new_point and is_due):
-            data = json.dumps(self._history.points, separators=(",", ":")).encode()
+        interval = IDLE_REFRESH if self._saves_requests(now) else 3 * timing.HEARTBEAT_INTERVAL
+        is_due = now - self._history_sent_at >= interval
+        has_new_event = self._history.events != self._stored_events
+        if is_last or has_new_event or (has_new_point and is_due):
+            data = self._history.to_bytes()
             self._registry.write(HISTORY, self._machine, self._version[:2], data)
             self._history_sent_at = now
+            self._stored_events = self._history.events
 
     # The heartbeats of all.
 
     def _exchange(self, now: float) -> None:
         registry = self._registry
         self._polled_at = now
-        reads_all = now - self._read_all_at > READ_ALL_INTERVAL
+        saves = self._saves_requests(now)
+        reads_all = now - self._read_all_at > (IDLE_REFRESH if saves else READ_ALL_INTERVAL)
         registry.poll(reads_all)
         if registry.has_other_run or self._sent_name not in registry.names:
             self._check_run()
@@ -199,7 +258,7 @@ class Supervisor:
         self._peer_log.log_stops(heartbeats)
         if reads_all:
             self._peer_log.log_outliers(heartbeats)
-        if (reads_all or has_news) and self._status.first_step >= 0:
+        if (reads_all or has_news) and self._status.first_step >= 0 and not saves:
             if self._status.taken and registry.has_only_its_name():
                 self._restore_store()
             registry.back_up(self._backup)

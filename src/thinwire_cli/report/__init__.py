@@ -105,15 +105,17 @@ def _is_place(text: str) -> bool:
 def _report_machines(place: str, key: Path | None, output: Path) -> None:
     from thinwire.base.files import write_atomically
     from thinwire_cli.output import echo
+    from thinwire_cli.overview import overview
     from thinwire_cli.report import machines
     from thinwire_cli.report.figures import grid
-    from thinwire_cli.status import open_run, overview
+    from thinwire_cli.status import open_run
 
     now = overview(roster := open_run(place, key))
     histories = roster.call(lambda: roster.histories(now.heartbeats), 0)
+    events = roster.call(lambda: roster.events(now.heartbeats), 0)
     if output.suffix.lower() == ".html":
-        write_atomically(output, machines.page(now, histories).encode())
-    elif figures := machines.panels(histories):
+        write_atomically(output, machines.page(now, histories, events).encode())
+    elif figures := machines.panels(histories, events):
         write_atomically(output, grid(now.headline(), figures))
     else:
         raise ConfigError(f"nothing to draw: no machine of {now.place} has taken a step yet")

@@ -15,7 +15,7 @@ from thinwire_cli.join.heartbeat import (
     finisher,
     read_history,
 )
-from thinwire_cli.status import Overview
+from thinwire_cli.overview import Overview
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=9),

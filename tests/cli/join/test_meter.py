@@ -5,7 +5,7 @@ import json
 import pytest
 
 from thinwire.script.joined.channel import Status
-from thinwire_cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_history
+from thinwire_cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_events, read_history
 from thinwire_cli.join.meter import MAX_HISTORY_POINTS, History, Meter
 
 
@@ -69,3 +69,17 @@ def test_a_wait_that_the_launcher_has_not_seen_is_no_pause() -> None:
     record, status = after(meter := Meter(), 100, 0.2)
     status.waited += 28.0
     assert meter.update_heartbeat(record, status, 130.0).idle_at == 0
+
+
+def test_many_restarts_leave_the_history_of_a_week() -> None:
+    week = 7 * 86400
+    history = History([], 2.0)
+    for time in range(0, week, 600):
+        history.add(Heartbeat(time=time))
+    for start in range(1000):
+        history = History(history.points, 2.0, history.events)
+        heartbeat = Heartbeat(time=week + 10 * start, start=start)
+        history.add(heartbeat)
+        history.add_event(heartbeat, "has failed: " + "\N{FIRE}" * 400)
+    assert sum(point.time < week for point in read_history(history.to_bytes())) > 100
+    assert read_events(history.to_bytes()) == history.events

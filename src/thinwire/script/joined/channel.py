@@ -147,6 +147,10 @@ class Status:
         transfer_since: the same for `transfer`.
         transfer: a `Transfer` for which its rounds wait; empty if there is none.
         upload: one in the background.
+        activity: counts its evaluations' batches and its transfers, which show that it is alive.
+        H: the local steps of its rounds.
+        traffic: the bytes that its machine has sent and received.
+        left_out: the share of the data so far that machines which were away have not trained on.
     """
 
     first_step: int = -1
@@ -166,6 +170,10 @@ class Status:
     transfer_since: float = 0.0
     transfer: Sequence[Any] = ()
     upload: Sequence[Any] = ()
+    activity: int = 0
+    H: int = 0
+    traffic: Sequence[int] = (0, 0)
+    left_out: float = 0.0
 
 
 class Channel(ABC):
@@ -218,7 +226,7 @@ class Channel(ABC):
 
 
 class FolderChannel(Channel):
-    """The private folder. A full disk, or a folder that is gone, only makes its content stale."""
+    """The private folder. A full disk only makes its content stale."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -244,9 +252,10 @@ class FolderChannel(Channel):
 
     def publish(self, view: ClusterView) -> None:
         text = json.dumps(view).encode()
-        if text == self._view_text:
+        if text == self._view_text and self.has("view"):
             return
         with suppress(OSError):
+            self.folder.mkdir(0o700, exist_ok=True)  # Systems clean up their temporary folders.
             (self.folder / "view.part").write_bytes(text)
             os.replace(self.folder / "view.part", self.folder / "view")
             self._view = view
@@ -277,6 +286,9 @@ class FolderChannel(Channel):
     def report(self, status: Status) -> None:
         # One write in place, since each step calls this.
         with suppress(OSError):
+            if self._status_file is not None and not os.fstat(self._status_file).st_nlink:
+                os.close(self._status_file)
+                self._status_file = None
             if self._status_file is None:
                 self._status_file = os.open(self.folder / "status", os.O_WRONLY | os.O_CREAT, 0o600)
             os.pwrite(self._status_file, json.dumps(vars(status)).encode().ljust(STATUS_BYTES), 0)

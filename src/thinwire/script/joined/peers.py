@@ -79,6 +79,12 @@ def excused(peers: Peers, is_early: bool) -> set[int]:
     return {m for m, peer in peers.items() if peer.state not in unexplained or peer.idle_at}
 
 
+def longest_scripts(peers: Peers) -> set[int]:
+    """Returns the machines whose scripts are not known to end before another's."""
+    most = max((peer.steps for peer in peers.values()), default=0)
+    return {machine for machine, peer in peers.items() if peer.steps == most}
+
+
 def just_ended(peers: Peers) -> set[int]:
     """Returns the machines that a new run begins without. An older failure may be fixed by now."""
     return {m for m, peer in peers.items() if peer.state not in RUNNING and not peer.is_old}

@@ -85,20 +85,23 @@ from thinwire.script.joined.peers import (
     catching_up,
     excused,
     holding,
+    longest_scripts,
     turn_to_store,
 )
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.run_state import (
+    STAGES_IN_MANIFEST,
     Metadata,
     RunEnded,
     RunState,
     first_open_round,
     has_ended,
+    merged_stages,
     most_advanced_of,
     with_first_sparsity,
     with_most_advanced,
 )
-from thinwire.script.joined.seeding import choose_seed_machine, wait_for_lost_run
+from thinwire.script.joined.seeding import choose_seed_machine, remove_remains, wait_for_lost_run
 from thinwire.script.joined.transfers import TransferMeter
 from thinwire.script.joined.waits import TransferWaits
 
@@ -126,7 +129,8 @@ class JoinProtocol(StoreRounds):
         metadata: what it says in its next round; its script's side sets this.
         origin: that of the checkpoint which its script has loaded; see `opening.compare`. It is ""
             if the checkpoint names none, and None without a checkpoint.
-        left_out: the machines that are too slow to take part.
+        left_out: the machines that take no part, by speeds that the user has set.
+        stragglers: those that are too slow to be waited for; their updates count when they come.
         driver: makes its calls to the store.
         transfers, uploads: follow the transfers for which its rounds wait, and the others.
         on_metadata: functions that get the metadata of each round in which it takes part.
@@ -160,6 +164,7 @@ class JoinProtocol(StoreRounds):
         self.metadata = RoundMetadata()
         self.origin: str | None = None
         self.left_out: set[int] = set()
+        self.stragglers: set[int] = set()
         self.on_metadata: list[Callable[[Metadata], None]] = []
         self.on_round_end: list[Callable[[], None]] = []
         self._identity = identity
@@ -227,9 +232,7 @@ class JoinProtocol(StoreRounds):
 
         members = yield from read_membership(worker.round, self._manifests.last)
         self._manifests.left = members.left
-        self.state.has_ended = has_ended(
-            {self.rank: self.metadata}, self._manifests.last, members.left
-        )
+        self.state.has_ended = self._has_ended({self.rank: self.metadata}, members)
         if not self.state.has_ended:
             # A script that resumes has loaded other weights, and must not be advised to start anew.
             resumes = self.metadata.step > 1
@@ -242,10 +245,16 @@ class JoinProtocol(StoreRounds):
     def _open_run(self) -> StoreCoroutine[OpenedRun]:
         """Finds the run in the store, or creates it."""
         place = self._config.place
+        is_lost = self.driver.store.restarts and not holding(self._peers, self.phase.folder)
+        if is_lost and self.rank == self._seed_machine:
+            yield from remove_remains(place)
         found = yield from run_or_nothing(place)
         if found is None and self.rank != self._seed_machine:
             found = yield from await_run(place, self._seed_timeout())
         own = self._proposal(found, join_format())
+        if found is not None:
+            # The launcher has checked the number of machines, which may change after a stop.
+            own["settings"]["N"] = found["settings"].get("N")
         self._own_frozen = frozen_checksums(own)
         own["origin"] = own["name"] if self.origin is None else self.origin
         return (yield from self._open(own, found))
@@ -371,7 +380,8 @@ class JoinProtocol(StoreRounds):
                 has_lost_objects = yield from self._check_store(worker)
                 # A round that may count its update is no missed one, or that would count twice.
                 if self._posted_in != worker.round:
-                    yield from self._replay_missed(round, has_lost_objects)
+                    replay = self._catch_up if self.rank in self.stragglers else self._replay_missed
+                    yield from replay(round, has_lost_objects)
                 if has_lost_objects and not self._incarnation.restores_lost_store():
                     yield from self._provider.store_if_missing(worker, self._manifests.last)
                 if self.state.has_ended:
@@ -548,12 +558,13 @@ class JoinProtocol(StoreRounds):
 
     def expected(self, ranks: set[int], members: RoundMembership, waited: float) -> set[int]:
         """Leaves out the machines whose heartbeats say that they will not come."""
+        too_slow = self.left_out | self.stragglers
         if self._channel is None:
-            return ranks - self.left_out
+            return ranks - too_slow
         self._round_has_waited = waited
         # Machines that evaluate at the same step need not take equally long for it.
         is_long = waited > max(PAUSE_TIMEOUT, max(self._step_times, default=0.0) / 4)
-        return self._tracker.expected(self._peers, ranks, members, is_long) - self.left_out
+        return self._tracker.expected(self._peers, ranks, members, is_long) - too_slow
 
     def _allowance(self, round: Round) -> float:
         # Beside overlapped rounds a machine falls behind until the others must wait for it. And one
@@ -565,8 +576,20 @@ class JoinProtocol(StoreRounds):
         """Raises `RunEnded` if the round would only change a model that is final."""
         metadata = metadata_in(frames, self.fingerprint, round) if members.left else {}
         H = H_at(self._site.H, round)
-        if metadata and has_ended(metadata, self._manifests.last, members.left, H):
+        if metadata and self._has_ended(metadata, members, H):
             raise RunEnded
+
+    def _has_ended(self, metadata: Metadata, members: RoundMembership, H: int = 1) -> bool:
+        """Returns whether the model is final for the scripts with this metadata."""
+        last = self._manifests.last
+        if has_ended(metadata, last, members.left, H):
+            return True
+        # Of several machines at the last step, a manifest names one, which may have failed since.
+        advanced = most_advanced_of(last)
+        if last is None or advanced is None or self._last_steps.get(self.rank, 0) >= advanced.step:
+            return False
+        finished = members.left & {*last.ranks} & longest_scripts(self._peers)
+        return bool(finished) and all(each.step <= advanced.step for each in metadata.values())
 
     def completed(self, manifest: RoundManifest, round: int, frames: Frames) -> RoundManifest:
         """Adds the bytes so far, the most advanced machine, and the schedule of H="auto"."""
@@ -582,7 +605,7 @@ class JoinProtocol(StoreRounds):
             return manifest
         if H.auto:
             H = self._next_stages(H, round, metadata)
-        return replace(manifest, stages=H.since(0))
+        return replace(manifest, stages=H.since(0)[-STAGES_IN_MANIFEST:])
 
     # The schedule of H="auto".
 
@@ -599,6 +622,8 @@ class JoinProtocol(StoreRounds):
 
     def compatible(self, round: int, frames: Frames) -> Frames:
         """Leaves out updates of another density, as when a store has lost the first stages."""
+        # A machine may have posted one before the run was stopped, and continued with fewer.
+        frames = {rank: frame for rank, frame in frames.items() if rank < self.N} or frames
         metadata = metadata_in(frames, self.fingerprint, round) if round == 0 else {}
         if not metadata:
             return frames
@@ -639,8 +664,23 @@ class JoinProtocol(StoreRounds):
         super()._follow(manifest)
         if manifest is not None:
             self.state.most_advanced = most_advanced_of(manifest)
-            self.state.stages = manifest.stages
-            self._site.follow(manifest.stages)
+            self._follow_stages(self.state.stages, manifest.stages)
+
+    def _follow_stages(
+        self, earlier: list[list[int]] | None, later: list[list[int]] | None
+    ) -> None:
+        self.state.stages = merged_stages(earlier, later)
+        self._site.follow(self.state.stages)
+
+    def _read_earlier_stages(self) -> StoreCoroutine[None]:
+        """Completes the schedule after a checkpoint, by which a worker counts the run's steps."""
+        stages = self._manifests.last.stages if self._manifests.last else None
+        while stages and (first := stages[0][0]):
+            manifest = yield from self._manifests.read(first - 1)
+            if manifest is None or not manifest.stages or manifest.stages[0][0] >= first:
+                break
+            stages = merged_stages(manifest.stages, stages)
+        self._follow_stages(self.state.stages, stages)
 
     def _read_launcher(self, channel: Channel) -> None:
         """Adds what the launcher knows at the end of a round."""
@@ -672,7 +712,7 @@ class JoinProtocol(StoreRounds):
     def _excused(self) -> set[int]:
         """Returns the machines whose absence the log has explained already."""
         is_early = self._round_has_waited < DEFAULT_WAIT / 2
-        return excused(self._peers, is_early) | self.left_out
+        return excused(self._peers, is_early) | self.left_out | self.stragglers
 
     def _log_changes(self, round: int, manifest: RoundManifest) -> None:
         """Logs which other machines have come into a round, or have dropped out unexplained."""
@@ -685,7 +725,7 @@ class JoinProtocol(StoreRounds):
                 "round %d: machine %d has sent nothing in time, and the others train on. If it has "
                 "stopped, the same command brings it back", round, machine,
             )  # fmt: skip
-        for machine in sorted({*manifest.ranks} - before - {self.rank}):
+        for machine in sorted({*manifest.ranks} - before - {self.rank} - self.stragglers):
             LOG.info("round %d: machine %d takes part again", round, machine)
 
     # A store that has lost the run.
@@ -747,6 +787,7 @@ class JoinProtocol(StoreRounds):
 
     def _load(self, checkpoint: StoredCheckpoint) -> StoreCoroutine[None]:
         yield from super()._load(checkpoint)
+        yield from self._read_earlier_stages()
         self._provider.start_cache(self._site.worker, self._manifests.last, None)
 
     # The end.

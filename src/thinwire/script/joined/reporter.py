@@ -19,6 +19,7 @@ from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
 from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, Channel
+from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.status import StatusTracker
@@ -26,6 +27,8 @@ from thinwire.script.loops import TotalStepsEstimator
 from thinwire.script.rounds import ScriptRounds
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
+READ_AT_ONCE = ("cpu", "mps")
+"""The devices that have no stream on which a loss could be copied in the background."""
 STOP_TIMEOUT = 120.0
 """A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
 MAX_STEPS_AFTER_NOTICE = 3
@@ -38,9 +41,11 @@ class Reporter:
     Args:
         channel: the channel to this machine's launcher.
         data: this process's data sharding.
+        counts: the samples of all machines.
     """
 
-    def __init__(self, channel: Channel, data: MachineData) -> None:
+    def __init__(self, channel: Channel, data: MachineData, counts: SampleCounts) -> None:
+        self._counts = counts
         self._channel = channel
         self._tracker = StatusTracker(channel)
         self._status = self._tracker.status
@@ -63,6 +68,7 @@ class Reporter:
     def has_joined(self, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
         """Follows the rounds of an optimizer that now has the run's model."""
         self._tracker.has_joined(protocol, rounds.runner)
+        rounds.on_other_pass.append(self._tracker.shows_life)
         rounds.on_detach.callback(self._tracker.has_left, protocol)
 
     def backward_begins(self, losses: Any) -> None:
@@ -89,6 +95,7 @@ class Reporter:
         status = self._status
         status.taken += 1
         status.step_weight = weight
+        status.left_out = self._counts.missed
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
         step = max(self._steps.values())
@@ -169,7 +176,7 @@ class LossSum:
             own = local(loss.detach())
             if type(own) is not Tensor or own.numel() != 1 or not own.is_floating_point():
                 continue
-            if own.device.type == "cpu" or has_streams(own.device):
+            if own.device.type in READ_AT_ONCE or has_streams(own.device):
                 # A copy, since a CUDA graph overwrites its outputs.
                 own = own.reshape(()).to(torch.float32, copy=True)
                 given = self._given
@@ -185,7 +192,7 @@ class LossSum:
         """Returns the sum of all finite losses that are known, and the number of their steps."""
         loss = self._given if self._unscaled is None else self._unscaled
         self._given = self._unscaled = None
-        if loss is not None and loss.device.type == "cpu":
+        if loss is not None and loss.device.type in READ_AT_ONCE:
             self._count(float(loss), 1)
         elif loss is not None and not is_capturing():
             held, steps = self._held or (None, 0)

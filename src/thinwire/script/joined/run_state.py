@@ -20,6 +20,8 @@ from thinwire.script.joined.phases import Phase
 
 Metadata = Mapping[int, RoundMetadata]
 """That of one round, by machine."""
+STAGES_IN_MANIFEST = 8
+"""A manifest names only the last stages of the schedule, or it would grow with the run's age."""
 
 
 class MostAdvanced(NamedTuple):
@@ -133,3 +135,17 @@ def with_first_sparsity(stages: Stages, sparsity: int) -> Stages:
     """Returns a schedule whose first stage has the sparsity of the updates in round 0."""
     first, *later = stages.chosen
     return replace(stages, chosen=(first._replace(sparsity=sparsity), *later))
+
+
+def merged_stages(
+    earlier: list[list[int]] | None, later: list[list[int]] | None
+) -> list[list[int]] | None:
+    """Returns a schedule whose stages are the later ones, from the first of these on.
+
+    Example:
+        >>> merged_stages([[0, 8, 0, 0], [9, 4, 0, 0]], [[9, 6, 0, 0]])
+        [[0, 8, 0, 0], [9, 6, 0, 0]]
+    """
+    if not later:
+        return earlier
+    return [*(stage for stage in earlier or () if stage[0] < later[0][0]), *later]

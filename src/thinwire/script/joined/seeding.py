@@ -5,9 +5,18 @@ from __future__ import annotations
 from thinwire.base.backoff import doubling
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import MIN_POLL, REMINDER_INTERVAL, Names, Pause, StoreCoroutine, now
+from thinwire.bucket.calls import (
+    MIN_POLL,
+    REMINDER_INTERVAL,
+    Names,
+    Pause,
+    Remove,
+    StoreCoroutine,
+    now,
+)
 from thinwire.bucket.layout import SETTINGS
 from thinwire.bucket.manifests import DEFAULT_WAIT
+from thinwire.bucket.opening import find_run
 from thinwire.script.joined.channel import Channel
 from thinwire.script.joined.peers import holding, seed_machine_of
 from thinwire.script.joined.phases import Phase
@@ -60,3 +69,25 @@ def choose_seed_machine(
             return chosen
         yield Pause(next(pauses))
     return usual
+
+
+def remove_remains(place: str) -> StoreCoroutine[None]:
+    """Removes what a machine has written to a new listener, if it died before it stored the run.
+
+    Without settings and a model they are of no use, and no new run could begin beside them.
+    """
+    folders = yield Names("")
+    if {SETTINGS, "state"} & {*folders}:
+        return
+    remains: list[str] = []
+    for top in sorted({"lists", "lives", "rounds", "pieces"} & {*folders}):
+        for name in (yield Names(top)):
+            if top == "lists":
+                remains.append(f"{top}/{name}")
+                continue
+            inside = yield Names(f"{top}/{name}")
+            remains += [f"{top}/{name}/{each}" for each in (*inside, "")]
+        remains.append(f"{top}/")
+    # Only now, so that none of these objects can be a new run's.
+    if remains and (yield from find_run(place)) is None:
+        yield Remove(tuple(remains))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from threading import RLock
 
+from thinwire.base.schedules import H_at
 from thinwire.base.system import REAL, System
 from thinwire.runtime.runner import RoundRunner
 from thinwire.script.joined.channel import Channel, Status, Transfer
@@ -32,6 +33,7 @@ class StatusTracker:
         self._channel = channel
         self._system = system
         self._open_rounds = 0
+        self._shown_life_at = 0.0
         self._lock = RLock()  # An overlapped round ends in a thread of its own.
 
     def joins(self, protocol: JoinProtocol, step: int) -> None:
@@ -50,7 +52,9 @@ class StatusTracker:
         runner.on_begin.append(partial(self._count_open_rounds, 1))
         protocol.on_round_end.append(partial(self._count_open_rounds, -1))
         runner.on_wait.append(lambda _: self._wait_for_round_begins())
-        runner.on_applied.append(lambda report: self._round_is_applied(report.round))
+        runner.on_applied.append(
+            lambda report: self._round_is_applied(report.round, protocol, runner)
+        )
         self.wait_ends()
 
     def has_left(self, protocol: JoinProtocol) -> None:
@@ -68,9 +72,20 @@ class StatusTracker:
             status.waits_since = 0.0
             self._report()
 
+    def shows_life(self) -> None:
+        """Records that the script works between its steps; each module's forward pass calls it."""
+        now = self._system.monotonic()
+        if now - self._shown_life_at < 1.0:
+            return
+        self._shown_life_at = now
+        with self._lock:
+            self.status.activity += 1
+            self._report()
+
     def _set_moving(self, is_moving: bool) -> None:
         with self._lock:
             self.status.moving_since = self._system.monotonic() if is_moving else 0.0
+            self.status.activity += 1
             self._report()
 
     def _set_transfer(self, transfer: Transfer | None) -> None:
@@ -89,7 +104,10 @@ class StatusTracker:
         if self.reports:
             self._channel.report(self.status)
 
-    def _round_is_applied(self, round: int) -> None:
+    def _round_is_applied(self, round: int, protocol: JoinProtocol, runner: RoundRunner) -> None:
+        self.status.H = H_at(runner.worker.settings.H, round)
+        if protocol.link_meter is not None and self.reports:
+            self.status.traffic = protocol.link_meter.total()
         self.status.round = round + 1
         self.status.rounds += 1
         self.wait_ends()

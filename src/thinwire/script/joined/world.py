@@ -74,7 +74,7 @@ class JoinedWorld(World):
         self._activity = data.activity
         self._sample_counts = SampleCounts()
         launcher = launcher_channel()
-        self.reporter = Reporter(launcher, data) if launcher else None
+        self.reporter = Reporter(launcher, data, self._sample_counts) if launcher else None
         # The optimizers that were made since the last step.
         self._new: WeakSet[Optimizer] = WeakSet()
         self._activity.loaded_position = self._loaded
@@ -271,6 +271,7 @@ class JoinedWorld(World):
         self._numbers.append(phase.optimizer)
         if RUN in loaded and IN_DATA in loaded:
             _keeper(rounds).step_counter.check_checkpoint(loaded.get(SPEED, [1, 1]))
+            _keeper(rounds).step_counter.check_machines(SavedPosition(*loaded[IN_DATA]))
         if self.reporter is not None:
             self.reporter.has_joined(protocol, rounds)
         self.wrappers.attach(rounds)

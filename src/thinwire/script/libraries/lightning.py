@@ -55,9 +55,25 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
         roles = machine_data().roles
         roles.declared_accumulation = loop.trainer.accumulate_grad_batches
         try:
-            original(loop)
+            _set_up_shard(original, loop)
         finally:
             roles.declared_accumulation = 0
+
+
+def _set_up_shard(setup_data: Call, loop: Any) -> None:
+    """Sets up a fit's data; a shard that is shorter than the interval validates once."""
+    trainer = loop.trainer
+    interval = trainer.val_check_interval
+    counts_in_epochs = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
+    if not (counts_in_epochs and machine_data().sharding_enabled):
+        setup_data(loop)
+        return
+    trainer.val_check_interval = 1  # Lightning refuses one that is longer than the epoch.
+    try:
+        setup_data(loop)
+    finally:
+        trainer.val_check_interval = interval
+    trainer.val_check_batch = min(interval, max(1, loop.max_batches))
 
 
 class JoinedCallback:

@@ -40,12 +40,14 @@ class SavedPosition(NamedTuple):
         head: for an unfinished stream, the checksum of the first batch of its latest group.
         fetches: the number of batches that the unfinished pass had yielded.
         seed: torch's seed if the per-machine RNG state was active; otherwise 0.
+        machines: among how many the data was sharded; 0 if it was not, or that is unknown.
     """
 
     epochs: int = 0
     head: int = 0
     fetches: int = 0
     seed: int = 0
+    machines: int = 0
 
 
 class Activity:

@@ -65,6 +65,13 @@ class SampleCounts:
     repeated: float = 0
     had_absence: bool = False
 
+    @property
+    def missed(self) -> float:
+        """The share of the expected samples that no machine has trained on."""
+        return (
+            max(0.0, 1 - (self.trained - self.repeated) / self.expected) if self.expected else 0.0
+        )
+
 
 class DataChecks:
     """Compares this machine's data with that of the others, in the rounds of one optimizer.
@@ -453,7 +460,7 @@ class DataChecks:
         if len(roles) == 1 and roles[0].size:
             size = roles[0].size
             text += f", {tally.trained / size:.3g} times the {size:,} of the loader"
-        missed = 1 - (tally.trained - tally.repeated) / max(tally.expected, 1)
+        missed = tally.missed
         tolerance = 0.005 if tally.had_absence or tally.repeated else 0.05
         has_missed_data = missed > tolerance
         if has_missed_data:

@@ -6,9 +6,6 @@ however many random numbers each has consumed before, and also after a resume.
 
 from __future__ import annotations
 
-import multiprocessing
-import os
-import pickle
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+
+from thinwire.script.joined.data.lineage import name_of_process
 
 Seeds = list[int]
 """One seed for each of `HOST_RNGS`. The seed of the GPUs is derived from the first."""
@@ -38,9 +37,16 @@ class GlobalRNG(NamedTuple):
     seed_marker: Callable[[], object]
 
     def state_bytes(self) -> bytes:
-        """Returns the state as bytes, which can be compared and hashed."""
-        state = self.get_state()
-        return state.numpy().tobytes() if torch.is_tensor(state) else pickle.dumps(state)
+        """Returns the state as bytes that are equal with every version of Python and NumPy."""
+        return _values_of(self.get_state())
+
+
+def _values_of(state: Any) -> bytes:
+    if isinstance(state, (torch.Tensor, np.ndarray)):
+        return (state.numpy() if isinstance(state, torch.Tensor) else state).tobytes()
+    if isinstance(state, dict):
+        return b" ".join(_values_of(state[key]) for key in sorted(state))
+    return str(state).encode()
 
 
 def _torch_rng(name: str, generator: torch.Generator) -> GlobalRNG:
@@ -90,7 +96,8 @@ def _gpu_rngs() -> list[GlobalRNG]:
     rngs = [_torch_rng(f"gpu {index}", generator) for index, generator in enumerate(generators)]
     if torch.backends.mps.is_available():
         functions = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
-        rngs.append(GlobalRNG("mps", *functions, torch.initial_seed))
+        # It does not show its seed; a script's `torch.manual_seed` shows in that of the host.
+        rngs.append(GlobalRNG("mps", *functions, lambda: None))
     return rngs
 
 
@@ -101,8 +108,7 @@ def derive_seed(*parts: object) -> int:
 
 def set_default_seed(seed_of_run: int) -> None:
     """Seeds a new process equally on all machines, in case the script sets no seed itself."""
-    rank = os.environ.get("RANK") or multiprocessing.current_process().name
-    seed = derive_seed(seed_of_run, "0" if rank == "MainProcess" else rank)
+    seed = derive_seed(seed_of_run, name_of_process())
     torch.manual_seed(seed)  # This seeds the GPUs, too.
     np.random.seed(seed)
     random.seed(seed)

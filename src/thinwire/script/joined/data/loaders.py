@@ -315,6 +315,7 @@ class MachineData:
         position = min(positions, default=SavedPosition(self.activity.epochs))
         rng = self.activity.rng
         is_per_machine = rng is not None and rng.is_per_machine
+        position = position._replace(machines=self.machines if self.sharded_loaders else 0)
         return position._replace(seed=torch.initial_seed() if is_per_machine else 0)
 
     def record_sharded_loader(self, role: LoaderRole, full_length: int, drop_last: bool) -> None:

@@ -126,6 +126,7 @@ class LoaderPass(Iterator[Any]):
         clones = self.role.is_stream and loader.batch_size is None and not loader.num_workers
         self._reader = SourceReader(source, clones)
         self._drop_last = drops_last(loader)
+        self._is_in_order = loader.num_workers < 2 or getattr(loader, "in_order", True)
         self._is_stateful = hasattr(loader, "state_dict")
         self._classes_checksum = checksum_of(repr(getattr(loader.dataset, "classes", "")))
         self._full_length = 0  # It stays 0 if the source has no length.
@@ -373,6 +374,12 @@ class LoaderPass(Iterator[Any]):
         if self.is_sharded:
             data.record_sharded_loader(role, self._full_length, self._drop_last)
             data.samples_trained += self._unconfirmed_samples
+        if self.is_sharded and role.is_stream and not self._is_in_order:
+            data.roles.warn(
+                role,
+                "has in_order=False, so each machine gets its batches in another order. Some are "
+                "then left out, and others train twice. Set in_order=True",
+            )
         # An unsharded stream cannot be rotated, so it may be identical on all machines.
         data.compares_batches = role.is_stream and not self.is_sharded
 

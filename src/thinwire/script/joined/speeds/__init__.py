@@ -12,5 +12,6 @@ ratio, so both machines end each epoch in the same round.
     probe.py          estimates a machine's speed with a short benchmark
     review.py         compares the plan with the measured speeds, and rebalances or warns
     step_counter.py   counts one optimizer's steps according to the plan
+    stragglers.py     finds the machines that are too slow to be waited for
     batch_size.py     tells a short run which batch size keeps one machine's steps
 """

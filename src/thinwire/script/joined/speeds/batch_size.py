@@ -45,6 +45,7 @@ def advice_for(steps: int, factor: float, batch_size: int, accumulates: int) -> 
         return ""
     return (
         f"this run has only {steps:,} steps, where one machine alone would take about "
-        f"{round(steps * factor):,}, and so short a run learns less in fewer steps. Unless you have "
-        f"divided the batch already, {change}, likewise on all machines, and keep the learning rate"
+        f"{round(steps * factor):,}, and so short a run learns less in fewer steps. Unless you "
+        f"have divided the batch already, {change}, likewise on all machines, and keep the "
+        "learning rate"
     )

@@ -164,7 +164,8 @@ def plans_at_start(
         # These times are only relative, and `speeds_of` must not take them for a few milliseconds.
         step_times = [each / min(step_times) for each in step_times]
     speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
-    return (yield from store_plans([StepRatioPlan(step_ratio_for(speeds, work), source)], work))
+    steps = step_ratio_for(speeds, work, exclude_slow=source == "typed")
+    return (yield from store_plans([StepRatioPlan(steps, source)], work))
 
 
 def _have_same_hardware(known: Sequence[SpeedInfo]) -> bool:

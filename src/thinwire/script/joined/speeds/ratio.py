@@ -68,20 +68,21 @@ def relative_epoch_time(steps: Sequence[int], speeds: Sequence[float], work: Wor
 
 
 def step_ratio_for(
-    speeds: Sequence[float], work: Workload, exclude_slow: bool = True
+    speeds: Sequence[float], work: Workload, exclude_slow: bool = False
 ) -> tuple[int, ...]:
     """Returns how many steps each machine takes in the same time; 0 for an excluded machine.
 
     Args:
         speeds: relative to the fastest machine; 0 for a machine that is already excluded.
         work: the run's workload.
-        exclude_slow: whether a machine that is too slow gets no steps.
+        exclude_slow: whether a machine that is too slow gets no steps. It could then never be
+            measured again, so this is only for speeds that the user has set.
 
     Example:
         >>> step_ratio_for([1, 0.5, 0.26, 0.125], Workload([8] * 4))
         (8, 4, 2, 1)
         >>> step_ratio_for([1, 0.01], Workload([8, 8]))
-        (1, 0)
+        (16, 1)
     """
     if exclude_slow:
         speeds = [0.0 if speed * MAX_SLOWDOWN * TOLERANCE < 1 else speed for speed in speeds]

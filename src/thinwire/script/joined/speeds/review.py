@@ -72,7 +72,7 @@ def verdict_of(
         >>> verdict_of(metadata, (1, 1), Workload([8, 8]), H=8).steps
         (4, 1)
     """
-    # An excluded machine counts as infinitely slow, so it stays excluded.
+    # A machine that the user's speeds exclude counts as infinitely slow.
     step_times = [
         metadata.get(machine, RoundMetadata()).seconds if n else math.inf
         for machine, n in enumerate(steps)
@@ -98,9 +98,6 @@ def verdict_of(
         has_evidence = streak.saved_ms >= MIN_SAVED_MS_IF_LARGE
     else:
         has_evidence = is_persistent and streak.saved_ms >= MIN_SAVED_MS
-    if not is_persistent:
-        # Exclusion is permanent, so a slow start must not be enough to exclude a machine.
-        best_steps = step_ratio_for(speeds, work, exclude_slow=False)
     if has_evidence and best_steps != tuple(steps):
         return Verdict(streak, speeds, speedup, best_steps)
     return Verdict(streak, speeds, speedup)

@@ -13,11 +13,13 @@ from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
+from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.phases import open_driver
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.speeds.batch_size import advice_for, batch_factor
 from thinwire.script.joined.speeds.review import Rebalancer
+from thinwire.script.joined.speeds.stragglers import Stragglers
 from thinwire.script.loops import counts_epochs
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import StepSkipper
@@ -45,6 +47,7 @@ class StepCounter:
         self._protocol = protocol
         self._rounds = rounds
         self._rebalancer = Rebalancer(data, lambda coroutine: open_driver().drive(coroutine))
+        self._stragglers = Stragglers()
         self.last_step = 0
         self.in_block = False
         self._steps: tuple[int, ...] = ()
@@ -227,6 +230,8 @@ class StepCounter:
         state = self._protocol.state
         H = H_at(rounds.H, rounds.worker.round - 1)
         plans = self._rebalancer.after_round(metadata, H, self._why_fixed)
+        self._stragglers.after_round(metadata, plans[-1].steps)
+        self._protocol.stragglers = set(self._stragglers.machines)
         if len(plans) > 1:
             state.plans = list(plans)
         if last := max((each.last for each in metadata.values()), default=0):
@@ -254,3 +259,24 @@ class StepCounter:
                 "them. Start a new run with --speed %.3g on this machine",
                 self._protocol.name, speed, self.speed, speed,
             )  # fmt: skip
+
+    def check_machines(self, saved: SavedPosition) -> None:
+        """Warns if a checkpoint counted its batches among another number of machines."""
+        N = self._data.machines
+        if saved.machines in (0, N) or self._rounds.worker.site.rank:
+            return
+        batches = saved.fetches * abs(N - saved.machines)
+        effect = ""
+        if batches:
+            verb = "are left out" if saved.machines < N else "train twice"
+            effect = (
+                f" If the script skips the {saved.fetches:,} batches that it has had in this "
+                f"epoch, up to {batches:,} batches {verb}."
+            )
+        log_warning(
+            "partial-resume",
+            "%s has loaded a checkpoint from %d machines, and the run now has %d, so an epoch has "
+            "%.2g times as many steps.%s A script that derives its epoch and its schedule from its "
+            "step is off by that factor, too",
+            self._protocol.name, saved.machines, N, saved.machines / N, effect,
+        )  # fmt: skip

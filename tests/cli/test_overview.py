@@ -1,0 +1,30 @@
+"""The status says whose updates count, and whether the run needs attention."""
+
+from dataclasses import replace
+
+import pytest
+
+from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
+from thinwire_cli.overview import Overview
+
+TRAINS = Heartbeat("training", step=800, round=100, has_rounds=True, since_step=0, since_round=1)
+BEHIND = {"round": 60, "since_step": 400, "since_round": 400}
+
+
+@pytest.mark.parametrize(
+    ("changes", "state", "counts", "is_healthy"),
+    [
+        ({"round": 95}, "training", True, True),
+        (BEHIND, "training", False, True),
+        ({**BEHIND, "is_hung": True}, "hung", False, False),
+        ({"state": "silent"}, "silent", False, False),
+        ({"state": "stopped", "reason": "by SIGTERM"}, "stopped", False, False),
+        ({"state": "stopped", "reason": BY_REQUEST}, "stopped", False, True),
+    ],
+)
+def test_a_machine_counts_while_it_is_in_the_rounds(changes, state, counts, is_healthy) -> None:
+    now = Overview("run", 2, {0: TRAINS, 1: replace(TRAINS, **changes)}, {0: 0, 1: 2}, False)
+    shown = now.to_json()["machines"][1]
+    assert (shown["state"], shown["counts"], now.is_healthy) == (state, counts, is_healthy)
+    assert shown["seconds_since_step"] == 2 + changes.get("since_step", 0)
+    assert ("with 1 of 2 machines" in now.headline()) != counts

@@ -1,0 +1,68 @@
+"""Machines may differ in their software and speed, and their temporary folder may be emptied."""
+
+import os
+import shutil
+import zlib
+
+import pytest
+
+from thinwire.bucket.metadata import RoundMetadata
+from thinwire.script.joined.channel import ClusterView, FolderChannel, Status
+from thinwire.script.joined.data import lineage
+from thinwire.script.joined.data.generators import HOST_RNGS, IsolatedRNGState
+from thinwire.script.joined.speeds.batch_size import advice_for
+from thinwire.script.joined.speeds.stragglers import Stragglers
+
+
+def test_the_bytes_of_a_seeded_state_are_the_same_with_any_python_and_numpy() -> None:
+    with IsolatedRNGState([42] * 3).active():
+        assert [zlib.crc32(rng.state_bytes()) for rng in HOST_RNGS[1:]] == [1643546523, 1525320372]
+
+
+def test_each_helper_of_a_rank_has_a_name_of_its_own(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(lineage, "launcher_channel", lambda: FolderChannel(tmp_path))
+
+    def started(pid, environment):
+        with monkeypatch.context() as patched:
+            patched.setattr(os, "environ", dict(environment))
+            patched.setattr(os, "getpid", lambda: pid)
+            return lineage.name_of_process(), os.environ
+
+    _, of_torchrun = started(1, {})
+    name, of_rank = started(2, of_torchrun | {"RANK": "0"})
+    assert [name, started(3, of_rank)[0], started(4, of_rank)[0]] == ["0", "0/1", "0/2"]
+
+
+def test_a_straggler_is_waited_for_again_once_it_is_quick() -> None:
+    stragglers = Stragglers()
+    found = []
+    for seconds in (4.0, 4.0, 4.0, 4.0, 0.1):
+        metadata = {0: RoundMetadata(seconds=0.1), 1: RoundMetadata(seconds=seconds)}
+        stragglers.after_round(metadata, (16, 1))
+        found.append(1 in stragglers.machines)
+    assert found == [False, False, True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("run", "change"),
+    [
+        ((200, 4.0, 64, 1), "a batch size of 16 in place of 64"),
+        ((200, 2.0, 4, 8), "over 4 in place of 8 batches"),
+        ((200, 1.25, 20, 2), "a batch size of 16 in place of 20"),
+        ((200, 4.0, 1, 1), ""),
+        ((7000, 4.0, 64, 1), ""),
+    ],
+)
+def test_a_short_run_is_told_its_batch_size(run, change) -> None:
+    advice = advice_for(*run)
+    assert change in advice
+    assert bool(advice) == bool(change)
+
+
+def test_the_channel_outlives_its_folder(tmp_path) -> None:
+    launcher, script = (FolderChannel(tmp_path / "channel") for _ in range(2))
+    for step in (1, 2):
+        launcher.publish(ClusterView({}))
+        script.report(Status(step=step))
+        assert launcher.status().step == step
+        shutil.rmtree(launcher.folder)
