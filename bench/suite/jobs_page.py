@@ -144,7 +144,8 @@ def page(rows: Rows) -> list[str]:
         ),
         "## By the real command",
         "[Plain scripts](../suite/real_jobs.py) behind `thinwire run`, with one seed and the "
-        "default settings, on one computer. Steps are those of the fastest machine.",
+        "default schedule, on one computer. Speeds are set by `--speed`."
+        " Steps are those of the fastest machine.",
         stored.table(["job", "run", "steps", "held-out loss", "warnings"], _real_runs(rows)),
         "## Each heuristic switched off",
         "The loss without a heuristic, over the loss with all, for one seed. The jobs above have "
