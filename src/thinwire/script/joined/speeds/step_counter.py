@@ -63,6 +63,7 @@ class StepCounter:
         # on each rank.
         self._why_fixed = ""
         self._last_of_fastest = 0
+        self._run_step = 0
         protocol.on_metadata.append(self._on_metadata)
         data.on_epoch_end.append(self._epoch_ends)
         rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
@@ -111,9 +112,15 @@ class StepCounter:
         step_weight = max(1, self._remainder // own)
         self._remainder -= step_weight * own
         self._counted_in_epoch += step_weight
+        progress = step_weight if (self.scale or 1) > 1 else 1
+        if self._run_step - self._rounds.script_steps > 2 * max(self._steps):
+            # It has fallen behind while it was slow. It reads the rest of its small shard at the
+            # speed that the newest plan has measured, and so catches up.
+            newest = data.plans[-1].steps
+            if newest != self._steps and newest[data.machine]:
+                step_weight = min(step_weight, math.ceil(max(newest) / newest[data.machine]))
         if runner.until_meeting <= step_weight:  # Later, the pass may no longer exist.
             self._unread = self._first_unread(latest)
-        progress = step_weight if (self.scale or 1) > 1 else 1
         return step_weight, progress
 
     def _advise_on_batch_size(self, latest: OpenPass, steps: int) -> None:
@@ -244,6 +251,7 @@ class StepCounter:
         for plan in state.plans[len(data.plans) :]:
             data.add_plan(plan)
         self._last_of_fastest = state.last_step
+        self._run_step = state.most_advanced.step if state.most_advanced else 0
         # At once, since machines may come to the plan's first batch in different rounds.
         self._protocol.left_out = {m for m, own in enumerate(data.plans[-1].steps) if not own}
 
