@@ -15,6 +15,7 @@ import budgets_page
 import cifar_line
 import evening
 import in_time
+import jobs_page
 import optimizers
 import papers_page
 import scoreboard_page
@@ -27,6 +28,7 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "papers": papers_page.page,
     "suite": suite_page.page,
     "budgets": budgets_page.page,
+    "jobs": jobs_page.page,
     "in_time": in_time.page,
     "cifar_line": cifar_line.page,
     "optimizers": optimizers.page,

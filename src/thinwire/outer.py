@@ -141,7 +141,7 @@ class Evened(Outer):
 
     All gains rise while the learning rate is so low that the model moves in a straight line. Each
     tensor's falls while it swings back and forth, as it does near its optimum. And a worker trains
-    ahead of the anchor, by up to half of what it has not sent yet.
+    ahead of the anchor, by a share of what it has not sent yet.
     The last two keep the rounds stable; see docs/algorithms.md. If a run diverges all the same, the
     log says so, and no further update is evened out or lengthened.
 
