@@ -49,7 +49,7 @@ def test_a_machine_of_two_ranks_receives_the_tensors_that_differ(host: Host, way
     host.finish(run.start(0), other := run.start(1, "--other-weights"))
     assert "1 frozen tensors differ from the run's" in other.output
     assert (host.folder / "run/links/stages").exists()
-    run.check(expected=["different-weights", "was last saved before the closing round"])
+    run.check(expected=["different-weights"])
 
 
 @pytest.mark.parametrize("way", ["prefix", "join"])
@@ -57,8 +57,7 @@ def test_a_machine_of_two_ranks_receives_the_tensors_that_differ(host: Host, way
 def test_machines_of_one_card_train_without_any_option(host: Host, way: str) -> None:
     run = Run(host, way, (1, 1), ["loop.py", "ddp", "--steps", 96], options=())
     host.finish(*run.start_all())
-    # The clock chooses H, so the last step need not end a round.
-    run.check(expected=["was last saved before the closing round"])
+    run.check()
 
 
 @pytest.mark.parametrize("way", ["prefix", "join"])

@@ -54,7 +54,9 @@ def script(
         weights, state, first = torch.load(me.folder / f"{me.process * (load == 'own')}.pt")
         model.load_state_dict(weights)
         optimizer.load_state_dict(state)
-    for step in range(first, stop):
+    # The loop does not show its end, so that its file is like one from amid a longer run.
+    steps = iter(range(first, stop))
+    for step in steps:
         model.module[0].requires_grad_(step >= thaw_at)
         x = torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + me.process))
         optimizer.zero_grad()
@@ -62,10 +64,9 @@ def script(
         optimizer.step()
         if reads:
             model.state_dict()
-    if not load:
-        torch.save(
-            (model.state_dict(), optimizer.state_dict(), stop), me.folder / f"{me.process}.pt"
-        )
+        if step == stop - 1 and not load:
+            state = model.state_dict(), optimizer.state_dict(), stop
+            torch.save(state, me.folder / f"{me.process}.pt")
     model.finish()
     (rounds,) = model.rounds
     return {

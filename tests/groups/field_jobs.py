@@ -249,7 +249,11 @@ def exports(me):
     for _ in range(8):
         (0 * loss_of(model, me.rank)).backward()
         optimizer.step()
-    train(me, model, optimizer, range(13))
-    torch.save(copy.deepcopy(model.module), io.BytesIO())
+    for step in range(15):
+        model.zero_grad()
+        loss_of(model, 100 + 2 * step + me.process).backward()
+        optimizer.step()
+        if step == 12:  # Only inside the loop does a copy hold local steps.
+            torch.save(copy.deepcopy(model.module), io.BytesIO())
     plain.load_state_dict(model.module.state_dict())
     return torch.equal(torch.jit.trace(model.module.eval(), x)(x), plain(x))

@@ -109,16 +109,18 @@ def has_the_changed_line(me: Me, steps: int) -> dict[str, Any]:
         model.load_state_dict(weights)
         optimizer.load_state_dict(state)
     draws = torch.Generator().manual_seed(10 * me.life + me.process)
-    for step in range(steps):
+    numbers = iter(range(steps))  # No closing round runs, so it saves between two rounds.
+    for step in numbers:
         x = torch.randn(8, 16, generator=draws)
         optimizer.zero_grad()
         (model(x) - x[:, :2]).square().mean().backward()
         optimizer.step()
         if step == 0:
             me.meet("joined")
-    own = values(model.parameters())
-    scored, saved = values(model.eval().parameters()), values(model.state_dict().values())
-    torch.save((model.state_dict(), optimizer.state_dict()), file)
+        if step == steps - 1:
+            own = values(model.parameters())
+            scored, saved = values(model.eval().parameters()), values(model.state_dict().values())
+            torch.save((model.state_dict(), optimizer.state_dict()), file)
     moments = int(optimizer.state[model.module[0].weight]["step"])
     model.finish()
     model.rounds[0].leave()

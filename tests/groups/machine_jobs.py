@@ -69,8 +69,9 @@ def freezes_and_unfreezes(me: Me) -> dict[str, Any]:
     raw[0].requires_grad_(True)
     train(model, optimizer, range(2, 4))
     raw[2].requires_grad_(False)
+    own = list(raw.parameters())  # After the loop, this call would swap in the global model.
     train(model, optimizer, range(4, 9))
-    return {"own": values(raw.parameters()), "saved": values(raw.state_dict().values())}
+    return {"own": values(own), "saved": values(raw.state_dict().values())}
 
 
 class Branches(nn.Module):

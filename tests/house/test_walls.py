@@ -34,6 +34,7 @@ LIVE = (
     "transport.process_group", "transport.board", "transport.lanes", "transport.lines",
     "transport.emulated", "base.network",
     "process.group", "script.ending", "script.in_step", "script.site_steps",
+    "script.closing.vote", "script.checks.saves",
     "replica.miniature", "replica.probe",
     "base.command", "script.shared.takeover", "script.startup.sitecustomize",
     "script.startup.thinwire_startup",

@@ -18,10 +18,13 @@ from torch.utils.data import (
 )
 
 from tests.script.join_jobs import X, Y, enter
+from tests.script.save_jobs import read
 
 EPOCHS, HELD_OUT = 3, 21
 TRAINING = ("shuffled", "in order", "sampler", "buckets", "stream", "shuffled stream")
 EVALUATION = ("in order", "shuffled", "stream", "the training loader")
+OF_DATA = "--own-data|machines-differ|scores the same model|different-saves"
+"""Matches each warning about the machines' data, or about what they save."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +36,7 @@ class Parts:
         pairs: whether it draws a second batch from another loader, as for mixup.
         outer_no_grad: whether `no_grad` surrounds an evaluation's loop, or only its forward pass.
         stops_at: the epoch and the batch before which it is stopped, to resume; None for never.
+        saves: the way in which it reads its model after each epoch.
     """
 
     training: str
@@ -46,6 +50,7 @@ class Parts:
     outer_no_grad: bool
     folds: int
     stops_at: tuple[int, int] | None
+    saves: str
 
 
 class Stream(IterableDataset):
@@ -125,6 +130,7 @@ def fold(me, parts):
         valid = loader_of(parts.evaluation, held_out, 4)
     optimizer, first, done = torch.optim.SGD(model.parameters(), 0.05), 0, 0
     found["epochs"] = [{"rows": [], "pairs": [], "noise": []} for _ in range(EPOCHS)]
+    kept = model.state_dict()
     if file.exists():
         weights, moments, generator, first, done, found = torch.load(file, weights_only=False)
         model.load_state_dict(weights)
@@ -151,5 +157,6 @@ def fold(me, parts):
             optimizer.step()
             for name, value in (("rows", own.tolist()), ("pairs", pair.tolist()), ("noise", noise)):
                 seen[name].append(value)
+        seen["saved"] = read(parts.saves, model, kept)
         found["scores"].append(evaluate(model, valid, parts.outer_no_grad))
     return found

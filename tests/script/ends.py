@@ -19,16 +19,18 @@ def rank_of_two(rank: int, folder: str, way: str) -> None:
     init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
     torch.manual_seed(rank)
     raw = nn.Linear(8, 1)
+    weight = raw.weight
     found = {}
 
     def report() -> None:
-        found["end"] = raw.weight.tolist()
+        found["end"] = weight.tolist()
         Path(folder, f"{rank}.json").write_text(json.dumps(found))
 
     atexit.register(report)
     model = DistributedDataParallel(raw) if way != "no wrapper" else raw
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    for step in range(1, 14):
+    steps = iter(range(1, 14))  # So nothing shows which step is the last.
+    for step in steps:
         optimizer.zero_grad()
         (model(torch.randn(16, 8)) - 1).square().mean().backward()
         if way == "no wrapper":
@@ -38,13 +40,15 @@ def rank_of_two(rank: int, folder: str, way: str) -> None:
             if rank == 1:
                 sys.exit(3)
             all_reduce(torch.zeros(1))
-    found["saved"] = raw.state_dict()["weight"].tolist()
-    if way == "a score" and rank == 0:
-        with torch.no_grad():
-            model.eval()(torch.ones(8))
-    if way == "an average" and rank == 0:
-        raw.weight.data.fill_(0.5)
-        raw.bias.data.fill_(0.5)
+        if step < 13:
+            continue
+        found["saved"] = raw.state_dict()["weight"].tolist()
+        if way == "a score" and rank == 0:
+            with torch.no_grad():
+                model.eval()(torch.ones(8))
+        if way == "an average" and rank == 0:
+            raw.weight.data.fill_(0.5)
+            raw.bias.data.fill_(0.5)
     if way == "an exit code":
         sys.exit(1)
     if way != "exit":

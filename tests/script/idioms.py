@@ -986,7 +986,7 @@ def found_in(names, ends=lambda result: None):
             except Exception:
                 result = {"failed": traceback.format_exc()}
         # Lines about the end of an earlier idiom's rounds come when those are freed.
-        lines = [line for line in heard.lines if "closing round" not in line]
+        lines = [line for line in heard.lines if "lacks the last" not in line]
         found[name] = {**result, "told": [str(w.message) for w in caught] + lines}
         ends(result)
         # Each Gloo group that is not freed has a thread which wakes 100 times a second.

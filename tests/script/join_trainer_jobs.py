@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from itertools import count
+
 import accelerate
 import lightning.pytorch as pl
 import torch
@@ -11,6 +14,7 @@ from lightning.pytorch.plugins.environments import TorchElasticEnvironment
 from torch import nn
 from torch.utils.data import DataLoader
 
+from tests.script import save_jobs
 from tests.script.join_jobs import BATCH, Stream, X, Y, enter, net, saved
 from thinwire.script import prefix
 from thinwire.script.libraries.torch import follower
@@ -88,3 +92,53 @@ def streamed(me, sizes, split):
         torch.ones((), requires_grad=True).backward()
         seen.append(rows.tolist())
     return seen
+
+
+def after_an_epoch(me, mode, trainer):
+    """Returns the parameters after the first of two epochs."""
+    if mode == "ddp":
+        os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(me.rank))
+        os.environ |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), "2")
+        os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
+    save_jobs.begin(me, mode)
+    prefix.in_transformers(transformers.trainer)
+    prefix.in_lightning(pl)
+    found = []
+    steps = count(1)
+
+    class Module(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = save_jobs.Net()
+
+        def forward(self, rows):
+            return {"loss": self.net(rows, next(steps) == save_jobs.STEPS)}
+
+        def training_step(self, batch, _):
+            return self(**batch)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 0.01, eps=1e-8 * (1 + me.rank))
+
+        def on_train_epoch_end(self):
+            found.append(save_jobs.read("parameters", self, None))
+
+    class Reader(transformers.TrainerCallback):
+        def on_epoch_end(self, *_, model, **__):
+            model.on_train_epoch_end()
+
+    torch.manual_seed(0)
+    module = Module()
+    rows = [{"rows": row} for row in range(16 * save_jobs.STEPS)]
+    if trainer == "Trainer":
+        args = transformers.TrainingArguments(
+            str(me.folder / str(me.rank)), use_cpu=True, num_train_epochs=2, save_strategy="epoch",
+            adam_epsilon=1e-8 * (1 + me.rank), report_to=[], disable_tqdm=True,
+        )  # fmt: skip
+        transformers.Trainer(module, args, train_dataset=rows, callbacks=[Reader()]).train()
+    else:
+        ranks = {"devices": 2, "strategy": "ddp", "plugins": [TorchElasticEnvironment()]}
+        ranks = ranks if mode == "ddp" else {}
+        fitter = pl.Trainer(accelerator="cpu", max_epochs=2, barebones=True, **ranks)
+        fitter.fit(module, DataLoader(rows, 8))
+    return found[0]

@@ -96,7 +96,7 @@ def test_the_wrapper_is_there_and_ranks_start_alike(ran, way: str) -> None:
 def test_no_flag_makes_the_wrapper_send_a_gradient(ran, way: str) -> None:
     first, second = ran(way, "wrapper")
     assert torch.equal(first["gradient"], second["gradient"]) == (way == "ddp")
-    assert first["rounds"] == ([] if way == "ddp" else [2])
+    assert first["rounds"] == ([] if way == "ddp" else [3])  # The third follows step 17.
 
 
 @with_rounds
@@ -139,7 +139,7 @@ def test_all_ranks_save_one_model_without_a_warning(ran, way: str, idiom: str) -
 @pytest.mark.parametrize(
     ("idiom", "rounds"),
     [
-        ("scaler_overflows_at_first", 2), ("frozen_during_the_step", 2), ("lookahead", 4),
+        ("scaler_overflows_at_first", 2), ("frozen_during_the_step", 3), ("lookahead", 4),
         ("a_bare_tensor_is_stepped_first", 2), ("one_rank_skips_a_step_before_a_collective", 2),
     ],
 )  # fmt: skip

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from tests.groups.ways import Run
+from tests.script.data_scripts import OF_DATA
 from tests.script.join_jobs import X, Y, enter, follower, net, step
 
 pytestmark = pytest.mark.network
@@ -208,7 +210,9 @@ def to_its_end(me, script):
 def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str) -> None:
     (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=script)
     (line,) = (line for line in run.logs[0].splitlines() if words in line)
-    assert "--own-data" in line
+    advice = {other_rates: "seed a search", epochs_shorter_than_a_round: "give an --H"}
+    assert advice.get(script, "--own-data") in line
+    assert ("--own-data" in line) == (script not in advice)
 
 
 @pytest.mark.parametrize(
@@ -217,7 +221,7 @@ def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str)
 )
 def test_a_sound_script_gets_no_warning(tmp_path, script) -> None:
     (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=script)
-    assert "--own-data" not in "".join(run.logs)
+    assert not re.search(OF_DATA, "".join(run.logs))
 
 
 def test_a_step_that_one_machine_skips_leaves_later_epochs_whole(tmp_path) -> None:

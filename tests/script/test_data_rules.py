@@ -1,15 +1,17 @@
-"""Scripts that are built from parts keep the four rules of docs/join.md; each also runs alone."""
+"""Scripts that are built from parts keep the four rules of docs/join.md, and save one model."""
 
 from __future__ import annotations
 
 import math
 import random
+import re
 from collections import Counter
 
 import pytest
 
 from tests.groups.ways import Run
-from tests.script.data_scripts import EPOCHS, EVALUATION, TRAINING, Parts, script
+from tests.script.data_scripts import EPOCHS, EVALUATION, OF_DATA, TRAINING, Parts, script
+from tests.script.save_jobs import WAYS
 
 pytestmark = pytest.mark.network
 
@@ -35,6 +37,7 @@ def drawn_parts(seed: int) -> Parts:
         stops_at=(rng.choice([0, 1]), rng.choice([2, 3]))
         if stops and seed % 2
         else (1, 0) * stops or None,
+        saves=list(WAYS)[seed % len(WAYS)],
     )
 
 
@@ -72,6 +75,7 @@ def check_evaluations(parts: Parts, machines, alone, is_first_fold: bool) -> Non
 def check_epoch(parts: Parts, rows, machines) -> None:
     assert len({len(own["rows"]) for own in machines}) == 1
     assert all(own["told"] in (None, len(own["rows"])) for own in machines)
+    assert all(own["saved"] == machines[0]["saved"] for own in machines), parts
     counts = Counter(row for own in machines for row in flat(own["rows"]))
     assert sorted(counts) == rows
     padding = sum(parts.batches) + (len(set(parts.batches)) > 1) * 2 * math.lcm(*parts.batches)
@@ -96,4 +100,4 @@ def test_a_script_keeps_the_rules(tmp_path, seed: int) -> None:
         for epoch in range(EPOCHS):
             check_epoch(parts, machines[0]["rows"], [own["epochs"][epoch] for own in machines])
     assert parts.folds == 1 or joined[0][0]["rows"] != joined[0][1]["rows"]
-    assert "--own-data" not in logs, logs
+    assert not re.search(OF_DATA, logs), logs

@@ -17,6 +17,7 @@ from typing import Literal
 WarningName = Literal[
     "cannot-write",
     "damaged-file",
+    "different-saves",
     "different-weights",
     "diverging",
     "extra-traffic",

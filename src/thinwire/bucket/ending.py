@@ -90,7 +90,7 @@ class FinalAveraging:
             log_warning(
                 "different-weights",
                 "rank %d ends after round %d with the weights that its program has loaded, and "
-                "ranks %s may end with other weights: they loaded none, or did not call finish() "
+                "ranks %s may end with other weights: they loaded none, or did not finish "
                 "after that round within %g s. Load the same checkpoint on all workers",
                 self._rank, round, sorted(may_differ), self._wait,
             )  # fmt: skip
@@ -195,7 +195,7 @@ class FinalAveraging:
                     warned = True
                     log_warning(
                         "waiting",
-                        "rank %d: finish() waits for the weights of rank %d",
+                        "rank %d: the end of training waits for the weights of rank %d",
                         self._rank,
                         rank,
                     )

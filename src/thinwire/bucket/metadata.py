@@ -44,6 +44,8 @@ class RoundMetadata:
         last: the step at which its trainer ends, if other machines are slower.
         strain: the evidence that another plan would be faster.
         unread: the epoch and the position from which another plan could hold; empty if it cannot.
+        epoch: numbers that are equal on machines whose epochs end together; empty if unknown.
+        saved: the position of the last epoch's end after which its script has read its model.
     """
 
     samples: int = 0
@@ -64,6 +66,8 @@ class RoundMetadata:
     last: int = 0
     strain: list[int] = field(default_factory=list)
     unread: list[int] = field(default_factory=list)
+    epoch: list[int] = field(default_factory=list)
+    saved: int = 0
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""

@@ -95,10 +95,10 @@ def latest_phase(opened: Callable[[str], Store], where: str) -> Store:
     """Returns the store with a run's newest model; in join mode, that of its latest phase."""
     store = opened(where)
     names = Driver(store, STORE_TIMEOUT).drive(_names_in())
-    if others := sorted(name for name in names if name.startswith("optimizer-")):
+    if others := sorted(name for name in names if name.startswith(("optimizer-", "training-"))):
         log_warning(
             "incomplete-output",
-            "%s: this is the run of the script's first optimizer. For a later one, give its "
+            "%s: this is the run of the command's first optimizer. For a later one, give its "
             "folder inside: %s", store, ", ".join(others),
         )  # fmt: skip
     phases = numbers(name.removeprefix("phase-") for name in names if name.startswith("phase-"))

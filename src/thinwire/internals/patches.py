@@ -48,6 +48,22 @@ PATCHES = {
             "carry the rounds' state",
             "script.libraries.torch:keep_loaded_states script.shared.state:_without_inner",
         ),
+        Patch(
+            "`torch.save`; under `thinwire run` also safetensors' `save_file`, and the saves of "
+            "`torch.distributed.checkpoint`",
+            "write the global model, and let machines compare their files",
+            "script.libraries.torch:watch_saves script.libraries.torch:watch_torch_save",
+        ),
+        Patch(
+            "the iterator of `DataLoader`, `Optimizer.__init__`",
+            "find the end of an epoch, and of a training",
+            "internals.torch:count_batches",
+        ),
+        Patch(
+            "the model's `_parameters`, between steps",
+            "notices a read outside the training loop",
+            "internals.parameters:start internals.parameters:stop",
+        ),
         Patch("`GradScaler.step`", "finds the optimizer", "script.libraries.torch:follower"),
         Patch(
             "`torch.autograd.backward`",

@@ -177,6 +177,16 @@ def hook_state_dict(
     register(module, before_load, with_module=True)
 
 
+def after_state_dict(module: nn.Module, hook: Callable[..., Any]) -> Any:
+    """Registers a hook that follows a module's `state_dict`, and returns its handle."""
+    return TORCH.need(nn.Module, "_register_state_dict_hook", "see what is saved")(module, hook)
+
+
+def has_hook_after_gradient(parameter: Tensor) -> bool:
+    """Returns whether `register_post_accumulate_grad_hook` has given a parameter a hook."""
+    return bool(getattr(parameter, "_post_accumulate_grad_hooks", None))
+
+
 class BeforeCall:
     """Calls a function before each call of a module, between `start` and `stop`.
 
@@ -662,6 +672,33 @@ def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) ->
     loaders.DataLoader._index_sampler = property(sampler)
     kinds.create_fetcher = staticmethod(start_dataset)
     iterator.__init__, iterator._reset, iterator.__next__ = begin, begin_again, fetch
+
+
+def count_batches(new_count: Callable[[int], Any], fetch: Callable[..., Any]) -> None:
+    """Makes the iterator of each `DataLoader` load its batches by `fetch(count, load_next)`.
+
+    Args:
+        new_count: returns the count of a new pass, given its length or 0.
+        fetch: returns the batch.
+    """
+    iterator = TORCH.need(torch.utils.data.dataloader, "_BaseDataLoaderIter", "find epochs")
+    take = iterator.__next__
+    reset = iterator._reset
+
+    def begin_again(self: Any, *args: Any, **kwargs: Any) -> None:
+        self._thinwire_count = None  # Persistent workers keep their iterator.
+        reset(self, *args, **kwargs)
+
+    def take_counted(self: Any) -> Any:
+        if getattr(self, "_thinwire_count", None) is None:
+            length = 0
+            with suppress(TypeError, NotImplementedError, OverflowError):
+                length = len(self)
+            self._thinwire_count = new_count(length)
+        return fetch(self._thinwire_count, functools.partial(take, self))
+
+    iterator._reset = begin_again
+    iterator.__next__ = take_counted
 
 
 def cloned(batch: Any) -> Any:

@@ -10,11 +10,21 @@ from typing import Any
 
 from torch import nn
 
-from thinwire.base.command import command_options
 from thinwire.base.warning import log_warning, warn
 
 MATTERS = 0.01
 """A last save that lacks more than this share of a run's steps gets a warning, not just a line."""
+SAVE_IN_CODE = (
+    "Save it inside `with optimizer.agreed_model():`. To resume later, save each rank's "
+    "optimizer.state_dict(), too"
+)
+SAVE_IN_SCRIPT = "Save model.state_dict(), or call model.eval() first"
+END_IN_CODE = "Call optimizer.finish() on all ranks after the last step"
+END_IN_SCRIPT = "Let all ranks take the same steps, and reach the end of the script"
+KEEP_IN_CODE = "save after finish(), or train for a multiple of a fixed H"
+KEEP_IN_SCRIPT = (
+    "score and save it after the training loop, or give an --H that divides the steps until then"
+)
 
 
 @dataclass(eq=False)
@@ -33,6 +43,8 @@ class Unsent:
         since: local steps since then.
         closed: whether a round has run since then.
         is_stopping: whether the program was told to stop, and so is expected to lose steps.
+        is_of_script: whether the program knows nothing of thinwire, and so has no `LocalSGD`.
+        named_missing: whether it was told that its saved model lacks steps.
         process: the one that made the optimizer; a forked child does not count.
     """
 
@@ -47,6 +59,8 @@ class Unsent:
     since: int = 0
     closed: bool = False
     is_stopping: Callable[[], bool] = bool
+    is_of_script: bool = False
+    named_missing: bool = False
     process: int = field(default_factory=os.getpid)
 
     def stepped(self) -> None:
@@ -71,12 +85,13 @@ class Unsent:
         """Notes that the program has read the model's state, perhaps to save it.
 
         Args:
-            pickled: whether the module itself was pickled, with this rank's own parameters.
+            pickled: whether the module itself was pickled, with the parameters as they are.
         """
-        self.lacked = self.lacks() if self.steps and not pickled else (0, 0)
+        is_own = pickled and self.holds_own()
+        self.lacked = self.lacks() if self.steps and not is_own else (0, 0)
         self.since, self.closed = 0, False
         if self.steps and not self.saved and os.getpid() == self.process:
-            self.exported = pickled or not self.reads_agreed()
+            self.exported = is_own or not self.reads_agreed()
 
     def warn_of_export(self) -> None:
         """Warns if the model was saved between two rounds."""
@@ -85,8 +100,7 @@ class Unsent:
             warn(
                 "unsent-steps",
                 f"the model was saved after {self.steps} local steps that no round has sent: it "
-                "is this rank's alone. Save it inside `with optimizer.agreed_model():`. To resume "
-                "later, save each rank's optimizer.state_dict(), too",
+                f"is this rank's alone. {SAVE_IN_SCRIPT if self.is_of_script else SAVE_IN_CODE}",
             )
         self.exported = False
 
@@ -99,18 +113,24 @@ class Unsent:
             log_warning(
                 "unsent-steps",
                 "the optimizer ended with %d local steps that no round has sent: the ranks' models "
-                "differ by them. Call optimizer.finish() on all ranks after the last step",
+                "differ by them. %s",
                 self.steps,
+                END_IN_SCRIPT if self.is_of_script else END_IN_CODE,
             )
-        lacked, steps = self.lacked
         # Some loops save at the top, and so take one more step after their last save.
-        if lacked and self.closed and self.since <= 1:
-            joined = command_options().get("join")
-            way_out = "use `thinwire export` on the run" if joined else "save after finish()"
+        if self.closed and self.since <= 1:
+            self.warn_of_missing_steps()
+
+    def warn_of_missing_steps(self) -> None:
+        """Warns once if the model that was read last lacks steps."""
+        lacked, steps = self.lacked
+        if lacked and not (self.named_missing or self.is_stopping()):
+            self.named_missing = True
+            way_out = KEEP_IN_SCRIPT if self.is_of_script else KEEP_IN_CODE
             log_warning(
                 "unsent-steps",
-                "the model was last saved before the closing round, and lacks the last %d of %d "
-                "steps. To keep them, %s, or train for a multiple of a fixed H",
+                "the saved model is that of the last round, and lacks the last %d of %d steps. To "
+                "keep them, %s",
                 lacked, steps, way_out, mild=lacked <= MATTERS * steps,
             )  # fmt: skip
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from weakref import ref
 
 import torch
 from torch import Tensor
@@ -52,6 +53,29 @@ class Block:
         self._runner, self._worker, self._model, self._modes = runner, runner.worker, model, modes
         self.depth = 0
         self.aside: Aside | None = None
+        self._uses_host_memory = False
+        self._views: list[ref[Tensor]] = []
+
+    @contextmanager
+    def using_host_memory(self) -> Iterator[None]:
+        """Makes a swap that begins meanwhile keep this worker's own tensors off the GPU."""
+        self._uses_host_memory = True
+        try:
+            yield
+        finally:
+            self._uses_host_memory = False
+
+    def keep_own_in(self, views: Sequence[Tensor]) -> None:
+        """Makes these views of the worker's tensors keep its own values during the next swap."""
+        self._views = list(map(ref, views))
+
+    def _detach_views(self, own: list[Tensor]) -> None:
+        views = [view for each in self._views if (view := each()) is not None]
+        self._views = []
+        pairs = zip(self._model.tensors(), own, strict=True) if views else ()
+        copies = {(t.data_ptr(), t.shape): copy for t, copy in pairs}
+        for view in views:
+            view.data = copies.get((view.data_ptr(), view.shape), view)
 
     @contextmanager
     def shown(self, mean: bool = False, as_saved: bool = False) -> Iterator[None]:
@@ -93,8 +117,9 @@ class Block:
         agreed = runner.run_coroutine(agreed_by_all(worker)) if apart else worker.agreed
         budget = worker.placement.budget
         fits = worker.settings.outer_on != "cpu" and budget.fits(self._model.tensors())
-        there = None if fits else host.CPU
+        there = None if fits and not self._uses_host_memory else host.CPU
         own = [t.detach().to(there or t.device, copy=True) for t in self._model.tensors()]
+        self._detach_views(own)
         changed = self._model.program_wrote
         worker.write_agreed()
         if apart:

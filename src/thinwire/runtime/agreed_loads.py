@@ -96,6 +96,8 @@ class Loads:
             else Tensor.detach
         )
         taken = {part: [kept(t.detach()) for t in each] for part, each in parts.items()}
+        if not copies:
+            self._block.keep_own_in([*taken["parameters"], *taken["shared"]])
         return {LEARNED: {**taken, **names}}
 
     def restore(self, state: dict[str, Any], own: bool = True) -> None:

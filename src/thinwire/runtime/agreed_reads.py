@@ -33,7 +33,7 @@ NO_ROOM = (
 )
 NO_OVERLAP = (
     "state_dict() is read after every step, and waits each time for the late round on its way: so "
-    "late= overlaps nothing. For a moving average read model.parameters(), or leave out late="
+    "late= overlaps nothing. Read it less often, or turn the overlap off"
 )
 HELD = (
     "the thread {!r} has held tensors of state_dict() for {} rounds. They stay as they are "
@@ -167,6 +167,12 @@ class Reads:
         if entries is not None:
             return self._worker.agreed[entries].view(local(tensor).shape)
         return (self.buffers() if buffers is None else buffers).get(id(tensor))
+
+    def values_of(self, parameter: Tensor) -> Tensor:
+        """Returns this rank's agreed values of a trained parameter, without a copy or a wait."""
+        values = self._values(parameter, {})
+        assert values is not None
+        return values
 
     def of(self, tensor: Tensor, buffers: dict[int, Tensor] | None = None) -> Tensor | None:
         """Returns a copy of a tensor as all workers agree on it, or None if no round moves it.

@@ -11,6 +11,7 @@ import gc
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from threading import current_thread, main_thread
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -34,9 +35,14 @@ from thinwire.internals.torch import (
 from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Part
+from thinwire.script.backward_steps import BackwardSteps, stepping_with
+from thinwire.script.checks.saves import SaveCheck
+from thinwire.script.closing.closer import Closer
+from thinwire.script.closing.epochs import FETCHES
 from thinwire.script.ending import EXIT_TIMEOUT, can_run_final_round
 from thinwire.script.in_step import FIRST_STEP, DeadlockGuard, FirstCollectives, Peers, wait_for
-from thinwire.script.loads import LOADED_STATES
+from thinwire.script.loads import LOADED_STATES, MADE_AT, STEPS_IN_BACKWARD_KEY
+from thinwire.script.loops import Place, current_place
 from thinwire.script.manual_steps import STEPS_COPIES_ERROR, ManualStepFinder, ManualSteps
 from thinwire.script.models import is_container
 from thinwire.script.rounds import ScriptRounds, StateKeeper
@@ -74,6 +80,13 @@ class World(ABC):
     def scaler_steps(self, scaler: Any) -> None:  # noqa: B027
         """Runs before a `GradScaler` steps an optimizer or skips that step."""
 
+    def ending(self) -> AbstractContextManager[None]:
+        """Returns the context in which the follower ends all rounds."""
+        return nullcontext()
+
+    def script_has_ended(self) -> None:  # noqa: B027
+        """Runs when the main thread of a script ends whose rounds have used a store."""
+
     @abstractmethod
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Applies a loaded checkpoint or a changed model; returns whether it replaced `rounds`."""
@@ -86,6 +99,7 @@ class ScriptFollower:
         rounds: the rounds that are running, one entry for each optimizer.
         wrapped: the modules that the script has wrapped in DDP.
         evaluation: swaps in the global model while the script evaluates.
+        saves: follows what the script saves.
         passes: the number of backward passes so far.
         has_trained: whether any optimizer has had rounds.
         ignores_steps: whether a library is stepping optimizers only to initialize their state.
@@ -95,7 +109,9 @@ class ScriptFollower:
     def __init__(self, world: World) -> None:
         self.world = world
         self.evaluation = Evaluation()
+        self.saves = SaveCheck()
         self.passes = 0
+        self._backward_at: Place = []
         self.rounds: list[ScriptRounds] = []
         self.wrapped: list[WrappedModel] = []
         self.has_trained = False
@@ -108,6 +124,9 @@ class ScriptFollower:
         self._replaced: WeakSet[Optimizer] = WeakSet()
         self._finder = ManualStepFinder()
         self._manual: list[ManualSteps] = []
+        FETCHES.before_fetch.append(self.end_manual_steps)
+        # What stands for each optimizer that steps inside a backward pass, together with others.
+        self._shared: dict[Optimizer, BackwardSteps] = {}
         # These outlive their wrappers, because ranks may drop a wrapper at different times.
         self._first_collectives: WeakKeyDictionary[Any, FirstCollectives] = WeakKeyDictionary()
         self._watch_collectives = functools.cache(lambda: watch_collectives(self._on_collective))
@@ -117,12 +136,37 @@ class ScriptFollower:
     def step_begins(self, optimizer: Optimizer) -> None:
         """Runs before each step of any optimizer."""
         forget_exit()
+        if (shared := self._sharing_rounds_with(optimizer)) is not None:
+            if not shared.is_stepping:
+                self.ensure_rounds(optimizer)
+            shared.member_steps(optimizer)
+            return
         self.ensure_rounds(optimizer)
         if optimizer in self._without_rounds:
             self._finder.other_optimizer_stepped = True
             LOADED_STATES.pop(
                 optimizer, None
             )  # It trains without rounds, and must not save their state.
+
+    def _sharing_rounds_with(self, optimizer: Optimizer) -> BackwardSteps | None:
+        """Returns what stands for an optimizer that steps in a backward pass, as others do."""
+        if optimizer in self._shared or self.ignores_steps:
+            return None if only_makes_state(optimizer) else self._shared.get(optimizer)
+        is_known = rounds_of(optimizer) is not None or optimizer in self._without_rounds
+        if is_known or isinstance(optimizer, LocalSGD):
+            return None
+        # In DDP mode, a checkpoint is taken over before the first backward pass.
+        if not (in_backward() or STEPS_IN_BACKWARD_KEY in LOADED_STATES.get(optimizer, ())):
+            return None
+        members = stepping_with(optimizer, self.world.models_of(optimizer))
+        # In the checkpoints of earlier releases, each of them has rounds of its own.
+        if len(members) < 2 or any(each in LOADED_STATES for each in members[1:]):
+            return None
+        # The log names an optimizer by its class.
+        shared = type(type(members[0]).__name__, (BackwardSteps,), {})(members)
+        MADE_AT[shared] = MADE_AT.get(optimizer, [])
+        self._shared |= dict.fromkeys(members, shared)
+        return self._shared[optimizer]
 
     def ensure_rounds(self, optimizer: Optimizer) -> None:
         """Attaches rounds to an optimizer that needs them, and lets running rounds resume."""
@@ -132,6 +176,9 @@ class ScriptFollower:
             return
         if is_forked_child and (self.rounds or self.wrapped):
             return  # The rounds and wrappers belong to the parent process.
+        if (shared := self._sharing_rounds_with(optimizer)) is not None:
+            shared.follow_members()
+            optimizer = shared
         is_excluded = self._without_rounds.get(optimizer) == len(optimizer.param_groups)
         is_new = rounds_of(optimizer) is None and not is_excluded
         if is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
@@ -200,13 +247,16 @@ class ScriptFollower:
         trained = self.wrapped_of(part.inner)
         for wrapped in trained:
             wrapped.rounds = [*(old for old in wrapped.rounds if old in self.rounds), rounds]
+        index = len(trained[0].rounds_history) if trained else 0
+        closer = Closer(rounds, index, MADE_AT.get(part.inner, []), lambda: self._backward_at)
+        self.saves.follow(rounds, closer)
         if trained:
             trained[0].rounds_history.append(ref(rounds))
         uses_store = not rounds.worker.members.fixed
         if uses_store and not self._has_thread_exit_hook and current_thread() is main_thread():
             # `atexit` would be too late: by then the thread pools of a store's client have stopped.
             self._has_thread_exit_hook = True
-            when_main_thread_ends(functools.partial(self.end, EXIT_TIMEOUT))
+            when_main_thread_ends(self.script_ends)
         return rounds
 
     # Scripts that update their weights without an optimizer.
@@ -218,6 +268,7 @@ class ScriptFollower:
             ConfigError: the script's optimizer steps copies of the weights.
         """
         self.passes += 1
+        self._backward_at = current_place()
         self.world.backward_begins(losses)
         # Once rounds are running, search only if no step has followed the previous backward pass,
         # as happens when another model trains.
@@ -240,6 +291,8 @@ class ScriptFollower:
 
     def backward_ended(self) -> None:
         """Begins a local step for a script that has no optimizer to begin it."""
+        for shared in dict.fromkeys(self._shared.values()):
+            shared.backward_ended()
         self.end_manual_steps()
         for manual in list(self._manual):
             if manual.rounds is None or manual.rounds in self.rounds:
@@ -251,7 +304,7 @@ class ScriptFollower:
 
     def end_manual_steps(self) -> None:
         """Counts the manual weight updates that the script has made since its last backward."""
-        for manual in self._manual:
+        for manual in self._manual if os.getpid() == self._pid else ():
             manual.end_step_if_changed()
 
     # DDP wrappers.
@@ -381,11 +434,23 @@ class ScriptFollower:
         finally:
             rounds.detach()
 
+    def script_ends(self) -> None:
+        """Ends all rounds, when the script can save nothing more."""
+        if os.getpid() == self._pid:
+            self.end(EXIT_TIMEOUT)
+            self.world.script_has_ended()
+
     def end(self, timeout: float) -> None:
         """Ends all rounds, with a final round if all ranks arrive within `timeout` seconds."""
         if os.getpid() != self._pid:
             return
         self.is_ending = True
+        with self.world.ending():
+            self._end_all(timeout)
+        self.wrapped.clear()
+        self.is_ending = False
+
+    def _end_all(self, timeout: float) -> None:
         remaining = list(self.rounds)
         while remaining:
             running = [rounds for rounds in remaining if rounds.peers == remaining[0].peers]
@@ -396,8 +461,6 @@ class ScriptFollower:
                 # The script has done its work, and without thinwire it would exit successfully.
                 log_warning("unsent-steps", "the last round did not run: %s", error)
                 self.rounds = [rounds for rounds in self.rounds if rounds not in running]
-        self.wrapped.clear()
-        self.is_ending = False
 
     def _end_together(self, running: list[ScriptRounds], timeout: float) -> None:
         """Ends rounds that have the same `peers`."""

@@ -46,8 +46,8 @@ class DeadlockGuard:
     Attributes:
         max_round_interval: the longest time so far between two of this rank's rounds, in seconds.
         collectives: the number of collectives that the script has begun on this rank.
-        site_catch_ups: one callback for each optimizer, which does what `take_part_if_awaited`
-            does, but among the ranks of this site (the ranks that form one worker).
+        catch_ups: callbacks that do what `take_part_if_awaited` does, but for a closing round, or
+            among the ranks of this site (the ranks that form one worker).
     """
 
     def __init__(self, group: Any, name: str, take_part: Callable[[int, int], bool]) -> None:
@@ -57,7 +57,7 @@ class DeadlockGuard:
         self.collectives = 0
         self._is_taking_part = False
         self.max_round_interval = 0.0
-        self.site_catch_ups: list[Callable[[], bool]] = []
+        self.catch_ups: list[Callable[[], bool]] = []
         self._last_round_start: float | None = None
 
     def round_begins(self) -> None:
@@ -75,6 +75,11 @@ class DeadlockGuard:
                 posted = json.dumps([optimizer, round, self.collectives])
                 store_of(self.group).set(self._key, posted)
 
+    def is_awaited(self, optimizer: int, round: int) -> bool:
+        """Returns whether another rank has begun to wait for this round of an optimizer."""
+        posted = store_of(self.group).compare_set(self._key, NEVER, NEVER).decode()
+        return bool(posted != NEVER and json.loads(posted)[:2] == [optimizer, round])
+
     def collective_begins(self) -> None:
         """Counts a collective of the script. The script's end counts as one, too."""
         self.collectives += 1
@@ -82,7 +87,7 @@ class DeadlockGuard:
     def take_part_if_awaited(self) -> bool:
         """Takes part in a round in which others wait for this rank; returns whether it did."""
         may_catch_up = not waits_of_this_process().unequal
-        if may_catch_up and any(catch_up() for catch_up in self.site_catch_ups):
+        if may_catch_up and any(catch_up() for catch_up in self.catch_ups):
             return True
         try:
             posted = store_of(self.group).compare_set(self._key, NEVER, NEVER).decode()

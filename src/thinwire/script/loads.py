@@ -14,3 +14,7 @@ SCRIPT_STEPS_KEY = "steps_of_script"
 """The key of the script's step count in that state. Only join mode saves it."""
 LOADED_STATES: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 """The loaded state of each optimizer, kept until its rounds have resumed from it."""
+STEPS_IN_BACKWARD_KEY = "steps_in_backward"
+"""Marks the state of rounds that several optimizers share; see backward_steps.py."""
+MADE_AT: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""The `Place` at which the script has created each optimizer."""

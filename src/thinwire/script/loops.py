@@ -6,7 +6,7 @@ estimate, and it distinguishes the final evaluation from earlier ones. On a slow
 fits its rounds to it. If the script ends elsewhere, its last steps need a further round.
 
 `counts_epochs` inspects the same loops. Its result decides how a slower machine's progress is
-counted.
+counted. closing/ asks which loops are running, and whether a step is their last.
 """
 
 from __future__ import annotations
@@ -16,11 +16,15 @@ import functools
 import inspect
 import linecache
 import operator
-from collections.abc import Callable, Iterator, Mapping
+import sys
+import textwrap
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
-from types import FrameType
-from typing import Any
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
 
+from numpy import ndarray
+from torch import Size, Tensor
 from torch.utils.data import DataLoader
 
 from thinwire.internals.python import names_of
@@ -28,6 +32,9 @@ from thinwire.internals.python import names_of
 LIBRARY_PACKAGES = ("torch", "thinwire", "accelerate", "torchdata", "contextlib")
 """Packages that use a loader only on behalf of their caller. Their frames are not the script's."""
 Loop = ast.For | ast.While
+Place = list[tuple[CodeType, int, object]]
+"""The code, the instruction and the module's name of each running call, innermost first."""
+COMPREHENSIONS = ("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>")
 _OPERATORS: dict[type, Any] = {
     ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul,
     ast.FloorDiv: operator.floordiv,
@@ -88,8 +95,7 @@ def counts_epochs() -> bool:
 def _reads_loader(node: ast.expr, variables: Mapping[str, Any]) -> bool:
     """Returns whether an expression is a `DataLoader`, possibly wrapped as by `enumerate`."""
     if isinstance(node, ast.Call):
-        function_name = getattr(node.func, "id", getattr(node.func, "attr", ""))
-        if function_name not in ITERATOR_WRAPPERS or not node.args:
+        if _name_of(node) not in ITERATOR_WRAPPERS or not node.args:
             return False
         return _reads_loader(node.args[0], variables)
     with suppress(Exception):
@@ -99,30 +105,115 @@ def _reads_loader(node: ast.expr, variables: Mapping[str, Any]) -> bool:
     return False
 
 
+class RunningLoop(NamedTuple):
+    """A loop, and the code of the function that runs it."""
+
+    loop: Loop
+    code: CodeType
+
+    def is_running(self) -> bool:
+        """Returns whether the caller is inside this loop."""
+        loop, code = self
+        frame = inspect.currentframe()
+        while frame is not None:
+            if frame.f_code is code and _has_line(loop, frame.f_lineno):
+                return True
+            frame = frame.f_back
+        return False
+
+
+def current_place() -> Place:
+    """Returns where the caller is. This is cheap enough for every step."""
+    place = []
+    frame = inspect.currentframe()
+    while frame is not None:
+        place.append((frame.f_code, frame.f_lasti, frame.f_globals.get("__name__")))
+        frame = frame.f_back
+    return place
+
+
+def loops_at(place: Place) -> list[RunningLoop]:
+    """Returns the script's loops around a place, innermost first."""
+    return [RunningLoop(loop, call[0]) for call in place for loop in _loops_around(*call)]
+
+
+class Progress(NamedTuple):
+    """How far the loops of a training are.
+
+    Args:
+        innermost: the remaining and the total iterations of that loop, if it has a counter.
+        left: how often its body will still run; None if a loop has no length.
+        limits: the steps at which a condition ends a loop.
+    """
+
+    innermost: tuple[int, int] | None
+    left: int | None
+    limits: list[int]
+
+
+def progress_of(
+    frame: FrameType | None, chosen: Container[Loop], step: int, batches: tuple[int, int] | None
+) -> Progress:
+    """Returns how far the chosen loops around a frame are; `batches` as for `_iterations_left`."""
+    loops = [each for each in _enclosing_loops(frame) if each[0] in chosen]
+    limits = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
+    innermost = _range_progress(*loops[0]) if loops else None
+    return Progress(innermost, _iterations_left(loops, batches), limits)
+
+
 def _enclosing_loops(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[str, Any]]]:
     """Yields the script's running loops, innermost first, each with the variables in its scope."""
     while frame is not None:
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package not in LIBRARY_PACKAGES:
-            code = frame.f_code
-            line = frame.f_lineno
-            first_line = 0 if code.co_name == "<module>" else code.co_firstlineno
-            enclosing = [
-                loop
-                for loop in _loops_in(code.co_filename)
-                if first_line <= loop.lineno <= line <= (loop.end_lineno or 0)
-            ]
-            variables = names_of(frame) if enclosing else {}
-            for loop in sorted(enclosing, key=lambda each: -each.lineno):
-                yield loop, variables
+        loops = _loops_around(frame.f_code, frame.f_lasti, frame.f_globals.get("__name__"))
+        variables = names_of(frame) if loops else {}
+        if loops and frame.f_code.co_name in COMPREHENSIONS and frame.f_back is not None:
+            variables = names_of(frame.f_back) | variables  # Its caller evaluates what it reads.
+        for loop in loops:
+            yield loop, variables
         frame = frame.f_back
 
 
-@functools.lru_cache(32)
-def _loops_in(file: str) -> list[Loop]:
-    source = "".join(linecache.getlines(file))
+def _loops_around(code: CodeType, instruction: int, module: object) -> list[Loop]:
+    if str(module).partition(".")[0] in LIBRARY_PACKAGES:
+        return []
+    return _loops_of_instruction(code.co_filename, code, instruction)
+
+
+@functools.lru_cache(1024)
+def _loops_of_instruction(file: str, code: CodeType, instruction: int) -> list[Loop]:
+    line = next((n for start, end, n in code.co_lines() if start <= instruction < end), None)
+    first_line = 0 if code.co_name == "<module>" else code.co_firstlineno
+    has_own_frame = code.co_name in COMPREHENSIONS
+    loops = [
+        loop
+        for loop, in_own_frame in _loops_in(file)
+        if in_own_frame == has_own_frame and first_line <= loop.lineno and _has_line(loop, line)
+    ]
+    return loops[::-1]
+
+
+def _has_line(loop: Loop, line: int | None) -> bool:
+    return loop.lineno <= (line or 0) <= (loop.end_lineno or 0)
+
+
+@functools.cache
+def _loops_in(file: str) -> list[tuple[Loop, bool]]:
+    """Returns a file's loops, the outer ones first, and whether each runs in a frame of its own."""
+    loops: list[tuple[Loop, bool]] = []
+    for node in _nodes_of("".join(linecache.getlines(file))):
+        if isinstance(node, Loop):
+            loops.append((node, False))
+        elif isinstance(node, ast.GeneratorExp | ast.ListComp | ast.SetComp | ast.DictComp):
+            in_own_frame = isinstance(node, ast.GeneratorExp) or sys.version_info < (3, 12)
+            for clause in node.generators:
+                loop = ast.For(clause.target, clause.iter, [], [])
+                loops.append((ast.copy_location(loop, node), in_own_frame))
+    return loops
+
+
+def _nodes_of(source: str) -> list[ast.AST]:
     with suppress(SyntaxError, ValueError, RecursionError, Warning):
-        return [node for node in ast.walk(ast.parse(source)) if isinstance(node, Loop)]
+        return list(ast.walk(ast.parse(source)))
     return []
 
 
@@ -157,38 +248,70 @@ def _range_progress(loop: Loop, variables: Mapping[str, Any]) -> tuple[int, int]
     """Returns the remaining and the total iterations of a loop over a range; else None."""
     if not isinstance(loop, ast.For):
         return None
-    calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
-    call = next((c for c in calls if getattr(c.func, "id", "") in ("range", "trange")), None)
-    bounds = [_evaluate_int(each, variables) for each in call.args] if call else []
     current = _evaluate_int(loop.target, variables)
     if current is None:
         return None  # `range.index` would scan the whole range for anything but an int.
-    with suppress(TypeError, ValueError, OverflowError):
-        values = range(*bounds)  # type: ignore[arg-type]
-        total = len(values)
-        index = values.index(current)
-        return total - 1 - index, total
+    calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
+    call = next((c for c in calls if _name_of(c) in ("range", "trange")), None)
+    with suppress(Exception):
+        if call is not None:
+            values = range(*(_evaluate(each, variables) for each in call.args))
+        else:
+            values = vars(_evaluate(loop.iter, variables))["iterable"]  # That of a progress bar.
+        if type(values) is range:
+            return len(values) - 1 - values.index(current), len(values)
     return None
+
+
+def _name_of(call: ast.Call) -> str:
+    return getattr(call.func, "id", getattr(call.func, "attr", ""))
 
 
 def _step_limits(loop: Loop, variables: Mapping[str, Any], step: int) -> Iterator[int]:
     """Yields the numbers with which a loop's exit conditions compare its step counter."""
+    for node, names in _comparisons(_exit_conditions(loop), variables):
+        counter = _evaluate_int(node.left, names)
+        limit = _evaluate_int(node.comparators[0], names)
+        if counter is None or limit is None:
+            continue
+        # The step counter is recognized by its value. In the first steps, any counter is close.
+        is_step_counter = step > 4 and abs(counter - step) <= 1
+        if is_step_counter and step <= limit:
+            yield limit
+
+
+@functools.cache
+def _exit_conditions(loop: Loop) -> list[ast.AST]:
+    """Returns all parts of the conditions that end a loop."""
     conditions = [loop.test] if isinstance(loop, ast.While) else []
     for node in ast.walk(loop):
         if isinstance(node, ast.If) and isinstance(node.body[-1], (ast.Break, ast.Return)):
             conditions.append(node.test)
-    for condition in conditions:
-        for node in ast.walk(condition):
-            if not isinstance(node, ast.Compare):
-                continue
-            counter = _evaluate_int(node.left, variables)
-            limit = _evaluate_int(node.comparators[0], variables)
-            if counter is None or limit is None:
-                continue
-            # The step counter is recognized by its value. In the first steps, any counter is close.
-            is_step_counter = step > 4 and abs(counter - step) <= 1
-            if is_step_counter and step <= limit:
-                yield limit
+    return [node for condition in conditions for node in ast.walk(condition)]
+
+
+def _comparisons(
+    nodes: list[ast.AST], variables: Mapping[str, Any]
+) -> Iterator[tuple[ast.Compare, Mapping[str, Any]]]:
+    """Yields each comparison with its variables, also from inside `self.should_continue()`."""
+    for node in nodes:
+        if isinstance(node, ast.Compare):
+            yield node, variables
+        elif isinstance(node, ast.Call) and not node.args:
+            method = None
+            with suppress(Exception):
+                method = _evaluate(node.func, variables)
+            if inspect.ismethod(method) and inspect.isfunction(method.__func__):
+                for comparison in _comparisons_in(method.__func__.__code__):
+                    yield comparison, {"self": method.__self__}
+
+
+@functools.lru_cache(64)
+def _comparisons_in(code: CodeType) -> list[ast.Compare]:
+    with suppress(OSError):
+        nodes = _nodes_of(textwrap.dedent(inspect.getsource(code)))
+        return [node for node in nodes if isinstance(node, ast.Compare)]
+    return []
 
 
 def _evaluate_int(node: ast.expr, variables: Mapping[str, Any]) -> int | None:
@@ -201,15 +324,19 @@ def _evaluate_int(node: ast.expr, variables: Mapping[str, Any]) -> int | None:
 
 
 def _evaluate(node: ast.expr, variables: Mapping[str, Any]) -> Any:
-    """Evaluates names, attributes, items of a dict, literals and integer arithmetic, or raises."""
+    """Evaluates names, attributes, items, lengths, literals and integer arithmetic, or raises."""
     if isinstance(node, ast.Name):
         return variables[node.id]
     if isinstance(node, ast.Attribute):
         return getattr(_evaluate(node.value, variables), node.attr)
     if isinstance(node, ast.Subscript):
         container = _evaluate(node.value, variables)
-        if type(container) is dict:  # Indexing any other type might run the script's code.
+        if type(container) in (dict, tuple, Size):  # Another type might run the script's code.
             return container[_evaluate(node.slice, variables)]
+    if isinstance(node, ast.Call) and _name_of(node) == "len":
+        sized = _evaluate(node.args[0], variables)
+        if type(sized) in (list, tuple, Tensor, ndarray):
+            return len(sized)
     if isinstance(node, ast.BinOp):
         apply = _OPERATORS[type(node.op)]
         return apply(_evaluate_int(node.left, variables), _evaluate_int(node.right, variables))

@@ -18,10 +18,26 @@ def in_torch(module: Any) -> None:
 
     ON_ROUNDS.append(_rounds_begin)
     torch.keep_loaded_states()
+    torch.watch_torch_save()
     if command_options().get("join"):
         torch.install_join_mode()
     elif module.distributed.is_available():
         torch.take_over_ddp(_make_wrapper)
+
+
+def in_safetensors(module: Any) -> None:
+    """Lets the follower see the files of safetensors."""
+    from thinwire.script.libraries.torch import watch_saves
+
+    watch_saves(module, "save_file", "tensors", "filename")
+
+
+def in_distributed_checkpoint(module: Any) -> None:
+    """Lets the follower see the checkpoints of `torch.distributed.checkpoint`."""
+    from thinwire.script.libraries.torch import watch_saves
+
+    for name in ("save", "async_save"):
+        watch_saves(module, name, "state_dict", "checkpoint_id", is_distributed=True)
 
 
 def in_transformers(module: Any) -> None:
@@ -62,10 +78,12 @@ def _make_wrapper(ddp: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def _rounds_begin(optimizer: Any) -> None:
+    from thinwire.script.checks.settings import check_plug_in
     from thinwire.script.lost import install_excepthook
 
     takeover.cancel_warnings()
     install_excepthook()
+    check_plug_in(optimizer)
     if file := command_options().get("log"):
         from thinwire.runs.command import log_rounds
 

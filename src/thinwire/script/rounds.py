@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -30,11 +31,20 @@ class StateKeeper(ABC):
         earlier_steps: the number of steps that the run took before these rounds began.
         counts_skips: whether steps that the script skips count as local steps.
         run_has_ended: whether the run's model is final, so that further steps must not change it.
+        has_other_weights: whether the global model has replaced different weights of the script.
+        has_closing_rounds: whether a round may run ahead of its time; see closing/.
+        steps_of_epoch: those of this rank's present epoch; 0 if they are not known.
+        read_after_epoch: the position at the end of the last epoch after which the script has read
+            its model; 0 if there is none.
     """
 
     earlier_steps = 0
     counts_skips = True
     run_has_ended = False
+    has_other_weights = False
+    has_closing_rounds = True
+    steps_of_epoch = 0
+    read_after_epoch = 0
 
     @abstractmethod
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
@@ -59,6 +69,25 @@ class StateKeeper(ABC):
     def last_step_of_trainer(self) -> int:
         """Returns the step at which a trainer has said that it ends; 0 if none has."""
         return 0
+
+    def has_trainer(self) -> bool:
+        """Returns whether a trainer's callback runs the last round."""
+        return False
+
+    def is_in_step_at_last_batch(self, batches_per_step: int) -> bool:
+        """Returns False if the machines' step counts agree only once a loader is exhausted."""
+        return True
+
+    def steps_of_common_epoch(self, own: int) -> int:
+        """Returns the steps of the epoch that ends now; 0 if it may not end on all machines."""
+        return own
+
+    def epoch_ends(self) -> None:  # noqa: B027
+        """Runs after each epoch, and after its closing round."""
+
+    @abstractmethod
+    def step_of_global_model(self) -> int:
+        """Returns the step at which the newest round has begun, as all machines count it."""
 
     @abstractmethod
     def step_ends(self) -> None:
@@ -103,6 +132,7 @@ class ScriptRounds(HookedRounds):
         **settings: Any,
     ) -> None:
         super().__init__(part, part.inner, **settings)
+        self.worker.unsent.is_of_script = True
         self.models = part.wrapped
         self.evaluation = evaluation
         self.peers = peers
@@ -130,6 +160,11 @@ class ScriptRounds(HookedRounds):
     def model_is_chosen(self) -> bool:
         """Whether the script has evaluated the model or replaced its weights since it stepped."""
         return self.evaluation.has_scored(self) or self._agreed.model.holds_other_weights()
+
+    @property
+    def is_in_own_process(self) -> bool:
+        """False in a forked child, such as a loader's worker."""
+        return self.worker.unsent.process == os.getpid()
 
     def _with_state(self, _: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
         return self.state_keeper.with_state(state)
@@ -203,8 +238,8 @@ class ScriptRounds(HookedRounds):
             def catch_up() -> bool:
                 return not self.is_stepping and steps.take_part_if_awaited()
 
-            guard.site_catch_ups.append(catch_up)
-            self.on_detach.callback(guard.site_catch_ups.remove, catch_up)
+            guard.catch_ups.append(catch_up)
+            self.on_detach.callback(guard.catch_ups.remove, catch_up)
 
     def check_for_skipped_steps(self) -> None:
         """Checks for skipped steps at a training forward pass, which under DDP all ranks run."""
@@ -287,6 +322,19 @@ class ScriptRounds(HookedRounds):
         with self._writing():
             self._catch_up_with_site()
             super().sync()
+
+    def run_closing_round(self, in_step: bool) -> None:
+        """Runs a blocking round: at the end of a step, or anywhere between two steps."""
+        if in_step:
+            self.runner.sync()
+            self._agreed.stepped()
+            return
+        with torch.inference_mode(False), torch.no_grad(), self._writing(), self._modes.training():
+            with self._outside_step():
+                self.runner.sync()
+            self._agreed.stepped()
+            if self.state_keeper.run_has_ended:
+                self.revert_to_global_model()
 
     def finish(self, *, written: bool = False) -> None:
         """Runs the final round like `LocalSGD.finish`, and also works during an evaluation."""

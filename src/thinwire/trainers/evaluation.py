@@ -109,16 +109,26 @@ class Evaluation:
         for trained in self._all.values():
             trained.put_back()
 
+    def show(self, rounds: HookedRounds) -> None:
+        """Puts the agreed weights into what these rounds train, until training continues."""
+        if self._all[rounds].watching:
+            self._all[rounds].show(again=True)
+
+    def is_in_graph(self, rounds: HookedRounds) -> bool:
+        """Returns whether a forward pass of what these rounds train waits for its backward pass."""
+        return rounds in self._all and self._all[rounds].in_graph
+
     def has_scored(self, rounds: HookedRounds) -> bool:
         """Returns whether the program has evaluated what these rounds train since the last step."""
         return rounds in self._all and self._all[rounds].scored
 
     def mode_is_eval(self, module: nn.Module) -> None:
         """Begins an evaluation, since the program has called `eval()` of a module."""
-        self._catch_up()
+        self.catch_up()
         for trained in self._owners(module):
             # Unwatched, as in a trainer's step, no training pass would put the weights back.
             if trained.watching and not (trained.in_graph or id(module) in trained.in_eval_mode):
+                trained.evaluation_begins()
                 trained.show(again=True)
 
     def trains(self, module: nn.Module) -> bool:
@@ -130,7 +140,8 @@ class Evaluation:
         in_eval = any(id(module) in trained.in_eval_mode for trained in self._owners(module))
         return module.training or in_graph or in_eval
 
-    def _catch_up(self) -> None:
+    def catch_up(self) -> None:
+        """Calls the functions in `before_look`."""
         for call in tuple(self.before_look):
             call()
 
@@ -141,7 +152,7 @@ class Evaluation:
         if in_backward():
             return  # Activation checkpointing repeats a forward pass.
         with untraced():
-            self._catch_up()
+            self.catch_up()
         owners, with_grad = self._owners(module), torch.is_grad_enabled()
         if self.trains(module) or (with_grad and not owners):
             self._training_begins()
@@ -243,11 +254,18 @@ class _Trained:
                 self.put_back()
                 self._rounds.note_own_score()
             return
+        self.evaluation_begins()
         first, self.scored = not self.scored, True
         self.show(again=id(module) in self.whole)
         if first:
             self._rounds.name_own_average()
             for call in self._rounds.on_score:
+                call()
+
+    def evaluation_begins(self) -> None:
+        """Lets a last round run before the program scores anything."""
+        if not self.scored:
+            for call in self._rounds.before_evaluation:
                 call()
 
     def show(self, again: bool) -> None:

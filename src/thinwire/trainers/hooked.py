@@ -33,6 +33,7 @@ class HookedRounds(LocalSGD):
         after_inner_step: those that are called when the weights have moved, before any round.
         on_training_pass: those that get the arguments of a step's forward passes.
         on_other_pass: those that are called for each forward pass that does not train.
+        before_evaluation: those that are called before the agreed weights are swapped in for one.
         on_score: those that are called when an evaluation begins, once between two steps.
         on_rollout: those that are called before a forward pass that makes training data.
         skips: counts backward passes, to find steps that the program has left out.
@@ -51,6 +52,7 @@ class HookedRounds(LocalSGD):
         self.after_inner_step: list[Callable[[], None]] = []
         self.on_training_pass: list[Callable[[Any], None]] = []
         self.on_other_pass: list[Callable[[], None]] = []
+        self.before_evaluation: list[Callable[[], object]] = []
         self.on_score: list[Callable[[], None]] = []
         self.on_rollout: list[Callable[[], None]] = []
         self.skips, self.on_detach = SkippedSteps(), ExitStack()

@@ -22,7 +22,7 @@ from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.loaders import MachineData, MachineShape
 from thinwire.script.joined.data.split import StepRatioPlan
 from thinwire.script.joined.environment import Environment, MachineId
-from thinwire.script.joined.phases import TRAFFIC, Phase, open_driver
+from thinwire.script.joined.phases import TRAFFIC, Phase, open_driver, own_training
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.rendezvous import exchange_shapes
 from thinwire.script.joined.speeds.first import SpeedInfo, fixed_H, plans_at_start
@@ -48,6 +48,7 @@ def own_identity() -> MachineId:
 def protocol_for(phase: Phase) -> JoinProtocol:
     """Returns this machine's protocol for the run of a phase."""
     identity = own_identity()
+    phase = phase._replace(training=own_training().number)
     environment = Environment(
         driver=open_driver(phase.folder, followed(identity.machines)),
         connect=partial(open_driver, phase.folder, timeout=0.0),

@@ -7,6 +7,7 @@ folder such as `phase-2`. The object `machines/phases/0/2` announces that phase 
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
@@ -25,6 +26,12 @@ from thinwire.internals.torch import default_store
 from thinwire.port import open_place
 from thinwire.port.messages import Follow
 from thinwire.script.joined.channel import launcher_channel
+from thinwire.script.joined.trainings import (
+    Training,
+    checksum_of_arguments,
+    find_training,
+    last_finished,
+)
 from thinwire.script.rounds import requires_grad_inverted
 
 _ASKED = count()
@@ -39,6 +46,8 @@ class Phase(NamedTuple):
         step: the steps that the script had taken before it.
         seed_machine: the machine that seeds the phase with its model.
         trained: the optimizer's indices of the tensors that rounds synchronize; empty if unknown.
+        training: which of the command's trainings it belongs to. Its folder shows that, so it is
+            not stored.
     """
 
     optimizer: int = 0
@@ -46,6 +55,7 @@ class Phase(NamedTuple):
     step: int = 0
     seed_machine: int = 0
     trained: Sequence[int] = ()
+    training: int = 0
 
     @property
     def folder(self) -> str:
@@ -55,7 +65,7 @@ class Phase(NamedTuple):
             >>> Phase().folder, Phase(1, 2).folder
             ('', '/optimizer-1/phase-2')
         """
-        parts = (("optimizer", self.optimizer), ("phase", self.number))
+        parts = (("training", self.training), ("optimizer", self.optimizer), ("phase", self.number))
         return "".join(f"/{word}-{number}" for word, number in parts if number)
 
     def announce(self) -> None:
@@ -103,10 +113,23 @@ TRAFFIC = Traffic(bandwidth_limit())
 """What this process has exchanged with the run's store."""
 
 
+@cache
+def own_training() -> Training:
+    """Returns which of its command's trainings this process runs."""
+    channel = launcher_channel()
+    if channel is None:
+        return Training()
+    machine = command_options()["join"]["machine"]
+    finding = find_training(machine, checksum_of_arguments(sys.argv), last_finished(channel))
+    return _lasting_driver("").drive(finding)
+
+
 def open_driver(
-    folder: str = "", follow: Follow | None = None, timeout: float = DEFAULT_STORE_TIMEOUT
+    folder: str | None = None, follow: Follow | None = None, timeout: float = DEFAULT_STORE_TIMEOUT
 ) -> Driver:
-    """Returns a new driver for the run's store, or for the folder of a phase inside it."""
+    """Returns a new driver for a folder of the run's store; by default, for this training's."""
+    if folder is None:
+        folder = Phase(training=own_training().number).folder
     options = command_options()["join"]
     where = inside_place(options["where"], folder)
     is_own = options.get("listens", False)
@@ -114,15 +137,21 @@ def open_driver(
     return Driver(store, timeout, launcher_channel())
 
 
-@cache
 def _driver() -> Driver:
-    driver = open_driver()
+    return _lasting_driver(Phase(training=own_training().number).folder)
+
+
+@cache
+def _lasting_driver(folder: str) -> Driver:
+    driver = open_driver(folder)
     driver.has_joined = True  # The launcher has tried the store, so a refusal means expired keys.
     return driver
 
 
 def _announce(phase: Phase) -> StoreCoroutine[None]:
-    yield Create(f"machines/phases/{phase.optimizer}/{phase.number}", json.dumps(phase).encode())
+    yield Create(
+        f"machines/phases/{phase.optimizer}/{phase.number}", json.dumps(phase[:5]).encode()
+    )
 
 
 def _read(optimizer: int, number: int) -> StoreCoroutine[Phase | None]:

@@ -654,6 +654,8 @@ class JoinProtocol(StoreRounds):
         state.join_blocks = [each.block for each in others if each.block]
         steps = {each.step for each in metadata.values()}
         state.steps_differ = len(steps) > 1 or 0 < len(metadata) < self.N
+        epochs = [each.epoch for each in (self.metadata, *metadata.values())]
+        state.shares_epochs = all(epoch and epoch == epochs[0] for epoch in epochs)
         self._was_last_round = any(each.stop for each in metadata.values())
         self._tracker.take(metadata)
         for call in self.on_metadata:

@@ -18,9 +18,10 @@ from torch import Tensor
 from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
-from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, Channel
+from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.phases import own_training
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.status import StatusTracker
 from thinwire.script.loops import TotalStepsEstimator
@@ -60,6 +61,7 @@ class Reporter:
     def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
         """Records that an optimizer with `taken` steps is about to join its run."""
         self._tracker.reports = is_first
+        self._earlier_steps = max(self._earlier_steps, own_training().steps)
         self._channel.mark(f"trains.{os.getpid()}")
         self._wrap_signal_handlers()
         self._count(protocol.phase.optimizer, taken)
@@ -113,6 +115,11 @@ class Reporter:
         self._earlier_steps = self._status.step
         self._steps = {}
         self._end.forget()
+
+    def script_has_finished(self) -> None:
+        """Makes the command's next process a new training, unless a signal has ended this one."""
+        if self._tracker.reports and not self._channel.was_signalled():
+            self._channel.mark(TRAINED, str(own_training()._replace(steps=self._status.step)))
 
     # Signals.
 

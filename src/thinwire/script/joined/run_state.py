@@ -55,6 +55,7 @@ class RunState:
         finished_earlier: the last step of each machine that has left while this one goes further.
         join_blocks: the `block` of each other machine that has one; None until a round shows them.
         is_stopping: whether this machine was told to stop.
+        shares_epochs: whether all machines of the last round end their epoch at the same step.
     """
 
     origin: str = ""
@@ -71,6 +72,7 @@ class RunState:
     finished_earlier: dict[int, int] = field(default_factory=dict)
     join_blocks: list[int] | None = None
     is_stopping: bool = False
+    shares_epochs: bool = False
 
     def to_json(self) -> dict[str, Any]:
         """Returns what `from_json` takes, also after a trip through `json`."""

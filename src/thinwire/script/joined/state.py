@@ -74,7 +74,6 @@ class StateInStore(StateKeeper):
         origin: distinguishes this run's checkpoints from those of other runs; "" if unknown.
         replaced_at: the step before which the script last replaced the weights.
         in_block: whether the script is inside a `join()` block.
-        has_other_weights: whether the global model has replaced different weights of the script.
         checks: compares this machine's data with the other machines'.
         step_counter: converts this machine's steps to steps of the fastest machine.
         on_step: callbacks that run after each optimizer step, before any round.
@@ -99,6 +98,7 @@ class StateInStore(StateKeeper):
         self._data = data
         self.checks = DataChecks(data, sample_counts, rounds)
         protocol.on_metadata.append(self.checks.compare)
+        self.has_closing_rounds = not rounds.worker.settings.timed
         self.step_counter = StepCounter(data, protocol, rounds)
         self._has_own_schedule = True
         self.on_step: list[Callable[[], None]] = []
@@ -121,7 +121,12 @@ class StateInStore(StateKeeper):
         unsent.lacks = partial(_lacked_unless_behind, weakref.ref(self), unsent.lacks)
         if (launcher := launcher_channel()) is not None:
             unsent.is_stopping = launcher.is_stopping
+        self._applied = 0
         self._apply_run_state()
+        self._epoch_began_at = rounds.runner.position
+        self._batches_per_step = 1
+        # Until a round compares them, only sharded loaders are known to have the same epochs.
+        self._shares_epochs = not (rounds.round or script_steps) and data.sharding_enabled
         began_with_other_weights = protocol.state.began_with_other_weights
         self.origin = protocol.state.origin
         # A script without an optimizer has taken a few steps before it was found.
@@ -179,6 +184,54 @@ class StateInStore(StateKeeper):
 
     def last_step_of_trainer(self) -> int:
         return self.step_counter.last_step
+
+    def has_trainer(self) -> bool:
+        return self._data.has_trainer
+
+    def step_of_global_model(self) -> int:
+        # The protocol's own state includes an overlapped round that no step has applied yet.
+        most_advanced = self._protocol.state.most_advanced
+        return self.earlier_steps if most_advanced is None else most_advanced.step
+
+    # Epochs.
+
+    @property
+    def _has_equal_speeds(self) -> bool:
+        return len(set(self._data.plan.steps)) == 1
+
+    def is_in_step_at_last_batch(self, batches_per_step: int) -> bool:
+        self._batches_per_step = batches_per_step
+        return batches_per_step == 1 or self._has_equal_speeds or not self._data.counts_epochs
+
+    def _epoch_mark(self) -> list[int]:
+        """Returns the value of `RoundMetadata.epoch` for this machine."""
+        data = self._data
+        mark = [self._epoch_began_at, self._rounds.runner.position]
+        if data.activity.has_loader and data.shards_all_loaders:
+            # With accumulation, machines of unequal speed round an epoch's steps differently.
+            return mark if self._has_equal_speeds or self._batches_per_step == 1 else []
+        is_known = self.steps_of_epoch and self._has_equal_speeds
+        return [*mark, self.steps_of_epoch] if is_known else []
+
+    def steps_of_common_epoch(self, own: int) -> int:
+        if not (self._shares_epochs and self.step_counter.speed and self._epoch_mark()):
+            return 0
+        return self._rounds.runner.position - self._epoch_began_at
+
+    def epoch_ends(self) -> None:
+        self._epoch_began_at = self._rounds.runner.position
+
+    def _correct_position(self) -> None:
+        """Takes the run's step after missed rounds, since a closing round has fewer than H."""
+        runner = self._rounds.runner
+        has_missed = runner.applied > self._applied + 1 or not runner.worker.stats.rounds
+        self._applied = runner.applied
+        if has_missed and self.most_advanced is not None and not runner.on_way:
+            steps = self.most_advanced.step - self.earlier_steps
+            if 0 < steps < runner.position - runner.local:
+                runner.count_from(runner.run_rounds, steps)
+
+    # The end, and checkpoints.
 
     def keeps_model(self) -> bool:
         """Also true if the script has saved the model, and another machine will do so later."""
@@ -275,6 +328,8 @@ class StateInStore(StateKeeper):
             ],
             seconds=float(f"{pacer.quick_step_seconds:.3g}"),
             block=self._block_state(),
+            epoch=self._epoch_mark(),
+            saved=self.read_after_epoch,
         )
         metadata = self.checks.fill_metadata(metadata)
         self._protocol.metadata = self.step_counter.fill_metadata(metadata)
@@ -300,6 +355,8 @@ class StateInStore(StateKeeper):
                 self._protocol.metadata.rates, earlier, most_advanced.rates
             )
         self.most_advanced = most_advanced
+        self._shares_epochs = state.shares_epochs
+        self._correct_position()
         self.step_counter.apply_run_state()
         self.next_phase = state.next_phase
         self._blocks = state.join_blocks

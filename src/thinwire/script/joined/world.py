@@ -23,17 +23,20 @@ from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
+from thinwire.script.checks.settings import SettingsCheck, settings_of
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
+from thinwire.script.joined.board import MachineBoard
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.ddp import DDPTracker, store_key
-from thinwire.script.joined.machine import own_ranks, protocol_for, stop_threads
-from thinwire.script.joined.phases import Phase, newest_phase
+from thinwire.script.joined.machine import own_identity, own_ranks, protocol_for, stop_threads
+from thinwire.script.joined.phases import Phase, newest_phase, own_training
 from thinwire.script.joined.reporter import Reporter
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
+from thinwire.script.joined.trainings import begin_training
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
 from thinwire.script.models import models_of
@@ -261,6 +264,12 @@ class JoinedWorld(World):
         guard = next((w.peers.guard for w in follower.wrapped_of(optimizer)), None)
         if self.reporter is not None:
             self.reporter.joins(protocol, script_steps, is_first=rank == 0)
+        check = None
+        if rank == 0:
+            if not self._numbers:
+                self._training_begins(script_steps)
+            if not (script_steps or phase.number):
+                check = self._post_settings(optimizer, phase.optimizer)
         rounds = follower.start_rounds(
             _part_of(models, optimizer, has_buffers),
             Peers(site, name, guard),
@@ -269,6 +278,9 @@ class JoinedWorld(World):
             site=site,
         )
         self._numbers.append(phase.optimizer)
+        if check is not None:
+            check.compare()
+            rounds.runner.on_applied.append(check.compare)
         if RUN in loaded and IN_DATA in loaded:
             _keeper(rounds).step_counter.check_checkpoint(loaded.get(SPEED, [1, 1]))
             _keeper(rounds).step_counter.check_machines(SavedPosition(*loaded[IN_DATA]))
@@ -281,6 +293,23 @@ class JoinedWorld(World):
         rounds.on_training_pass.append(lambda _: self._activity.resume_per_machine_rng())
         rounds.on_detach.callback(self._rounds_ended, rounds)
         return rounds
+
+    def _training_begins(self, script_steps: int) -> None:
+        if self._data.machines > 1:
+            self.follower.saves.board = MachineBoard(own_identity(), launcher_channel())
+        if (channel := launcher_channel()) is not None:
+            begin_training(channel, own_training(), script_steps)
+
+    def _post_settings(self, optimizer: Optimizer, number: int) -> SettingsCheck | None:
+        board = self.follower.saves.board
+        return None if board is None else SettingsCheck(board, number, settings_of(optimizer))
+
+    def script_has_ended(self) -> None:
+        """Compares the machines' saves. A script may still save after its process group is gone."""
+        if self.reporter is not None and not has_failed():
+            self.reporter.script_has_finished()
+        self.follower.saves.post()
+        self.follower.saves.compare()
 
     def _rounds_ended(self, rounds: ScriptRounds) -> None:
         if not _keeper(rounds).changes_phase:

@@ -83,6 +83,7 @@ class JoinedCallback:
 
     def on_train_start(self, trainer: Any, *_: Any) -> None:
         """Records whether the fit is limited by epochs or by steps."""
+        machine_data().has_trainer = True
         machine_data().counts_epochs = trainer.max_steps == -1
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
@@ -137,6 +138,7 @@ class JoinedCallback:
     def on_train_end(self, *_: Any) -> None:
         """Ends training with the same model on all machines."""
         follower().finish()
+        machine_data().has_trainer = False
         if self._pace is not None:
             self._pace.end()
         self._pace = None

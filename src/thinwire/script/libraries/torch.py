@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import inspect
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
@@ -20,13 +21,16 @@ from thinwire.base.log import show_log
 from thinwire.internals.torch import (
     around_ddp_forward,
     before_destroy,
+    count_batches,
     in_backward,
     is_compiled_whole,
     never_compiled,
     own_parameters,
     watch_loaders,
 )
-from thinwire.script.loads import LOADED_STATES, ROUNDS_STATE_KEY
+from thinwire.script.closing.epochs import FETCHES, BatchCount
+from thinwire.script.loads import LOADED_STATES, MADE_AT, ROUNDS_STATE_KEY
+from thinwire.script.loops import current_place
 from thinwire.script.shared import takeover
 
 if TYPE_CHECKING:
@@ -80,6 +84,7 @@ def follower() -> ScriptFollower:
         from thinwire.script.shared.world import SharedWorld
 
         instance = SharedWorld().follower
+        count_batches(BatchCount, FETCHES.fetch)
     step_begins = never_compiled(instance.step_begins)
     scaler_steps = never_compiled(instance.world.scaler_steps)
     register_optimizer_step_pre_hook(lambda optimizer, *_: step_begins(optimizer))
@@ -92,6 +97,7 @@ def follower() -> ScriptFollower:
         return step(scaler, optimizer, *args, **kwargs)
 
     keep_loaded_states()
+    watch_torch_save()
     _watch_backward()
     before_destroy(functools.partial(instance.end, DESTROY_TIMEOUT))
     atexit.register(instance.end, EXIT_TIMEOUT)
@@ -121,6 +127,7 @@ def keep_loaded_states() -> None:
 
     Until an optimizer's rounds take that state over, its `state_dict` returns it unchanged.
     """
+    after_init(Optimizer, lambda optimizer: MADE_AT.update({optimizer: current_place()}))
 
     @patch(Optimizer, "load_state_dict")
     def load_state_dict(load: Call, self: Any, state_dict: Any) -> Any:
@@ -135,6 +142,27 @@ def keep_loaded_states() -> None:
         if self in LOADED_STATES:
             return {**save(self), ROUNDS_STATE_KEY: LOADED_STATES[self]}
         return save(self)
+
+
+def watch_saves(
+    module: Any, name: str, value: str, file: str, is_distributed: bool = False
+) -> None:
+    """Lets the follower see what a function saves, given the names of its first two arguments."""
+
+    @patch(module, name)
+    def save(write: Call, /, *args: Any, **kwargs: Any) -> Any:
+        if not follower.cache_info().currsize:
+            return write(*args, **kwargs)
+        given = dict(zip((value, file), args, strict=False)) | kwargs
+        with follower().saves.writing(given.get(value), given.get(file), is_distributed):
+            return write(*args, **kwargs)
+
+
+@functools.cache
+def watch_torch_save() -> None:
+    """Lets the follower see the files of `torch.save`."""
+    watch_saves(torch, "save", "obj", "f")
+    torch.serialization.save = torch.save  # A process pool pickles the function by this name.
 
 
 @functools.cache
@@ -196,10 +224,14 @@ def machine_data() -> MachineData:
 
 def install_join_mode() -> None:
     """Sets up join mode in this process: the log, the seed and the patches."""
+    from thinwire.script.joined.channel import launcher_channel
     from thinwire.script.joined.data.generators import set_default_seed
+    from thinwire.script.joined.trainings import last_finished
 
     show_log()
-    set_default_seed(command_options()["join"]["seed"])
+    # The trainings of a sweep that sets no seed must not all be the same.
+    earlier = last_finished(launcher_channel())
+    set_default_seed(command_options()["join"]["seed"] + (earlier.number + 1 if earlier else 0))
     if machine_data().machines > 1:
         _shard_loaders(machine_data())
     _watch_backward()
@@ -226,9 +258,10 @@ def install_join_mode() -> None:
 def _shard_loaders(data: MachineData) -> None:
     """Patches `DataLoader`, so that training loaders are sharded between the machines."""
     from thinwire.script.joined.data.passes import begin_pass
+    from thinwire.script.joined.data.subclasses import counted, length_of
 
     watch_loaders(data.length, functools.partial(begin_pass, data))
-    seen_classes: set[type] = {DataLoader}
+    seen_classes: set[type] = set()
 
     # Only an `IterableDataset` needs this. Any other loader takes its length from its sampler.
     @patch(DataLoader, "__len__")
@@ -239,12 +272,12 @@ def _shard_loaders(data: MachineData) -> None:
 
     def on_new_loader(loader: Any) -> None:
         data.register_loader(loader)
-        cls = next(each for each in type(loader).__mro__ if "__len__" in vars(each))
-        if cls not in seen_classes:
+        cls = type(loader)
+        if cls not in seen_classes and cls.__len__ is not DataLoader.__len__:
             seen_classes.add(cls)
-            # Such a loader repeats its sampler forever, and ends each epoch by its own `__len__`.
-            if counts_own_batches(cls):
-                patch(cls, "__len__")(lambda old, own: data.length(own, lambda: old(own)))
+            patch(cls, "__len__")(functools.partial(length_of, data))
+            if inspect.isgeneratorfunction(cls.__iter__):
+                patch(cls, "__iter__")(functools.partial(counted, data))
 
     after_init(DataLoader, on_new_loader)
     # A new model's initial weights must be equal on all machines, even if another model has trained
@@ -254,22 +287,6 @@ def _shard_loaders(data: MachineData) -> None:
             data.activity.use_shared_rng() if name not in own_parameters(module) else None
         )
     )
-
-
-def counts_own_batches(cls: Any) -> bool:
-    """Returns whether a subclass of `DataLoader` yields as many batches as its own `__len__` says.
-
-    This is assumed if its `__len__` does not use `super`, and its `__iter__` uses `len`.
-    """
-    names_in_len = _names_used_by(cls.__len__)
-    names_in_iter = _names_used_by(cls.__iter__)
-    return "super" not in names_in_len and "len" in names_in_iter
-
-
-def _names_used_by(function: Any) -> tuple[str, ...]:
-    code = getattr(function, "__code__", None)
-    names: tuple[str, ...] = getattr(code, "co_names", ())
-    return names
 
 
 def _world() -> JoinedWorld:

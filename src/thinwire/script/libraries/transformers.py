@@ -72,6 +72,7 @@ class JoinedCallback:
         from thinwire.trainers.rank_state import own_folder
 
         self._undo.close()
+        machine_data().has_trainer = True
         machine_data().counts_epochs = args.max_steps <= 0
         self._pace = None
         original_step = self._trainer.training_step
@@ -124,4 +125,5 @@ class JoinedCallback:
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Ends training with the same model on all machines."""
         follower().finish()
+        machine_data().has_trainer = False
         self._undo.close()

@@ -25,6 +25,7 @@ from thinwire.runtime.state_dict import ORIGIN, marked
 from thinwire.script.in_step import FIRST_STEP
 from thinwire.script.loads import ROUNDS_STATE_KEY
 from thinwire.script.rounds import ScriptRounds, StateKeeper, requires_grad_inverted
+from thinwire.trainers.epochs import has_common_steps
 from thinwire.trainers.patch import replaced
 
 INNER_KEYS = ("inner", "state", "param_groups")
@@ -47,6 +48,7 @@ class StateInOptimizer(StateKeeper):
     def __init__(self, rounds: ScriptRounds) -> None:
         self._rounds = rounds
         self.counts_skips = rounds.worker.members.fixed
+        self.has_closing_rounds = has_common_steps(rounds.worker)
         # The parameters' fingerprint after the last step; None from the next forward pass on.
         self._fingerprint: int | None = 0
         self._checks_at_step = False
@@ -61,6 +63,9 @@ class StateInOptimizer(StateKeeper):
         worker = self._rounds.worker
         ends_with_other_ranks = worker.members.fixed or worker.site.size > 1
         return ends_with_other_ranks and self._rounds.model_is_chosen
+
+    def step_of_global_model(self) -> int:
+        return self._rounds.position - self._rounds.runner.local
 
     # Weights that the script writes into the model.
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, cast
 from weakref import WeakSet
 
@@ -22,6 +24,8 @@ from thinwire.replica.parameters import Part
 from thinwire.replica.shared_link import near_of
 from thinwire.replica.site import Site, is_sharded, local
 from thinwire.runtime.group import Group
+from thinwire.script.checks.board import RankBoard
+from thinwire.script.checks.settings import SettingsCheck, settings_of
 from thinwire.script.follower import World
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 from thinwire.script.rounds import ScriptRounds
@@ -235,8 +239,15 @@ class SharedWorld(World):
             else []
         )
         backups = [p.detach().to(host.CPU, copy=True) for p in params]
+        check = None
+        if first.peers.guard is not None:
+            follower.saves.board = board = RankBoard(first.peers)
+            if saved is None and not steps_taken(optimizer):
+                check = SettingsCheck(board, optimizer_index, settings_of(optimizer))
         with trainable_as_saved(optimizer, part, saved):
             rounds = follower.start_rounds(part, first.peers, StateInOptimizer, **first.options)
+        if check is not None:
+            check.compare()  # All ranks have posted, since they have started their rounds together.
         worker = rounds.worker
         shares_one_model = worker.members.fixed and worker.settings.in_step
         for p, backup in zip(params, backups, strict=True):
@@ -266,6 +277,13 @@ class SharedWorld(World):
                 rounds.runner.on_wait.append(functools.partial(guard.post, optimizer_index))
         name = f"{first.peers.name}/{optimizer_index}"
         rounds.watch_wrapper(first.wrapper, name, worker.site.formed)
+
+    @contextmanager
+    def ending(self) -> Iterator[None]:
+        """Compares the ranks' saves while their store exists. They meet to end their rounds."""
+        self.follower.saves.post()
+        yield
+        self.follower.saves.compare()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Resumes from a loaded state, and ends the rounds of wrappers that were dropped."""

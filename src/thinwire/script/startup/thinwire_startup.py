@@ -10,6 +10,8 @@ import sys
 
 AWAITED = {
     "torch": "in_torch",
+    "torch.distributed.checkpoint.state_dict_saver": "in_distributed_checkpoint",
+    "safetensors.torch": "in_safetensors",
     "transformers.trainer": "in_transformers",
     "lightning.pytorch.trainer.trainer": "in_lightning",
     "pytorch_lightning.trainer.trainer": "in_lightning",

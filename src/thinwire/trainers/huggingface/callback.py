@@ -39,6 +39,7 @@ from thinwire.internals.transformers import (
 )
 from thinwire.optimizer import LocalSGD
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
+from thinwire.trainers.epochs import trainer_closes_epoch
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.follow import skipper_of
 from thinwire.trainers.huggingface.checkpoints import OwnFiles, train_together
@@ -176,16 +177,25 @@ class ThinwireCallback:
             self._pace.skip(control, taken=1)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Runs a last round after the last step, so that the final evaluation is of its result."""
+        """Runs a closing round, so that the evaluation or the checkpoint after it has all steps."""
         assert self.rounds is not None
         assert self._evaluation is not None
         if self._pace is not None:
             self._pace.set_rate()
         # All ranks come here together only at the planned end. A rank that is stopped earlier, as
         # by a signal, first writes its checkpoint, and runs the last round when training ends.
-        if state.global_step >= state.max_steps and self.rounds.worker.ahead:
+        is_last = state.global_step >= state.max_steps and self.rounds.worker.ahead
+        if is_last or self._closes_epoch(args, state):
             self._evaluation.put_back()
             self.rounds.sync()
+
+    def _closes_epoch(self, args: Any, state: Any) -> bool:
+        assert self.rounds is not None
+        # Then `on_train_begin` has checked that the epochs of all ranks are equally long.
+        reads_model = "epoch" in (args.eval_strategy, args.save_strategy)
+        if not (reads_model and state.epoch and state.epoch % 1 == 0):
+            return False
+        return trainer_closes_epoch(self.rounds.runner, round(state.global_step / state.epoch))
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
         """Adds rounds and bytes to the trainer's logs."""

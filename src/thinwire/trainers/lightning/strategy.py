@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import copy
 import importlib
+import math
 import shutil
 from abc import ABC
 from collections.abc import Iterator, Mapping
@@ -27,6 +28,7 @@ from thinwire.replica.site import Site
 from thinwire.resolve import resolve_ranks
 from thinwire.runtime.group import Group
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
+from thinwire.trainers.epochs import trainer_closes_epoch
 from thinwire.trainers.follow import skipper_of
 from thinwire.trainers.lightning import own_files
 from thinwire.trainers.lightning.averages import Averages, leave_agreed
@@ -315,6 +317,18 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
         if not self._trains or is_last_step(self._trainer):
             self.finish()
 
+    def close_epoch(self) -> None:
+        """Runs a closing round if the last batch has ended an epoch that deserves one."""
+        trainer = self._trainer
+        batches = trainer.num_training_batches
+        # Only with a number of epochs has `on_train_start` checked that all ranks' are equal.
+        is_common = trainer.max_steps == -1 and trainer.max_epochs != -1 and math.isfinite(batches)
+        if is_common and trainer.is_last_batch and self._shown is None:
+            steps = math.ceil(batches / trainer.accumulate_grad_batches)
+            for rounds in self.rounds:
+                if trainer_closes_epoch(rounds.runner, steps):
+                    rounds.sync()
+
     def show_agreed(self) -> None:
         """Puts the model that all ranks agree on into the module, until `hide_agreed`."""
         if self._trains and self._shown is None:
@@ -452,8 +466,9 @@ class First:
         self._strategy.show_agreed()
 
     def on_train_batch_end(self, *_: Any) -> None:
-        """Moves the trainer to the run's position."""
+        """Moves the trainer to the run's position, and may end its epoch with a round."""
         self._strategy.keep_pace()
+        self._strategy.close_epoch()
 
     def on_train_epoch_end(self, *_: Any) -> None:
         """Runs the last round, if no step follows."""

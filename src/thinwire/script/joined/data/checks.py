@@ -24,6 +24,7 @@ from thinwire.base.heap import objects_of
 from thinwire.base.warning import WarningName, log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import is_capturing
+from thinwire.script.checks.verdict import OTHER_STEP
 from thinwire.script.joined.data.loaders import DataPosition, MachineData
 from thinwire.script.joined.data.roles import OWN_DATA_HINT, is_first_rank
 from thinwire.script.joined.data.split import Shard
@@ -45,6 +46,8 @@ MAX_CHANGING_LR_RATIO = 1.25
 """Changing learning rates may differ by this factor, since a gradient scaler may delay one."""
 STARTUP_STEPS = 6
 """In a script without a loader, what looks like an evaluation is ignored for this many steps."""
+NOT_ABOUT_SHARDING = ("hashes", "rates", "stale", "chosen")
+"""The kinds of warnings against which --own-data does not help."""
 TOTAL_STEPS_ATTRIBUTES = ("T_max", "total_steps", "total_iters")
 """The attributes in which torch's schedulers keep their total number of steps."""
 
@@ -110,7 +113,7 @@ class DataChecks:
         """Logs a warning on the machine's first rank, once for each `kind`."""
         if kind not in self._warned and is_first_rank():
             self._warned.add(kind)
-            if self._data.sharding_enabled:
+            if self._data.sharding_enabled and kind not in NOT_ABOUT_SHARDING:
                 text = f"{text}. {OWN_DATA_HINT}"
             log_warning(name, text, *values)
 
@@ -136,7 +139,9 @@ class DataChecks:
         """Records the position in the data now, while the pass is certain to be alive."""
         self._step_has_forward = False
         is_round_due = self._rounds.runner.until_meeting <= self._rounds.worth
-        latest = self._data.latest_training_pass() if is_round_due else None
+        remaining, total = self._data.batches_of_epoch() or (0, 0)
+        may_close = total and not remaining
+        latest = self._data.latest_training_pass() if is_round_due or may_close else None
         if latest is not None:
             self._position = list(latest.position()) if latest.is_sharded else []
         if (
@@ -200,7 +205,20 @@ class DataChecks:
                 self._compare_positions(rank, *positions, own.step == other.step)
             self._compare_sketches(rank, own.sketch, other.sketch)
             self._compare_learning_rates(rank, own, other)
+            self._compare_choices(rank, own, other)
         self._previous_metadata = metadata
+
+    def _compare_choices(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
+        """Warns if two machines with the same epochs have last saved after different ones."""
+        is_comparable = own.epoch and own.epoch == other.epoch and own.saved and other.saved
+        if is_comparable and own.saved != other.saved:
+            self._warn(
+                "different-saves",
+                "chosen",
+                "machines %d and %d have chosen different epochs to save or copy their model: the "
+                "last ended at steps %d and %d. %s",
+                self._data.machine, rank, own.saved, other.saved, OTHER_STEP.format(noun="machine"),
+            )  # fmt: skip
 
     def _count_samples(self, own: RoundMetadata, metadata: Mapping[int, RoundMetadata]) -> None:
         """Adds a round's samples to the tally."""
@@ -332,8 +350,8 @@ class DataChecks:
                 "machines-differ",
                 "rates",
                 "at step %d the learning rate is %.3g on machine %d, and %.3g on machine %d, so "
-                "they have decided differently. Give both the same rate, and draw or search for "
-                "it before the first step",
+                "they have decided differently. Give both the same rate, seed a search that draws "
+                "it, and let a scheduler follow a validation score, not the training loss",
                 own.step, own_rate, machine, other_rate, rank,
             )  # fmt: skip
 

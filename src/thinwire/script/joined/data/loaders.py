@@ -123,9 +123,11 @@ class MachineData:
         plans: the run's plans; empty until `shapes` was called.
         plan_position: the epoch of the last training batch and its position, as in a plan.
         H: the steps per round if the command has fixed them; otherwise 0.
+        lengths_given: counts the calls of `length`.
         has_promised_length: whether the script may rely on a sharded length that it was given.
         counts_epochs: whether the script is known to end when a loader does; None before its first
             step.
+        has_trainer: whether Hugging Face's `Trainer` or Lightning runs the training loop.
         has_suggested_speeds: whether the log has already named the right values of `--speed`.
         on_epoch_end: callbacks that get each sharded training pass that has run to its end.
     """
@@ -146,7 +148,9 @@ class MachineData:
         self._dataset_size = 0
         self.plans: list[StepRatioPlan] = []
         self.plan_position = (0, 0)
+        self.lengths_given = 0
         self.has_promised_length = False
+        self.has_trainer = False
         self.has_suggested_speeds = False
         self.counts_epochs: bool | None = None
         self.on_epoch_end: list[Callable[[OpenPass], None]] = []
@@ -285,6 +289,7 @@ class MachineData:
             full_length: returns its unsharded number of batches, including those that it skips.
             skips: how many batches it skips at its start.
         """
+        self.lengths_given += 1
         with self.inside_loader():
             batches = full_length()
         if self.sharding_enabled and not self.is_nested:
@@ -302,6 +307,9 @@ class MachineData:
                 else:
                     epoch = self.activity.epochs
                 batches = self.sharded_length(role, max(0, epoch), batches, drops_last(loader))
+                role.sharded_length = batches
+                if purpose == "count":
+                    role.told_length = batches
         return max(0, batches - skips)
 
     def open_passes(self) -> list[OpenPass]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -16,6 +17,7 @@ from weakref import ref
 import torch
 
 from thinwire.internals.torch import cloned, is_restoring_loader
+from thinwire.script.closing.epochs import FETCHES, BatchCount
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.generators import HOST_RNGS, IsolatedRNGState, Seeds, derive_seed
 from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, reading_ranks
@@ -132,6 +134,9 @@ class LoaderPass(Iterator[Any]):
         self._full_length = 0  # It stays 0 if the source has no length.
         with data.inside_loader(), suppress(TypeError, NotImplementedError):
             self._full_length = len(loader) if self.role.is_stream else length_hint(source)
+        # Such a subclass may group torch's batches, so subclasses.py counts what it yields.
+        self._has_generator = inspect.isgeneratorfunction(inspect.unwrap(type(loader).__iter__))
+        self._count = BatchCount()
         self.trains = False
         self._has_started = False
         self._has_ended = False
@@ -270,6 +275,13 @@ class LoaderPass(Iterator[Any]):
 
     def fetch(self, load_next: Callable[[], Any]) -> Any:
         """Returns the script's next batch; `load_next` is the loader's original `__next__`."""
+        batch = FETCHES.fetch(self._count, functools.partial(self._fetch, load_next))
+        # Before that, the length would wait for the other machines.
+        if self.trains or (self._is_certain and self._is_expected and self._data.plans):
+            self._count.total = max(0, self._length - self._skips)
+        return batch
+
+    def _fetch(self, load_next: Callable[[], Any]) -> Any:
         data = self._data
         if not (self._has_started or self._is_certain):
             self._guess_if_training()  # The iterator may have been created before the loop.
@@ -454,6 +466,8 @@ class LoaderPass(Iterator[Any]):
             if is_complete or self._fetches > 1:
                 self._activity.on_epoch_end(immediately=True)
             if is_complete and self.is_sharded:
+                if self._resumed_from is None and not (role.has_own_length and self._has_generator):
+                    data.roles.check_length(role, self._fetches + self._skips)
                 for callback in tuple(data.on_epoch_end):
                     callback(self)
         elif self._sampler.trains:  # The script skipped this pass, and may resume in the next one.

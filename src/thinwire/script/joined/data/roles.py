@@ -80,6 +80,9 @@ class LoaderRole:
             the length was sharded, and the step count at that time.
         single_batch_pass: if its last pass has yielded one batch only, as in `next(iter(loader))`,
             the call stack of that pass and the event counts at that batch.
+        sharded_length: the last sharded length that it has reported; 0 if there is none.
+        told_length: the same, if the script may rely on it and no pass has confirmed it yet.
+        has_own_length: whether its class computes that length without torch.
     """
 
     source_line: str
@@ -101,6 +104,9 @@ class LoaderRole:
     length_is_sharded: dict[CallStack, bool] = field(default_factory=dict)
     unverified_lengths: dict[CallStack, tuple[bool, int]] = field(default_factory=dict)
     single_batch_pass: tuple[CallStack, EventCounts] | None = None
+    sharded_length: int = 0
+    told_length: int = 0
+    has_own_length: bool = False
 
 
 class LoaderRoles:
@@ -129,6 +135,10 @@ class LoaderRoles:
             role = self._new_role(loader)
             self._roles[loader] = role
         return role
+
+    def has(self, loader: Any) -> bool:
+        """Returns False for a loader that is still being constructed, or serves another one."""
+        return loader in self._roles
 
     def _new_role(self, loader: Any) -> LoaderRole:
         stack = stack_of_script()
@@ -162,6 +172,8 @@ class LoaderRoles:
                 pass_trained=dict(original.pass_trained),
                 length_is_sharded={},
                 unverified_lengths={},
+                told_length=0,
+                has_own_length=False,
             )
         elif already_read:
             # Of the loaders from this call stack, take the closest in size; in a tie, the newest.
@@ -269,6 +281,20 @@ class LoaderRoles:
             f"for the length under torch.no_grad(). {OWN_DATA_HINT}",
             format_source_line(stack),
         )
+
+    def check_length(self, role: LoaderRole, batches: int) -> None:
+        """Warns if a whole training pass has had another number of batches than was told."""
+        told = role.told_length
+        role.told_length = 0  # A sampler may have another length in the next epoch.
+        if told not in (0, batches):
+            self.warn(
+                role,
+                "has yielded %d batches in an epoch, but its length was %d. What the script does "
+                "at its last batch, such as validating or saving, may be left out. Let `__len__` "
+                f"count the batches of a whole pass. {OWN_DATA_HINT}",
+                batches,
+                told,
+            )
 
     # Passes.
 

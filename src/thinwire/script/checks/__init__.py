@@ -1,0 +1,8 @@
+"""Compares between machines what rounds do not make equal.
+
+board.py     where machines leave short texts for each other
+settings.py  the optimizers' settings, at the first step
+saves.py     follows what the script saves
+weights.py   finds the weights in what it saves, and takes their checksums
+verdict.py   says whether the machines have saved the same
+"""

@@ -1,0 +1,72 @@
+"""A place where the machines of a run leave short texts for each other, without waiting."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from contextlib import suppress
+
+from thinwire.internals.torch import is_known, store_of
+from thinwire.script.in_step import Peers
+
+
+class Noticeboard(ABC):
+    """Holds one text of each member for each topic. If its store fails, texts are missing.
+
+    Attributes:
+        noun: what the log calls a member.
+        member: this one's number.
+        members: how many there are.
+        expects_all_to_save: False if it is usual that only the first one saves.
+    """
+
+    noun: str
+    member: int
+    members: int
+    expects_all_to_save: bool
+
+    @abstractmethod
+    def post(self, topic: str, text: str) -> None:
+        """Leaves this member's text."""
+
+    @abstractmethod
+    def read(self, topic: str) -> dict[int, str]:
+        """Returns the texts of the other members with which this one compares its own."""
+
+    def running(self) -> set[int]:
+        """Returns the other members that are known to run, and so may still post."""
+        return set()
+
+    def is_stopping(self) -> bool:
+        """Returns whether a signal may be ending this member, which then has no time to lose."""
+        return False
+
+
+class RankBoard(Noticeboard):
+    """The board of DDP mode, in the store of the wrapper's process group. Only rank 0 reads it."""
+
+    noun = "rank"
+    expects_all_to_save = False
+
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
+        self.member = peers.group.rank()
+        self.members = peers.group.size()
+
+    def _key(self, topic: str, rank: int) -> str:
+        return f"thinwire/checks/{self._peers.name}/{topic}/{rank}"
+
+    def post(self, topic: str, text: str) -> None:
+        with suppress(RuntimeError):  # The rank that hosts the store may have exited.
+            if self.member and is_known(self._peers.group):
+                store = store_of(self._peers.group)
+                key = self._key(topic, self.member)
+                store.set(key, text)
+                store.check([key])  # Unlike `set`, this returns only when the text has arrived.
+
+    def read(self, topic: str) -> dict[int, str]:
+        with suppress(RuntimeError):
+            if self.member == 0 and is_known(self._peers.group):
+                store = store_of(self._peers.group)
+                keys = {rank: self._key(topic, rank) for rank in range(1, self.members)}
+                return {r: store.get(key).decode() for r, key in keys.items() if store.check([key])}
+        return {}

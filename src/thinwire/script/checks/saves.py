@@ -1,0 +1,324 @@
+"""Follows what a script saves, and compares that with the other machines when it ends.
+
+It sees each `state_dict()`, and each file of `torch.save`, safetensors and
+`torch.distributed.checkpoint`. Checksums tell which round's model a file holds, even if the script
+has kept a copy of it for many epochs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from threading import current_thread, main_thread
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.base.ending import has_failed
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
+from thinwire.internals.torch import after_state_dict, is_capturing, untraced
+from thinwire.replica.parameters import unwrapped_module
+from thinwire.runtime.state_hooks import HookOfOneModel
+from thinwire.script.checks import verdict
+from thinwire.script.checks.board import Noticeboard
+from thinwire.script.checks.verdict import LAST_FILE, LAST_READ, UNKNOWN, Saved
+from thinwire.script.checks.weights import (
+    addresses_of,
+    checksums_of,
+    is_plain,
+    sample_of,
+    tensors_in,
+)
+from thinwire.script.closing.closer import Closer, methods_called_by_script
+from thinwire.script.rounds import ScriptRounds
+
+TOPIC = "saved"
+END_TIMEOUT = 10.0
+"""Seconds for which a machine that has ended waits for the others. The last one compares anyway."""
+MAX_LABELS = 32
+MAX_KNOWN_MODELS = 256
+"""How many names of files, and how many global models, are remembered."""
+MAX_EARLY_CHECKS = 4
+"""So many files with other weights than the global model's are compared as they are written."""
+
+
+class SaveCheck:
+    """The saves of this process.
+
+    Attributes:
+        board: reaches the other machines; None on a rank that does not speak for its machine.
+    """
+
+    def __init__(self) -> None:
+        self.board: Noticeboard | None = None
+        self._models: list[_Followed] = []
+        self._saves: dict[str, Saved] = {}
+        # The shapes of the trained tensors, and the number of entries that each optimizer trains.
+        self._shapes: set[torch.Size] = set()
+        self._sizes: set[int] = set()
+        # The checksums of the global models that the script may have copied, each with its step.
+        self._known: deque[tuple[frozenset[int], int]] = deque(maxlen=MAX_KNOWN_MODELS)
+        self._global_step = 0
+        self._last_step = 0
+        self._checked_early: set[str] = set()
+        self._is_writing = False
+        self._pid = os.getpid()
+        self._last_line: Callable[[], None] = lambda: None
+        # At exit, finalizers run from the newest to the oldest, so this follows the run's summary.
+        weakref.finalize(self, self.log_last_line)
+
+    def follow(self, rounds: ScriptRounds, closer: Closer) -> None:
+        """Follows the saves of what an optimizer trains, also after its rounds have ended."""
+        params = [p for _, p in rounds.worker.named]
+        self._pid = os.getpid()
+        self._shapes.update(p.shape for p in params)
+        self._sizes.add(sum(p.numel() for p in params))
+        followed = _Followed(self, rounds, closer)
+        self._models.append(followed)
+        closer.on_global_model.append(followed.remember)
+        rounds.on_score.append(followed.remember)
+        rounds.on_detach.callback(self._models.remove, followed)
+        rounds.on_detach.callback(followed.rounds_end)
+        for model in map(unwrapped_module, rounds.models):
+            rounds.remove_at_detach(after_state_dict(model, _AfterStateHook(followed)))
+
+    def add_global_model(self, checksums: frozenset[int], step: int) -> None:
+        """Remembers the model of the newest round; it has no checksums if it is sharded."""
+        self._global_step = step
+        if checksums:
+            self._known.append((checksums, step))
+
+    def set_last_step(self, step: int) -> None:
+        """Takes the run's number of steps."""
+        self._last_step = step
+
+    def record(self, labels: list[str], checksums: frozenset[int]) -> Saved:
+        """Records a save. Without checksums, it is taken to hold the newest global model."""
+        saved = Saved(self._global_step, self._global_step, 0)
+        if checksums:
+            steps = (step for known, step in reversed(self._known) if known <= checksums)
+            checksum = zlib.crc32(repr(sorted(checksums)).encode()) | 1
+            saved = saved._replace(step=next(steps, UNKNOWN), checksum=checksum)
+        for label in labels:
+            self._saves.pop(label, None)
+            self._saves[label] = saved
+        for label in list(self._saves)[:-MAX_LABELS]:
+            del self._saves[label]
+        return saved
+
+    # Files.
+
+    @contextmanager
+    def writing(self, value: Any, file: Any, is_distributed: bool = False) -> Iterator[None]:
+        """Surrounds a call that writes `value`, and gives it the global model.
+
+        Args:
+            value: what the script saves.
+            file: a path or an open file.
+            is_distributed: whether `value` has objects that will be asked for their state.
+        """
+        is_watched = self._sizes and not self._is_writing and os.getpid() == self._pid
+        weights = self._weights_in(value) if is_watched else []
+        if not (weights or (is_watched and is_distributed)):
+            yield
+            return
+        with ExitStack() as stack:
+            if current_thread() is main_thread():
+                self._is_writing = True
+                stack.callback(self._writing_ends)
+                addresses = addresses_of(weights)
+                for model in list(self._models):
+                    if is_distributed or model.shares_memory(addresses):
+                        stack.enter_context(model.being_saved())
+            yield
+            is_whole = all(map(is_plain, weights)) and not is_distributed
+            self._file_is_written(file, checksums_of(map(sample_of, weights if is_whole else ())))
+
+    def _writing_ends(self) -> None:
+        self._is_writing = False
+
+    def _weights_in(self, value: Any) -> list[Tensor]:
+        """Returns the tensors that look like the model's; none unless they are most of a model."""
+        if isinstance(value, Tensor):
+            return list(tensors_in(value)) if value.numel() in self._sizes else []
+        weights = [t for t in tensors_in(value) if t.shape in self._shapes and t.numel() > 1]
+        return weights if 2 * sum(t.numel() for t in weights) > min(self._sizes) else []
+
+    def _file_is_written(self, file: Any, checksums: frozenset[int]) -> None:
+        path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", "")
+        labels = verdict.labels_of(str(path))
+        if self._models:
+            self._global_step = self._models[-1].global_step
+        saved = self.record([LAST_FILE, *labels], checksums)
+        is_global = not checksums or any(checksums == known for known, _ in self._known)
+        if not is_global and current_thread() is main_thread():
+            self._check_early(labels[-1] if labels else LAST_FILE, saved)
+
+    def _check_early(self, label: str, saved: Saved) -> None:
+        """Compares the first file of a name at once, so that a long run can be corrected."""
+        board = self.board
+        is_new = label not in self._checked_early and len(self._checked_early) < MAX_EARLY_CHECKS
+        if board is None or not is_new or board.is_stopping() or has_failed():
+            return
+        self._checked_early.add(label)
+        topic = f"file-{len(self._checked_early)}"
+        own = {label: saved}
+        board.post(topic, json.dumps(own))
+        for member, text in board.read(topic).items():
+            other = verdict.read_saves(text)
+            is_same_moment = label in other and other[label].written_at == saved.written_at
+            warning = verdict.difference(board.noun, (board.member, member), own, other)
+            if is_same_moment and warning:
+                log_warning("different-saves", "%s", warning)
+                return
+
+    # The end.
+
+    def post(self) -> None:
+        """Tells the other machines what this one has saved."""
+        board = self.board
+        if board is not None and not (board.is_stopping() or has_failed()):
+            if not board.expects_all_to_save:
+                self._saves.pop(LAST_READ, None)
+            board.post(TOPIC, json.dumps(self._saves))
+
+    def compare(self) -> None:
+        """Reads what the others have saved, and prepares the log's last line."""
+        board = self.board
+        self.board = None
+        if board is None or not self._saves or board.is_stopping() or has_failed():
+            return
+        others = {m: verdict.read_saves(text) for m, text in _texts_at_end(board).items()}
+        for member, other in others.items():
+            if text := verdict.difference(board.noun, (board.member, member), self._saves, other):
+                self._last_line = partial(log_warning, "different-saves", "%s", text)
+                return
+        same = [m for m, other in others.items() if verdict.common_labels(self._saves, other)]
+        text = f"{board.noun} {board.member} has saved a model"
+        if len(same) == board.members - 1:
+            text = f"all {board.members} {board.noun}s have saved the same model"
+        elif same:
+            text = f"{board.noun}s {sorted([board.member, *same])} have saved the same model"
+        text += f", {verdict.described(self._saves, max(self._last_step, self._global_step))}"
+        if board.expects_all_to_save:
+            if without := sorted(others.keys() - set(same)):
+                text += f". No save was seen on {board.noun}s {without}"
+            if missing := sorted(set(range(board.members)) - {board.member, *others}):
+                text += f". Machines {missing} have not finished; each compares its own at its end"
+        if board.expects_all_to_save or board.member == 0:
+            self._last_line = partial(LOG.info, "%s", text)
+
+    def log_last_line(self) -> None:
+        """Logs what `compare` has found, once."""
+        if os.getpid() == self._pid:
+            self._last_line()
+            self._last_line = lambda: None
+
+
+def _texts_at_end(board: Noticeboard) -> dict[int, str]:
+    start = time.monotonic()
+    while True:
+        running = board.running()
+        texts = board.read(TOPIC)
+        waited = time.monotonic() - start
+        if running <= texts.keys() or waited > END_TIMEOUT or board.is_stopping():
+            return texts
+        time.sleep(0.05 + waited / 4)
+
+
+class _Followed:
+    """Reports the reads of one optimizer's model."""
+
+    def __init__(self, check: SaveCheck, rounds: ScriptRounds, closer: Closer) -> None:
+        self._check = check
+        self._rounds = rounds
+        self._closer = closer
+        self._round = -1
+        self._checksums: frozenset[int] = frozenset()
+
+    @property
+    def global_step(self) -> int:
+        """The step of the last round."""
+        return self._rounds.state_keeper.step_of_global_model()
+
+    def _params(self) -> list[Tensor]:
+        """Returns the parameters that a checksum covers; none if some are sharded."""
+        params = [p for _, p in self._rounds.worker.named if p.numel() > 1]
+        return list(tensors_in(params)) if all(map(is_plain, params)) else []
+
+    def shares_memory(self, addresses: set[int]) -> bool:
+        """Returns whether a parameter begins at one of these addresses."""
+        return bool(addresses & addresses_of(p for _, p in self._rounds.worker.named))
+
+    def holds_own_weights(self) -> bool:
+        """Returns whether the parameters hold local steps."""
+        return self._rounds.holds_own_weights()
+
+    def remember(self) -> None:
+        """Takes the checksums of the global model, once in a round."""
+        runner = self._rounds.runner
+        if runner.begun == self._round or runner.is_exchanging or is_capturing():
+            return
+        self._round = runner.begun
+        values_of = self._rounds.global_model_state.reads.values_of
+        with untraced():
+            samples = (sample_of(values_of(p)).to(p.dtype) for p in self._params())
+            self._checksums = checksums_of(samples)
+        self._check.add_global_model(self._checksums, self.global_step)
+
+    def rounds_end(self) -> None:
+        """Remembers the final model, which the script may save later."""
+        self.remember()
+        self._check.set_last_step(self._rounds.script_steps)
+
+    def is_read(self) -> None:
+        """Records that the script has read its model."""
+        rounds = self._rounds
+        closer = self._closer
+        rounds.worker.unsent.model_saved()  # A closing round may have run since the read began.
+        self.remember()
+        checksums = self._checksums
+        if rounds.global_model_state.model.was_loaded:
+            with untraced():
+                checksums = checksums_of(map(sample_of, self._params()))
+        self._check.record([LAST_READ], checksums)
+        if closer.is_after_epoch:
+            rounds.state_keeper.read_after_epoch = rounds.runner.position
+        if closer.has_left_training and not has_failed():
+            rounds.worker.unsent.warn_of_missing_steps()
+        else:
+            closer.name_short_epochs()
+
+    @contextmanager
+    def being_saved(self) -> Iterator[None]:
+        """Surrounds a save of the parameters themselves."""
+        self._rounds.evaluation.catch_up()
+        self._closer.close_if_over()
+        with self._closer.global_model():
+            self.is_read()
+            yield
+
+
+class _AfterStateHook(HookOfOneModel[_Followed]):
+    """Reports each `state_dict()` of the script, and each pickle of the module."""
+
+    def __call__(self, *_: Any) -> None:
+        followed = self._agreed()
+        is_of_script = current_thread() is main_thread() and methods_called_by_script() is not None
+        if followed is not None and is_of_script:
+            followed.is_read()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        followed = self._agreed()
+        if followed is not None and not followed.holds_own_weights():
+            self()
+        return super().__reduce__()

@@ -1,0 +1,119 @@
+"""Compares the class and the hyperparameters of the machines' optimizers at their first step."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import count
+from numbers import Real
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from thinwire.base.text import one_line
+from thinwire.base.warning import log_warning
+from thinwire.replica.held import steps_taken
+from thinwire.script.checks.board import Noticeboard, RankBoard
+from thinwire.script.in_step import Peers
+from thinwire.trainers.attach import PluggedIn
+
+NOT_COMPARED = ("params", "param_names", "foreach", "fused", "capturable", "differentiable")
+"""The entries of a parameter group that are no hyperparameters, or may depend on the hardware."""
+MAX_VALUE = 100
+"""The most characters of a value in the log."""
+_PLUGGED_IN = count()
+
+
+def settings_of(optimizer: Optimizer) -> dict[str, str]:
+    """Returns each setting of an optimizer, with the values that its groups have.
+
+    Example:
+        >>> import torch
+        >>> found = settings_of(torch.optim.Adam([torch.ones(1)], lr=0.1))
+        >>> found["the class"], found["lr"], found["betas"]
+        ('Adam', '0.1', '(0.9, 0.999)')
+    """
+    values: dict[str, list[str]] = {"the class": [type(optimizer).__name__]}
+    for group in optimizer.param_groups:
+        for name, value in group.items():
+            if name not in NOT_COMPARED and (text := _as_text(value)):
+                values.setdefault(str(name), []).append(text)
+    if "initial_lr" in values:  # The present rate depends on the length of a machine's warm-up.
+        values["lr"] = values.pop("initial_lr")
+    return {name: "/".join(dict.fromkeys(texts)) for name, texts in values.items()}
+
+
+def _as_text(value: Any) -> str:
+    if isinstance(value, Tensor) and value.numel() == 1:
+        value = value.item()
+    if isinstance(value, bool):
+        return str(value)
+    if isinstance(value, Real):
+        return f"{float(value):.5g}"
+    if isinstance(value, tuple | list) and len(value) <= 4:
+        return f"({', '.join(map(_as_text, value))})"
+    return ""
+
+
+class SettingsCheck:
+    """Posts the settings of one optimizer, and warns if another machine's differ.
+
+    Args:
+        board: reaches the other machines.
+        number: the optimizer's, which is the same on all of them.
+        settings: its `settings_of`.
+    """
+
+    def __init__(self, board: Noticeboard, number: int, settings: Mapping[str, str]) -> None:
+        self._board = board
+        self._topic = f"optimizer-{number}"
+        self._settings = settings
+        self._looks_left = 2
+        board.post(self._topic, json.dumps(settings))
+
+    def compare(self, *_: Any) -> None:
+        """Call it at the first step, and after rounds: a machine may come to its own later."""
+        if not self._looks_left:
+            return
+        board = self._board
+        texts = board.read(self._topic)
+        self._looks_left = 0 if len(texts) == board.members - 1 else self._looks_left - 1
+        for member, text in texts.items():
+            if differences := self._differences(text):
+                self._looks_left = 0
+                log_warning(
+                    "machines-differ",
+                    "the optimizers of %ss %d and %d have different settings: %s. They train one "
+                    "model, so its result belongs to neither. Give both the same hyperparameters. "
+                    "If a search draws them, seed its sampler, as in "
+                    "optuna.samplers.TPESampler(seed=0)",
+                    board.noun, board.member, member, "; ".join(differences),
+                )  # fmt: skip
+                return
+
+    def _differences(self, text: str) -> list[str]:
+        with suppress(ValueError, AttributeError):
+            other = json.loads(text)
+            # Another version of torch may have other settings.
+            return [
+                f"{name} is {one_line(own, MAX_VALUE)} and {one_line(str(other[name]), MAX_VALUE)}"
+                for name, own in self._settings.items()
+                if other.get(name, own) != own
+            ]
+        return []
+
+
+def check_plug_in(rounds: object) -> None:
+    """Compares the settings of a trainer's new optimizer in DDP mode, after its first round."""
+    if not (
+        isinstance(rounds, PluggedIn) and rounds.worker.members.fixed and dist.is_initialized()
+    ):
+        return
+    number = next(_PLUGGED_IN)
+    if not steps_taken(rounds.inner):
+        board = RankBoard(Peers(dist.group.WORLD, "trainer"))
+        check = SettingsCheck(board, number, settings_of(rounds.inner))
+        rounds.runner.on_applied.append(check.compare)

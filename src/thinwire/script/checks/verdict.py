@@ -1,0 +1,104 @@
+"""Says whether the machines have saved the same model. Pure functions."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from pathlib import PurePath
+from typing import NamedTuple
+
+LAST_FILE = "last file"
+LAST_READ = "last read"
+"""The labels of the last file with any name, and of the last `state_dict()`."""
+UNKNOWN = -1
+OTHER_STEP = (
+    "If the script keeps its best model, let it choose by a validation score, since each {noun} "
+    "has its own training loss. Otherwise let all of them save at the same step"
+)
+OTHER_WEIGHTS = (
+    "A moving average or a copy that reads parameters() during training follows the {noun}'s own "
+    "steps. Let it read state_dict(), which returns the global model"
+)
+
+
+class Saved(NamedTuple):
+    """One model that a script has saved.
+
+    Args:
+        step: that of the round whose model it is; `UNKNOWN` for other weights, such as an average.
+        written_at: the step of the last round before it was saved.
+        checksum: of its weights; 0 if they are sharded.
+    """
+
+    step: int
+    written_at: int
+    checksum: int
+
+
+Saves = Mapping[str, Saved]
+"""The latest model under each label."""
+
+
+def labels_of(file: str) -> list[str]:
+    """Returns the labels under which a file is compared: with its folder, and without.
+
+    Numbers are left out, since a name may hold a machine's number, its loss or the time.
+
+    Example:
+        >>> labels_of("/out/run-1/best_0.93.pt"), labels_of("")
+        (['run-*/best_*.pt', 'best_*.pt'], [])
+    """
+    parts = PurePath(re.sub(r"\d+(\.\d+)?", "*", file)).parts
+    return list(dict.fromkeys("/".join(parts[-n:]) for n in (2, 1) if parts))
+
+
+def read_saves(text: str) -> Saves:
+    """Returns the saves in a machine's text; none if it is damaged."""
+    try:
+        return {label: Saved(*map(int, each[:3])) for label, each in json.loads(text).items()}
+    except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
+        return {}
+
+
+def common_labels(own: Saves, other: Saves) -> list[str]:
+    """Returns what two machines can compare: files of the same name, or else their last saves."""
+    common = [label for label in own if label in other]
+    named = [label for label in common if label not in (LAST_FILE, LAST_READ)]
+    return named or [label for label in (LAST_FILE, LAST_READ) if label in common][:1]
+
+
+def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) -> str:
+    """Returns a warning that says how the saves of two machines differ; "" if they do not."""
+    for label in reversed(common_labels(own, other)):
+        first = own[label]
+        second = other[label]
+        steps_differ = first.step != second.step and UNKNOWN not in (first.step, second.step)
+        has_checksums = first.checksum and second.checksum
+        if not (first.checksum != second.checksum if has_checksums else steps_differ):
+            continue
+        where = "" if label in (LAST_FILE, LAST_READ) else f" in {label}"
+        text = f"{noun}s {members[0]} and {members[1]} have saved different models{where}: "
+        advice = OTHER_STEP
+        if steps_differ:
+            text += f"those of steps {first.step:,} and {second.step:,}"
+        elif first.written_at != second.written_at:
+            text += f"after the rounds of steps {first.written_at:,} and {second.written_at:,}"
+        else:
+            text += f"at step {first.written_at:,}, each has weights that no round has shared"
+            advice = OTHER_WEIGHTS
+        return f"{text}. {advice.format(noun=noun)}"
+    return ""
+
+
+def described(saves: Saves, last_step: int) -> str:
+    """Returns which model a machine has saved last.
+
+    Example:
+        >>> described({LAST_FILE: Saved(96, 96, 1)}, 100)
+        'that of step 96 of 100'
+    """
+    last = saves.get(LAST_FILE) or saves[LAST_READ]
+    if last.step == UNKNOWN:
+        return f"written after the round of step {last.written_at:,} of {last_step:,}"
+    return f"that of step {last.step:,} of {last_step:,}"

@@ -1,0 +1,83 @@
+"""Finds the weights in an object that a script saves, and takes checksums of them."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.base import host
+from thinwire.replica.site import local
+
+ENTRIES = 1024
+"""A tensor's checksum covers about so many entries, evenly spread. A step changes nearly all."""
+MAX_DEPTH = 6
+MAX_WIDTH = 100_000
+"""How many levels of an object are searched, and how many entries of each."""
+_OF_OPTIMIZER = re.compile(r"optim|(^|_)opt($|_)|(^|_)grad", re.IGNORECASE)
+
+
+def tensors_in(value: Any, depth: int = 0) -> Iterator[Tensor]:
+    """Yields the floating-point tensors in a value, without those of optimizers.
+
+    Each machine has its own optimizer state, so that must not count as a difference.
+
+    Example:
+        >>> model = nn.Linear(3, 2)
+        >>> adagrad = torch.optim.Adagrad(model.parameters())
+        >>> [tuple(t.shape) for t in tensors_in({"net": model, "more": [adagrad.state_dict()]})]
+        [(2, 3), (2,)]
+    """
+    inside: Iterable[Any] = ()
+    if isinstance(value, Tensor):
+        if value.is_floating_point() and value.layout == torch.strided and not value.is_nested:
+            yield value
+    elif isinstance(value, nn.Module):
+        inside = (*value.parameters(), *value.buffers())
+    elif isinstance(value, dict) and "param_groups" not in value:
+        inside = _outside_optimizers(value)
+    elif isinstance(value, list | tuple):
+        inside = value
+    if depth < MAX_DEPTH:
+        for each in islice(inside, MAX_WIDTH):
+            yield from tensors_in(each, depth + 1)
+
+
+def _outside_optimizers(entries: Mapping[Any, Any]) -> Iterator[Any]:
+    for key, value in entries.items():
+        if isinstance(value, Tensor) or not _OF_OPTIMIZER.search(str(key)):
+            yield value
+
+
+def is_plain(tensor: Tensor) -> bool:
+    """Returns whether this process has all values of a tensor, in the usual form."""
+    return type(tensor) in (Tensor, nn.Parameter) and bool(tensor.data_ptr())
+
+
+def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
+    """Returns where this rank's values of these tensors begin in memory."""
+    return {own.data_ptr() for own in map(local, tensors) if is_plain(own)}
+
+
+def sample_of(tensor: Tensor) -> Tensor:
+    """Returns a copy of the entries that a checksum covers."""
+    # An odd stride does not stay in one column.
+    return tensor.detach().reshape(-1)[:: tensor.numel() // ENTRIES | 1].clone()
+
+
+def checksums_of(samples: Iterable[Tensor]) -> frozenset[int]:
+    """Returns a checksum of each sample; it waits once for each device."""
+    by_device = defaultdict(list)
+    for sample in samples:
+        by_device[sample.device].append(sample.float())
+    checksums: set[int] = set()
+    for alike in by_device.values():
+        pieces = torch.split(host.to_cpu(torch.cat(alike)), [len(each) for each in alike])
+        checksums.update(zlib.crc32(piece.numpy().tobytes()) for piece in pieces)
+    return frozenset(checksums)

@@ -1,0 +1,353 @@
+"""Outside the loop that takes its steps, a script finds the global model in its parameters.
+
+A closing round is a blocking round ahead of its time. After it the parameters are the global model,
+with all steps in it, so it does not matter how the script reads them. One runs:
+
+    with the last step        if the script's loops show which one that is
+    at the first read after   otherwise, as after a `break`
+    with an epoch's last step unless epochs are too short for that; see trainers/epochs.py
+
+After an epoch without one, the first access to a parameter swaps in the model of the last round,
+as an evaluation does.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from threading import current_thread, main_thread
+from typing import Any
+
+from torch import nn
+
+from thinwire.base.ending import has_failed
+from thinwire.base.log import LOG
+from thinwire.internals.parameters import DISABLING_COMPILER, ParameterWatch, has_compiled
+from thinwire.internals.torch import COMPILER, in_backward, is_capturing, own_parameters, untraced
+from thinwire.replica.parameters import unwrapped_module
+from thinwire.replica.site import is_sharded
+from thinwire.runtime.state_hooks import HookOfOneModel
+from thinwire.script.closing.epochs import FETCHES, BatchCount, EpochProgress
+from thinwire.script.closing.plan import MIN_STEPS_OF_EPOCH, Ends, LoopPlan
+from thinwire.script.closing.vote import Vote
+from thinwire.script.loops import Loop, Place, RunningLoop, current_place, loops_at
+from thinwire.script.manual_steps import ManualSteps
+from thinwire.script.rounds import ScriptRounds
+from thinwire.trainers.epochs import deserves_round
+from thinwire.trainers.site_join import OPEN_BLOCKS
+
+MAX_ENDS = 4
+"""If training continues after so many last steps, the loops do not show where it ends."""
+MAX_FAILED_VOTES = 2
+"""After so many, the ranks' epochs evidently differ, and each further vote would be a wait."""
+PASSING_ON = (
+    __name__, "thinwire.script.checks.saves", "thinwire.script.libraries.torch",
+    "thinwire.internals.parameters", *DISABLING_COMPILER,
+)  # fmt: skip
+"""Modules that are on the stack only because they pass on a call of the script."""
+WITHOUT_VALUES = ("zero_grad", "load_state_dict", "requires_grad_")
+"""Methods of a module that go through its parameters without reading them."""
+
+
+class Closer:
+    """Runs the closing rounds of one optimizer.
+
+    Args:
+        rounds: that optimizer's.
+        index: its number among the optimizers of its wrapper.
+        made_at: where the script has created it. Loops around that place are a sweep's.
+        backward_at: returns where the last backward pass has begun.
+
+    Attributes:
+        on_global_model: callbacks that run when it has put the global model into the parameters.
+    """
+
+    def __init__(
+        self, rounds: ScriptRounds, index: int, made_at: Place, backward_at: Callable[[], Place]
+    ) -> None:
+        self.on_global_model: list[Callable[[], None]] = []
+        self._rounds = rounds
+        self._keeper = rounds.state_keeper
+        self._backward_at = backward_at
+        self._of_sweep = {each.loop for each in loops_at(made_at)}
+        self._makers = [code for code, _, _ in made_at]
+        self._epoch = EpochProgress()
+        self._plan = LoopPlan()
+        # Where the last step and its backward pass were taken, and the loops around both.
+        self._places: tuple[Place, Place] = ([], [])
+        self._loops: list[RunningLoop] = []
+        self._outermost: RunningLoop | None = None
+        self._ends = 0
+        self._ended = Ends()
+        self._steps_since_access = 0
+        self._has_swapped = False
+        self._may_swap = True
+        self._has_named_short_epochs = False
+        worker = rounds.worker
+        has_ranks = worker.members.fixed or worker.site.size > 1
+        self._vote = Vote(rounds.peers, index, rounds.runner) if has_ranks else None
+        self._watch = ParameterWatch(_holders_of(rounds), self._parameter_is_used)
+        self._add_hooks()
+
+    def _add_hooks(self) -> None:
+        rounds = self._rounds
+        rounds.after_step.insert(0, self._stepped)
+        rounds.before_step.append(self._watch.stop)
+        rounds.on_training_pass.append(self._training_continues)
+        rounds.before_evaluation.append(self.close_if_over)
+        rounds.on_detach.callback(self._watch.stop)
+        shared: list[tuple[list[Any], Any]] = [(FETCHES.on_exhausted, self._exhausted)]
+        shared.append((FETCHES.before_fetch, self._before_fetch))
+        if rounds.peers.guard is not None:
+            shared.append((rounds.peers.guard.catch_ups, self._follow_vote))
+        for callbacks, callback in shared:
+            callbacks.append(callback)
+            rounds.on_detach.callback(callbacks.remove, callback)
+        hook = _BeforeStateHook(self)
+        rounds.remove_at_detach(rounds.inner.register_state_dict_pre_hook(hook))
+        for model in map(unwrapped_module, rounds.models):
+            rounds.remove_at_detach(nn.Module.register_state_dict_pre_hook(model, hook))  # type: ignore[no-untyped-call]
+
+    # Ends that can be foreseen.
+
+    def _stepped(self) -> None:
+        self._find_loops()
+        self._steps_since_access += 1
+        self._ended = Ends()
+        self._epoch.stepped(FETCHES.latest)
+        must_look = self._plan.stepped()
+        if self._keeper.is_in_step_at_last_batch(self._epoch.batches_per_step):
+            self._close_if_due(must_look, in_step=True)
+        self._keeper.steps_of_epoch = self._epoch.steps or self._plan.steps_of_epoch
+        # Compiled code would be compiled again. A trainer reads its model by `state_dict()`.
+        if self._rounds.worker.ahead and not (has_compiled() or self._keeper.has_trainer()):
+            self._watch.start()
+
+    def _find_loops(self) -> None:
+        backward = self._backward_at()
+        # A step without an optimizer is only noticed later, in any place.
+        step = backward if isinstance(self._rounds.inner, ManualSteps) else current_place()
+        if (step, backward) != self._places:
+            self._places = (step, backward)
+            around_step = loops_at(step)
+            around_backward = loops_at(backward)
+            # A loop over several optimizers has no backward pass in it.
+            self._loops = [each for each in around_step if each in around_backward] or around_step
+            self._outermost = self._loop_of_training()
+
+    def _loop_of_training(self) -> RunningLoop | None:
+        """Returns the loop with whose end the training is over."""
+        own = [each for each in self._loops if each.loop not in self._of_sweep]
+        # Inside a sweep, a function with a single loop may train just one of several stages.
+        is_whole = len(own) > 1 or any(each.code in self._makers for each in own)
+        loops = own if is_whole else self._loops
+        return loops[-1] if loops else None
+
+    def _exhausted(self, count: BatchCount) -> None:
+        if self._epoch.exhausted(count) and self._is_between_steps():
+            self._close_if_due(must_look=False, in_step=False)
+            if self._ended.epoch and self._rounds.worker.ahead:
+                self._watch.start()
+
+    def _before_fetch(self) -> None:
+        if has_compiled():
+            self._watch.stop()
+
+    def _close_if_due(self, must_look: bool, in_step: bool) -> None:
+        rounds = self._rounds
+        epoch = self._epoch
+        ends_epoch = epoch.take_end()
+        planned = Ends()
+        must_look = must_look or (ends_epoch and self._plan.may_end_with_epoch)
+        is_noticed_late = isinstance(rounds.inner, ManualSteps) and not epoch.has_loader
+        if must_look and not (is_noticed_late or self._keeper.has_trainer()):
+            loops: set[Loop] = {each.loop for each in self._loops} - self._of_sweep
+            planned = self._plan.look(loops, rounds.script_steps, epoch.batches)
+        ends_epoch = ends_epoch or (planned.epoch and not epoch.has_loader)
+        if not (ends_epoch or planned.training):
+            return
+        self._ended = Ends(ends_epoch, planned.training)
+        if planned.training and self._ends < MAX_ENDS:
+            self._ends += 1
+            self._close(in_step)
+        elif ends_epoch and self._epoch_gets_round():
+            self._close(in_step)
+        if ends_epoch:
+            self._keeper.epoch_ends()
+
+    def _epoch_gets_round(self) -> bool:
+        rounds = self._rounds
+        if self._vote is not None and self._vote.failures >= MAX_FAILED_VOTES:
+            return False
+        if rounds.evaluation.rollouts.have_trained or not self._keeper.has_closing_rounds:
+            return False  # A policy's passes over one rollout are no epochs.
+        steps = self._keeper.steps_of_common_epoch(self._epoch.steps or self._plan.steps_of_epoch)
+        return deserves_round(rounds.runner, steps)
+
+    def _close(self, in_step: bool) -> bool:
+        """Runs a closing round, if one is needed and all ranks agree; returns whether it has."""
+        rounds = self._rounds
+        keeper = self._keeper
+        if keeper.run_has_ended or not keeper.has_closing_rounds or OPEN_BLOCKS or is_capturing():
+            return False
+        is_needed = rounds.worker.ahead
+        if is_needed:
+            if not in_step and self._must_keep_model():
+                return False
+            if self._vote is not None and not self._vote.passes():
+                return False
+            self._watch.stop()
+            rounds.run_closing_round(in_step)
+        for call in self.on_global_model:
+            call()
+        return is_needed
+
+    def _must_keep_model(self) -> bool:
+        """Returns whether a round would undo what the script has done since its last step."""
+        rounds = self._rounds
+        # A mask that follows each step must follow the last round, too.
+        has_written = rounds.worker.writes.edits.last or rounds.global_model_state.model.written()
+        has_resumed = rounds.resumer.must_compare
+        return bool(has_written) or has_resumed or rounds.evaluation.has_scored(rounds)
+
+    # Ends that show only when the script reads its model.
+
+    @property
+    def has_left_training(self) -> bool:
+        """Whether the script has left the loops in which it took its last step."""
+        return self._outermost is not None and not self._outermost.is_running()
+
+    @property
+    def is_after_epoch(self) -> bool:
+        """Whether the last step has ended an epoch."""
+        return self._ended.epoch
+
+    def _is_between_steps(self) -> bool:
+        rounds = self._rounds
+        if current_thread() is not main_thread() or in_backward() or not rounds.is_in_own_process:
+            return False
+        return not (rounds.is_stepping or rounds.evaluation.is_in_graph(rounds))
+
+    def close_if_over(self) -> bool:
+        """Runs a closing round if the script has left its training; returns whether it has."""
+        rounds = self._rounds
+        if not rounds.worker.ahead or self._ends >= MAX_ENDS or not self._is_between_steps():
+            return False
+        # A script that fails, or was told to stop, must be able to save at once.
+        if not self.has_left_training or has_failed() or rounds.worker.unsent.is_stopping():
+            return False
+        with untraced():
+            has_closed = self._close(in_step=False)
+        self._ends += has_closed
+        return has_closed
+
+    def _follow_vote(self) -> bool:
+        """Lets a rank that waits after its training take part in the round of one that saves."""
+        vote = self._vote
+        if vote is None or not (self._rounds.worker.ahead and self.has_left_training):
+            return False
+        return vote.is_open() and self.close_if_over()
+
+    def state_is_read(self) -> None:
+        """Runs before `state_dict()` of the model or of the optimizer."""
+        if methods_called_by_script() is not None:
+            self._rounds.evaluation.catch_up()
+            self.close_if_over()
+
+    def _parameter_is_used(self, is_pickled: bool) -> None:
+        if not is_pickled and (not self._loops or self._loops[0].is_running()):
+            return
+        methods = methods_called_by_script()
+        if methods is None or methods.intersection(WITHOUT_VALUES) or not self._is_between_steps():
+            return
+        # `state_dict()` returns the global model by itself.
+        if self.close_if_over() or "state_dict" in methods:
+            return
+        # What a script does after every few steps, such as clipping, is a part of its training.
+        is_pause = self.is_after_epoch or self._steps_since_access >= MIN_STEPS_OF_EPOCH
+        self._steps_since_access = 0
+        if is_pickled or (is_pause and self._may_swap) or self.has_left_training:
+            self._watch.stop()
+            self._swap_in_global_model()
+
+    def _swap_in_global_model(self) -> None:
+        rounds = self._rounds
+        if rounds.holds_own_weights():
+            with untraced(), rounds.global_model_state.block.using_host_memory():
+                rounds.evaluation.show(rounds)
+            self._has_swapped = True
+            self.name_short_epochs()
+            for call in self.on_global_model:
+                call()
+
+    def name_short_epochs(self) -> None:
+        """Logs once that the script reads its model after an epoch that no round has ended."""
+        rounds = self._rounds
+        if self._has_named_short_epochs or not (self.is_after_epoch and rounds.runner.local):
+            return
+        self._has_named_short_epochs = True
+        if rounds.worker.members.is_first and rounds.worker.ahead:
+            LOG.info(
+                "step %d: the model after this epoch is that of the last round, and lacks %d "
+                "steps. Its epochs of %d steps are too short for a round of their own, or do not "
+                "end together on all workers",
+                rounds.script_steps, rounds.runner.local, self._keeper.steps_of_epoch,
+            )  # fmt: skip
+
+    def _training_continues(self, _: Any) -> None:
+        self._watch.stop()
+        rounds = self._rounds
+        has_swapped = self._has_swapped
+        self._has_swapped = False
+        if has_swapped and self._may_swap and rounds.global_model_state.model.written():
+            # Training continues from what it has written, which lacks the steps since the round.
+            self._may_swap = False
+            if rounds.worker.members.is_first:
+                LOG.info(
+                    "step %d: the script writes to its weights between epochs. So from now on it "
+                    "finds its own there, unless a round has ended the epoch", rounds.script_steps,
+                )  # fmt: skip
+
+    @contextmanager
+    def global_model(self) -> Iterator[None]:
+        """Puts the global model into the parameters while the script writes them to a file."""
+        rounds = self._rounds
+        if not (self._is_between_steps() and rounds.holds_own_weights()):
+            yield
+            return
+        with rounds.global_model_state.block.using_host_memory(), rounds.saved_model():
+            yield
+
+
+class _BeforeStateHook(HookOfOneModel[Closer]):
+    """Lets a closing round run before `state_dict()` reads anything."""
+
+    def __call__(self, *_: Any) -> None:
+        if (closer := self._agreed()) is not None:
+            closer.state_is_read()
+
+
+def methods_called_by_script() -> set[str] | None:
+    """Returns the running methods of `nn.Module`; None if thinwire or the compiler is at work."""
+    methods = set()
+    frame = inspect.currentframe()
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if module == nn.Module.__module__:
+            methods.add(frame.f_code.co_name)
+        elif module.startswith(("thinwire.", COMPILER)) and not module.startswith(PASSING_ON):
+            return None
+        frame = frame.f_back
+    return methods
+
+
+def _holders_of(rounds: ScriptRounds) -> list[nn.Module]:
+    """Returns the models, and those of their parts that hold a parameter of these rounds."""
+    params = [p for _, p in rounds.worker.named]
+    if any(map(is_sharded, params)):
+        return []  # FSDP exchanges a module's parameters all the time.
+    trained = set(map(id, params))
+    parts = (part for model in rounds.models for part in model.modules())
+    holders = (part for part in parts if trained & set(map(id, own_parameters(part).values())))
+    return list(dict.fromkeys([*map(unwrapped_module, rounds.models), *holders]))

@@ -1,0 +1,86 @@
+"""Lets the ranks of a process group agree that all of them run a closing round.
+
+A rank cannot know that by itself: its loader may be shorter than the others', or it alone may save
+the model. So ranks vote in the group's store, under the name of the step at which they stand. The
+first decision that is written there binds all of them.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from thinwire.internals.torch import is_known, store_of
+from thinwire.runtime.runner import RoundRunner
+from thinwire.script.in_step import POLL_INTERVAL, Peers
+
+MIN_TIMEOUT = 10.0
+"""Seconds for which a rank waits for the others, beyond the time by which they may be behind."""
+
+
+class Vote:
+    """The votes of one optimizer's ranks.
+
+    Args:
+        peers: those ranks.
+        optimizer: its index among the optimizers of their wrapper.
+        runner: this rank's.
+
+    Attributes:
+        failures: how many votes have ended without a round.
+    """
+
+    def __init__(self, peers: Peers, optimizer: int, runner: RoundRunner) -> None:
+        self._peers = peers
+        self._optimizer = optimizer
+        self._runner = runner
+        self._last_key = ""
+        self._passed = 0
+        self.failures = 0
+
+    @property
+    def _key(self) -> str:
+        # A script that loads an earlier checkpoint comes to the same step again.
+        step = f"{self._passed}.{self._runner.begun}.{self._runner.local}"
+        return f"thinwire/closing/{self._peers.name}/{self._optimizer}/{step}"
+
+    def is_open(self) -> bool:
+        """Returns whether another rank has asked for a round at this step."""
+        group = self._peers.group
+        with suppress(RuntimeError):  # The rank that hosts the store may have exited.
+            if self._key != self._last_key and is_known(group):
+                return bool(store_of(group).check([f"{self._key}/votes"]))
+        return False
+
+    def passes(self) -> bool:
+        """Votes for a round at this step, and returns whether all ranks have done so in time."""
+        group = self._peers.group
+        key = self._key
+        if key == self._last_key or not is_known(group):
+            return False
+        self._last_key = key
+        with suppress(RuntimeError):
+            store = store_of(group)
+            is_last = store.add(f"{key}/votes", 1) == group.size()
+            if not is_last:
+                self._wait_for_decision(key)
+            if store.compare_set(key, "", "yes" if is_last else "no") == b"yes":
+                self._passed += 1
+                return True
+        self.failures += 1
+        return False
+
+    def _wait_for_decision(self, key: str) -> None:
+        group, name, guard = self._peers
+        runner = self._runner
+        store = store_of(group)
+        timeout = MIN_TIMEOUT + (0.0 if guard is None else 2 * guard.max_round_interval)
+        timeout += runner.local * runner.pacer.step_seconds
+        start = time.monotonic()
+        while not store.check([key]):
+            waited = time.monotonic() - start
+            if waited > POLL_INTERVAL:
+                trains_on = guard is not None and guard.is_awaited(self._optimizer, runner.begun)
+                if waited > timeout or trains_on or store.check([f"thinwire/end/{name}"]):
+                    return
+            time.sleep(min(1.0, waited / 8))
