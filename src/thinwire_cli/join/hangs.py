@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from thinwire.script.joined.channel import Status
+from thinwire.script.joined.channel import RUNNING, Status
 from thinwire_cli.join.heartbeat import Heartbeat
 
 HANG_TIMEOUT = 300.0
@@ -24,7 +24,7 @@ class HangWatch:
 
     Attributes:
         is_hung: whether it has made no progress for longer than its timeout.
-        is_hopeless: whether that has lasted, and the run has continued without it.
+        is_hopeless: whether that has lasted, and another machine works, waits or has finished.
         seconds: since its last progress.
     """
 
@@ -37,7 +37,7 @@ class HangWatch:
         self._looked_at = 0.0
 
     def look(self, status: Status, machines: Iterable[Heartbeat], now: float) -> None:
-        """Takes the script's status, and the newest heartbeats of all machines."""
+        """Takes the script's status, and the newest heartbeats of the other machines."""
         others = list(machines)
         progress = (status.taken, status.rounds, status.activity, tuple(status.transfer))
         # A wait for a round is sound, unless that round is long over.
@@ -53,8 +53,8 @@ class HangWatch:
             self.seconds += min(now - self._looked_at, HANG_TIMEOUT / 4)
         self._looked_at = now
         self.is_hung = self.seconds > self._timeout
-        is_left_behind = any(
-            each.round > status.round + 2 or (each.state == "finished" and each.step > status.step)
-            for each in others
-        )
-        self.is_hopeless = is_left_behind and self.seconds > KILL_FACTOR * self._timeout
+        # If all scripts stand still, they may just do something long.
+        is_only_one = any(each.state in RUNNING and not each.is_hung for each in others)
+        is_left_behind = any(e.state == "finished" and e.step > status.step for e in others)
+        has_lasted = self.seconds > KILL_FACTOR * self._timeout
+        self.is_hopeless = has_lasted and (is_only_one or is_left_behind)

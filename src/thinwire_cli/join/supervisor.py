@@ -191,7 +191,8 @@ class Supervisor:
     def _watch_for_hang(self, status: Status, now: float) -> None:
         hangs = self._hangs
         was_hung = hangs.is_hung
-        hangs.look(status, (seen.heartbeat for seen in self._registry.seen.values()), now)
+        others = (each.heartbeat for m, each in self._registry.seen.items() if m != self._machine)
+        hangs.look(status, others, now)
         if hangs.is_hung and not was_hung:
             log_warning(
                 "machine-away",
