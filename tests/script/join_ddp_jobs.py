@@ -38,8 +38,10 @@ def uneven(me, H, joins):
     block = Join([model]) if joins and not machine else nullcontext()
     both = [torch.optim.AdamW(module[n].parameters(), weight_decay=1.0) for n in (0, 3)]
     for epoch in range(3):
+        # Its end does not show, or the run without a block would have closing rounds.
+        numbers = iter(range(11 * epoch, 11 * epoch + 11))
         with block:
-            for number in range(11 * epoch, 11 * epoch + 11):
+            for number in numbers:
                 idle = not machine and rank == epoch and number % 11 > 1
                 if idle and joins:
                     break

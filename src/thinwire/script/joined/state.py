@@ -206,6 +206,8 @@ class StateInStore(StateKeeper):
     def _epoch_mark(self) -> list[int]:
         """Returns the value of `RoundMetadata.epoch` for this machine."""
         data = self._data
+        if self.in_block:  # Its ranks without inputs could not follow a closing round.
+            return []
         mark = [self._epoch_began_at, self._rounds.runner.position]
         if data.activity.has_loader and data.shards_all_loaders:
             # With accumulation, machines of unequal speed round an epoch's steps differently.
