@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import threading
-import time
 import weakref
 from collections.abc import Iterable
 
 from thinwire.base.encryption import START, SharedKey
 from thinwire.base.forks import check_not_forked
 from thinwire.base.store import Store
+from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError
 from thinwire.port.address import Address, checked_name
@@ -68,7 +68,7 @@ class PortStore(Store):
             self._lanes = LANES
             connection.close()
             connection = self._connected()
-        began = time.monotonic()
+        began = REAL.monotonic()
         try:
             created, there = connection.ask(Kind.CREATE, self._at(name), data)
         except OSError:
@@ -77,7 +77,7 @@ class PortStore(Store):
             raise
         finally:
             if len(data) >= LARGE // 4:  # A smaller object shows only the latency.
-                self._is_narrow = len(data) < NARROW * (time.monotonic() - began)
+                self._is_narrow = len(data) < NARROW * (REAL.monotonic() - began)
         return there in self._unanswered.pop(name, ()) or created
 
     def get(self, name: str) -> bytes | None:
