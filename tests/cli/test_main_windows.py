@@ -12,6 +12,7 @@ from tests.unpatched import users_environment
 
 HIDE = """
 import os, signal, sys
+import psutil  # It asks for the system's name, and so loads its part for Linux.
 for name in ("resource", "fcntl", "termios", "pwd", "grp"):
     sys.modules[name] = None
 for module, names in (
@@ -46,6 +47,7 @@ assert command("export", "run", "model") == 0
 assert command("report", "a.jsonl") == 0
 assert command("simulate", "--workers", "2", "--params", "1000", "--rounds", "2") == 0
 assert command("demo") == 2
+assert command("run", "torchrun", "train.py") == 2
 """
 
 

@@ -11,6 +11,7 @@ from thinwire.port import open_place
 from thinwire_cli import main
 from thinwire_cli.join import registry
 from thinwire_cli.join.heartbeat import Heartbeat
+from thinwire_cli.status import UNHEALTHY
 
 HOSTILE = "\x1b[2J<script>alert(1)</script>\n$x^$"
 
@@ -40,6 +41,7 @@ def run(tmp_path, monkeypatch):
     write(2, 1, state="failed", reason=HOSTILE, error=HOSTILE, step=30)
     write(3, 1, time=time.time() + 3600)
     points = [[10.0 * n, 1 + n // 5, 40 * n, 3 - n / 5, 4.0, 0.1] for n in range(10)]
+    points.append([45.0, 160, f"has failed: {HOSTILE}"])
     writer.write(registry.HISTORY, 0, (1, 1), json.dumps(points).encode())
     ended = threading.Event()
     (thread := threading.Thread(target=beat)).start()
@@ -50,14 +52,14 @@ def run(tmp_path, monkeypatch):
     thread.join()
 
 
-def printed(capsys, *words: object) -> str:
-    with pytest.raises(SystemExit, match=r"^$"):
+def printed(capsys, *words: object, code: object = "") -> str:
+    with pytest.raises(SystemExit, match=f"^{code}$"):
         main([*map(str, words)])
     return capsys.readouterr().out
 
 
 def test_the_table_shows_each_machine_and_the_end(run, capsys) -> None:
-    head, _, *lines = (text := printed(capsys, "status", run)).splitlines()
+    head, _, *lines = (text := printed(capsys, "status", run, code=UNHEALTHY)).splitlines()
     assert "training, at step 400 of 1,000 (40%), round 50; expected to end in 5 min" in head
     assert lines[0].split()[:6] == ["0", "training", "400", "1", "2", "25%"]
     assert [line.split()[1] for line in lines[1:5]] == ["training", "failed", "silent", "not"]
@@ -69,8 +71,8 @@ def test_the_table_shows_each_machine_and_the_end(run, capsys) -> None:
 
 def test_a_long_transfer_shows_its_progress(run, capsys) -> None:
     line = "machine 1: receives the run's model: 12.0 MB of 48.0 MB (25 %), 90 s left"
-    assert line in printed(capsys, "status", run)
-    machines = json.loads(printed(capsys, "status", run, "--json"))["machines"]
+    assert line in printed(capsys, "status", run, code=UNHEALTHY)
+    machines = json.loads(printed(capsys, "status", run, "--json", code=UNHEALTHY))["machines"]
     assert [machine["transfers"] for machine in machines[:2]] == [
         [],
         [{"kind": "model", "bytes": 12_000_000, "total_bytes": 48_000_000, "seconds_left": 90.0}],
@@ -78,7 +80,7 @@ def test_a_long_transfer_shows_its_progress(run, capsys) -> None:
 
 
 def test_json_has_the_same(run, capsys) -> None:
-    status = json.loads(printed(capsys, "status", run, "--json"))
+    status = json.loads(printed(capsys, "status", run, "--json", code=UNHEALTHY))
     assert (status["state"], status["steps"], status["seconds_left"]) == ("training", 1000, 300)
     assert [m["loss_is_far"] for m in status["machines"]] == [False, True, False, False, False]
     assert (
@@ -94,6 +96,8 @@ def test_the_report_draws_four_figures_and_keeps_text_as_text(run, capsys, tmp_p
     printed(capsys, "report", run, "-o", page := tmp_path / "page.html")
     assert page.read_text().count("<figure>") == 4
     assert "&lt;script&gt;" in page.read_text()
+    assert "step 160: machine 0 has failed" in page.read_text()
+    assert "machine 3 has fallen silent" in page.read_text()
     assert "<script" not in page.read_text()
     printed(capsys, "report", run, "-o", picture := tmp_path / "page.png")
     assert picture.read_bytes().startswith(b"\x89PNG")

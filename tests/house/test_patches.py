@@ -20,6 +20,7 @@ NO_PATCHES = {
     "internals.torch:new_gloo_options", "kernels.conventions:_once", "kernels.meanwhile:_forked",
     "replica.miniature:miniature", "snapshots.loader:__init__",
     "topology.changing:matching", "trainers.patch:replaced", "transport.process_group:_all_reduce",
+    "script.libraries.lightning:_set_up_shard",
     "script.libraries.torch:patch", "script.libraries.deepspeed.engine:make_optimizer",
     "port.store:_connected", "replica.whole:__init__", "moved:find_spec",
 }  # fmt: skip

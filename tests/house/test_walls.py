@@ -40,7 +40,7 @@ LIVE = (
     "script.startup.thinwire_startup",
     "runtime.clock", "runtime.pacer", "runtime.progress",
     "replica.machines", "script.joined.data.generators", "script.joined.machine",
-    "script.joined.ddp", "script.joined.reporter",
+    "script.joined.data.lineage", "script.joined.ddp", "script.joined.reporter",
     "script.joined.speeds.first", "script.joined.speeds.probe",
     "kernels.meanwhile", "version",
 )  # fmt: skip
