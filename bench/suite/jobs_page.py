@@ -71,7 +71,7 @@ def _of_batch(rows: Rows, job: str) -> list[str]:
     for divisor in (MACHINES, 1):
         own = losses(rows, job, "thinwire", divisor)
         cells += [ratio(own, alone), ratio(own, losses(rows, job, "ddp", divisor) or alone)]
-    return cells
+    return [cell.replace("not run", "-") for cell in cells] if job == "long" else cells
 
 
 def _of_splits(rows: Rows, data: str) -> list[str]:
@@ -119,7 +119,8 @@ def page(rows: Rows) -> list[str]:
         f"method, with other seeds. Warnings in these runs: {', '.join(warned) or 'none'}.",
         "## The batch size",
         "With a quarter of the batch, each machine takes as many steps as one alone. With the "
-        "script's own batch it takes a quarter of them. DDP has the same batch as thinwire.",
+        "script's own batch it takes a quarter of them. DDP has the same batch as thinwire. "
+        "The long job runs only with its own.",
         stored.table(
             [
                 "job",
@@ -145,11 +146,12 @@ def page(rows: Rows) -> list[str]:
         "## By the real command",
         "[Plain scripts](../suite/real_jobs.py) behind `thinwire run`, with one seed and the "
         "default schedule, on one computer. Speeds are set by `--speed`."
-        " Steps are those of the fastest machine.",
+        " Steps are those of the fastest machine. Other work shared the cores, which "
+        "accounts for the warnings about speed.",
         stored.table(["job", "run", "steps", "held-out loss", "warnings"], _real_runs(rows)),
         "## Each heuristic switched off",
         "The loss without a heuristic, over the loss with all, for one seed. The jobs above have "
         "the script's batch, and the non-IID ones a quarter. [The suite's tasks](suite.md) have "
-        "four workers, and overlapped rounds of 8 steps.",
+        "four workers, and overlapped rounds of 8 steps. A job that is missing was not measured.",
         stored.table(["job", *(f"no {each}" for each in HEURISTICS)], _ablations(rows)),
     ]

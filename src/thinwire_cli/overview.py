@@ -86,7 +86,9 @@ class Overview:
     @property
     def left_out(self) -> float:
         """The share of the data so far that no machine has trained on."""
-        return max((heartbeat.left_out for heartbeat in self.heartbeats.values()), default=0.0)
+        # Each machine counts from its own start, so the one that has seen the most steps decides.
+        counts = ((each.step - each.first_step, each.left_out) for each in self.heartbeats.values())
+        return max(counts, default=(0, 0.0))[1]
 
     @property
     def state(self) -> str:

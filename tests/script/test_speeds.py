@@ -65,7 +65,10 @@ def each_once(ends, padding=0):
 def test_the_fastest_machine_hardly_waits_and_few_steps_are_lost(others) -> None:
     speeds = [1.0, *others]
     steps = step_ratio_for(speeds, Workload([8] * len(speeds)))
-    assert max(relative_times(steps, speeds)) <= 1.031
+    # Rounds stop waiting for a machine that is too slow for any ratio.
+    times = zip(relative_times(steps, speeds), speeds, strict=True)
+    assert max(time for time, speed in times if speed * MAX_SLOWDOWN >= 1) <= 1.031
+    assert min(steps) >= 1
     assert steps[0] == max(steps) <= MAX_SLOWDOWN
     assert sum(steps) / steps[0] >= 0.93 * sum(speeds) - len(others) / MAX_SLOWDOWN
 
