@@ -54,8 +54,8 @@ KEPT, RATE = 0.97, 1.0
 LASTS = 0.998
 PLAIN_RATE = 0.1
 HIDDEN_RATE = 0.04
-"""The rates of the rule by updates, for `MOMENTUM` steps. A hidden matrix has the larger outer step
-size, and so answers a shift more strongly."""
+"""The rates of the rule by updates, for four workers and `MOMENTUM` steps. A hidden matrix has the
+larger outer step size, and so answers a shift more strongly."""
 NORM_RATE = 0.01
 """The rate at which the average norms follow those of each round."""
 MOMENTUM = 8
@@ -214,6 +214,8 @@ class Drift:
             of_gradients, of_updates = norms
             # The larger norm, so that no sudden long update moves a shift far.
             factors = of_gradients / torch.maximum(of_updates, latest)
+            # The mean of N sparse updates is about sqrt(N) times shorter than each of them.
+            factors *= (4 / len(outcome.results[0].updates)) ** 0.5
             differences = flat.pieces(sent.sub_(mean), own)
             for rows, move, factor, is_hidden in zip(
                 own, differences, factors, hidden, strict=True
