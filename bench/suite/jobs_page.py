@@ -111,7 +111,7 @@ def page(rows: Rows) -> list[str]:
     return [
         "# Other jobs, batch sizes and heuristics",
         stored.source(rows),
-        "[These jobs](../suite/jobs.py) are scripts for one machine, with 101 to 27,000 parameters "
+        "[These jobs](../suite/jobs.py) are scripts for one machine, with under 35,000 parameters "
         "and mostly 640 to 1,280 steps. Four workers share their epochs in one process, with the "
         f'schedule that `H="auto"` chooses at [a budget](budgets.md) of {BUDGET} for one update. '
         "A cell is a ratio of held-out losses: the geometric mean of three seeds, with the lowest "

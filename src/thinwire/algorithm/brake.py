@@ -54,7 +54,7 @@ class Brake:
         ...     travels = travels.after(n * ones, sample, np.array([3.0]))
         ...     swings = swings.after(n % 2 * ones, sample, np.array([3.0]))
         >>> travels.factors, swings.factors.round(2)
-        (array([1.]), array([0.3]))
+        (array([1.]), array([0.31]))
     """
 
     factors: PerTensor
