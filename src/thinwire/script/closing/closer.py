@@ -5,7 +5,7 @@ with all steps in it, so it does not matter how the script reads them. One runs:
 
     with the last step        if the script's loops show which one that is
     at the first read after   otherwise, as after a `break`
-    with an epoch's last step unless epochs are too short for that; see trainers/epochs.py
+    with an epoch's last step unless epochs are too short for that; see epochs.py
 
 After an epoch without one, the first access to a parameter swaps in the model of the last round,
 as an evaluation does.

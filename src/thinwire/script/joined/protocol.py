@@ -666,12 +666,10 @@ class JoinProtocol(StoreRounds):
         super()._follow(manifest)
         if manifest is not None:
             self.state.most_advanced = most_advanced_of(manifest)
-            self._follow_stages(self.state.stages, manifest.stages)
+            self._follow_stages(manifest.stages)
 
-    def _follow_stages(
-        self, earlier: list[list[int]] | None, later: list[list[int]] | None
-    ) -> None:
-        self.state.stages = merged_stages(earlier, later)
+    def _follow_stages(self, later: list[list[int]] | None) -> None:
+        self.state.stages = merged_stages(self.state.stages, later)
         self._site.follow(self.state.stages)
 
     def _read_earlier_stages(self) -> StoreCoroutine[None]:
@@ -682,7 +680,7 @@ class JoinProtocol(StoreRounds):
             if manifest is None or not manifest.stages or manifest.stages[0][0] >= first:
                 break
             stages = merged_stages(manifest.stages, stages)
-        self._follow_stages(self.state.stages, stages)
+        self._follow_stages(stages)
 
     def _read_launcher(self, channel: Channel) -> None:
         """Adds what the launcher knows at the end of a round."""
