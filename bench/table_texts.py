@@ -36,13 +36,14 @@ loopback.
 
 {rounds}
 
-`isoloco` is the default. Over half of its time goes into [evening out the update](evening.md).
+`isoloco` is the default preset of `thinwire run`. Over half of its time goes into
+[orthogonalizing the update](evening.md).
 
 ## Peak memory in each group
 
 Bytes a parameter beyond the model itself, with `isoloco`: the higher peak of two workers. A hub
 refuses that preset, and runs `qsparse_local_sgd`. The workers begin with different weights, so one
-receives the whole model. One worker of the bucket, a folder, also stores a state.
+receives the whole model. One worker of the bucket, a folder, also stores a model checkpoint.
 
 {groups}
 
@@ -69,13 +70,13 @@ GPU_MODEL = """
 
 **No figure here was measured on a GPU.** `make gpu` measures on yours.
 
-The default, `isoloco`, is counted on a simulated device, for a GPT-2 of 4.4 M parameters that is
-split into chunks like a large model.
+The operations of `isoloco`, the default preset, are counted on a simulated device, for a GPT-2 of
+4.4 M parameters that is split into chunks like a large model. `late` is the steps of overlap.
 
 ## Memory
 
-Bytes a parameter on one card, beside a float32 model and its gradients. Two workers run their first
-two rounds, which are the largest. The card refuses more than is free, and the worker
+Bytes a parameter on one GPU, beside a float32 model and its gradients. Two workers run their first
+two rounds, which are the largest. The GPU refuses more than is free, and the worker
 [chooses where its state lives](../../docs/memory.md#on-a-gpu). The peak includes temporaries, which
 are a smaller share of a larger model.
 
@@ -84,46 +85,46 @@ are a smaller share of a larger model.
 ## Counts
 
 Counts are for one worker, and bytes are for each parameter. The peak is device memory beyond the
-model, the anchor and the residual. Launches include torch's operations.
+model, the global model's copy and the residual. Launches include torch's operations.
 
 {counts}
 
 ## Two machines of eight ranks
 
 A settled round with its four local steps, on the first rank, under DDP. Bytes are for each
-parameter, and "held" is what the card has beside the model during a step. The next table has the
-figures for `--join`.
+parameter, and "held" is what the GPU has beside the model during a step. The next table has the
+figures for join mode.
 
 {machines}
 
 ## The host of a joined machine
 
 A machine of eight ranks trains a GPT-2 with a machine of one rank, through an
-encrypted folder. It runs torch's CUDA build on [a mock of the cards](../../tests/cuda/README.md),
-with the compressor of a settled run, and without evening, which runs on the cards.
+encrypted folder. It runs torch's CUDA build on [a mock of the GPUs](../../tests/cuda/README.md),
+with the compressor of a settled run, and without orthogonalization, which runs on the GPUs.
 
-Figures are bytes for each parameter. "To a card" is the most that one rank copies in a round. The
-others are memory on the host: the sum of each rank's peak, without the temporaries of the mock's
-kernels. The ranks peak at different times, so this is an upper limit. Some 25 MB of each rank are
-pinned blocks and other buffers.
+Figures are bytes for each parameter. The first is the most that one rank copies to its GPU in a
+round. The others are memory on the host: the sum of each rank's peak, without the temporaries of
+the mock's kernels. The ranks peak at different times, so this is an upper limit. Some 25 MB of each
+rank are pinned blocks and other buffers.
 
 At the start the state waits on the host, and under DDP each rank's copy of the model does, too. In
-a late round under DDP, each rank's host receives the changed entries of all.
+an overlapped round under DDP, each rank's host receives the changed entries of all.
 
 {host}
 
 ## Milliseconds
 
 Times are for 100 M parameters, without the network and without entropy coding. The host's work on
-indices is measured: it codes them if more than an eighth of the entries is kept, and else the
+indices is measured: it encodes them if more than an eighth of the entries is kept, and else the
 device does. All else is calculated from byte counts and the constants in the script. A GPU's column
-is the time of its memory traffic alone, without that of [evening out an update](evening.md).
+is the time of its memory traffic alone, without that of [orthogonalization](evening.md).
 
 {times}
 """
 
 SCRIPTS = """
-# Four public scripts under `thinwire run`
+# Four public scripts in DDP mode
 
 Each script ran with the same command under DDP, and under `thinwire run` with no option. No script
 has an edit for thinwire, and no learning rate was tuned. There are two hosts with one rank each:
@@ -136,8 +137,9 @@ scripts' own collectives. thinwire's include the second start and the repeated s
 
 {scripts}
 
-The thinwire runs had the machine to themselves. `H="auto"` follows the clock, so a rerun may choose
-another H. nanoGPT seeds anew when it resumes, so its two runs are scored on different batches.
+The thinwire runs had the machine to themselves. `H="auto"` depends on measured times, so a rerun
+may choose another H. nanoGPT reseeds when it resumes, so its two runs are scored on different
+batches.
 
 ## The commands
 
@@ -208,23 +210,21 @@ trained again.
 {scripts}
 
 **Loss** is that of machine 0's last evaluation. nanoGPT and torchtitan draw the batches for it from
-their held-out text; torchtitan's depend on the number of ranks.
+their held-out text; torchtitan's depend on the number of ranks. Its machine 1 scored 2.959.
 
 **Bytes** are what machine 0's interface counted in the busier direction. Most of a joined run's are
-the start and the return.
+from the start and from the restart of machine 1.
 
-TRL saved the same model on both machines, bit for bit. nanoGPT saves before the run's last round,
-so the machine that was behind ends with a newer model. torchtitan's checkpoint also holds the
-machine's own steps since the last round, probably because it keeps a `state_dict()` from before its
-first step. Its machine 1 scored 2.959.
+These runs measure loss and traffic. For the files that the machines save, see
+[Programs that work](../../docs/programs.md#judged-by-their-files).
 
 ## Beside the fastest machine alone
 
-An MLP of 0.15 M parameters learns from 600 batches. Its steps are paced: it sleeps until their
-passes have taken 0.1 s, divided by the machine's speed. The line has 100 Mbit/s and a round trip of
-50 ms. With so small a model, a round costs round trips and coding, but hardly bytes. The clock runs
-on the fastest machine, from the end of its first step to the end of its last round, plus one step.
-All machines of a run have saved the same model. One seed.
+An MLP of 0.15 M parameters learns from 600 batches. To imitate a GPU, a step sleeps until its
+passes have taken 0.1 s, divided by the machine's speed. The link has 100 Mbit/s and a round trip of
+50 ms. With so small a model, a round costs latency and compression, but hardly any bandwidth.
+The clock runs on the fastest machine, from the end of its first step to the end of its last round,
+plus one step. All machines of a run have saved the same model. One seed.
 
 {speed}
 
@@ -235,8 +235,8 @@ script then still has its remaining steps to take, which are not timed here.
 ### A pretrained model
 
 [An unchanged `Trainer` script](../netlab/joined_trainer.py) fine-tunes all weights of EleutherAI's
-Pythia-14m, for one epoch of 336 windows of 64 tokens. The line is the same, and speeds are typed.
-Steps are paced to 0.5 s, but rounds are not: they run on the two cores that all machines share.
+Pythia-14m, for one epoch of 336 windows of 64 tokens. The link is the same; `--speed` sets speeds.
+Steps sleep until they have taken 0.5 s. Rounds run on the two cores that all machines share.
 Seconds include the start of the run, at which the first machine sends its model. One seed.
 
 {pretrained}
@@ -254,7 +254,7 @@ the run's own log, and bytes are those of the first machine's interface, in one 
 
 For a script's own run, `HOSTS` is `--nnodes 2 --node_rank R --master_addr ADDRESS --master_port
 PORT`. For a joined run it names only a port on 127.0.0.1, and each machine has its own `OUT` and
-one of these prefixes. The part in brackets was added to return.
+one of these two lines before its command. The part in brackets was added to resume.
 
 ```sh
 thinwire run --listen 0.0.0.0:7077 --join FOLDER --key run.key --machine 0/2 ...
@@ -308,7 +308,7 @@ TWO_HOSTS = """
 Python's documentation: 48 steps of 128 tokens on each host, AdamW, one seed. DDP has torch's
 defaults. Each host is a network namespace with one thread. The link has no added delay.
 
-thinwire runs the default preset, `isoloco(H=8)`.
+thinwire runs `isoloco(H=8)`: the default preset, but with a fixed H in place of `H="auto"`.
 
 {gpt2}
 
@@ -329,7 +329,7 @@ fewer of both](two_hosts.png)
 """
 
 LINES = """
-# Rounds on long lines
+# Rounds on high-latency links
 
 The hosts are network namespaces that share one machine's cores, joined by
 [a relay](../README.md#the-lab). TCP has cubic and the kernel's default buffers.
@@ -337,8 +337,8 @@ The hosts are network namespaces that share one machine's cores, joined by
 ## A round beside one plain TCP stream
 
 Seconds, as medians of 5, each after a pause. A round sends exact values, and its time includes
-coding. The stream carries as many bytes from each host to the next. "Ideal" is these bytes at the
-full rate, and half a trip.
+encoding. The stream carries as many bytes from each host to the next. "Ideal" is the time of these
+bytes at the full rate, plus half a round trip.
 
 {streams}
 
@@ -356,9 +356,10 @@ Seconds of a settled round of `qsparse_local_sgd`, with 24 M parameters.
 
 - **Transfer** and **TCP** are the two parts of the plan's column `wire`: the frames at the link's
   rate and latency, and what slow start, the send buffer and loss add.
-- **Coding** is measured: the same round on as many hosts, with no rate limit or delay.
+- **Coding** is the time of compression. It is measured by the same round on as many hosts, with no
+  rate limit or delay.
 - **Plan** is the sum of the three.
-- **Measured** is the median of 3 rounds, and of 5 on a line with loss. A round lasts from the first
+- **Measured** is the median of 3 rounds, and of 5 on a link with loss. A round lasts from the first
   host's start to the last host's end. Before each, the connections are idle for 1 to 3 seconds, as
   during local steps.
 
@@ -381,24 +382,26 @@ FAULTS = """
 ## Random faults
 
 Four worker processes learn digits while [some are killed or stopped, and links or disks
-fail](../../docs/reliability.md#try-it-chaos). Each story is compared with the same run without
-faults. One of the 359 test images is 0.28 points. The last column says how exactly all updates are
-accounted for; in gossip that is limited by float32 sums over all rounds.
+fail](../../docs/reliability.md#try-it-chaos). Each fault scenario is compared with a fault-free
+baseline. One of the 359 test images is 0.28 points. The last column says how exactly all updates
+are accounted for; in gossip that is limited by float32 sums over all rounds.
 
 {chaos}
 
 ## Rented machines
 
-Three or four machines run an ordinary script in [the manual's loop](../../docs/rented.md), through
-a port or a folder. In each story three faults are drawn: SIGKILL; SIGTERM with exit code 0 or 143;
-a crash; an evaluation of 15 s on one machine; a listener that loses its disk; a machine that stays
-away. Others may return with an empty disk, too. A story is right if all loops end with 0, all
-machines that reach the end have the stored model, and its loss is at most 1.25 times a calm run's.
+Three or four machines run an ordinary script in join mode, through a port or a folder. Each is
+[restarted](../../docs/rented.md) until it exits with 0. Each scenario draws three faults from
+these: SIGKILL; SIGTERM with exit code 0 or 143; a crash; an evaluation of 15 s on one machine; a
+listener that loses its disk; a machine that stays away. Others may return with an empty disk, too.
+
+A scenario passes if all restart loops end with 0, all machines that reach the end have the stored
+model, and its loss is at most 1.25 times that of the fault-free baseline.
 
 {rented}
 
 Waiting is the time in steps that take over 0.25 s, as a share of the time in which machines ran.
-The first step of each start is left out. These stories ran one at a time, with nothing beside them.
+The first step of each start is left out. These scenarios ran one at a time, on an idle machine.
 
 {rented_waits}
 
@@ -422,8 +425,8 @@ that of client and hub together, over the last four fifths of the messages.
 The workers run the real code, in rounds of 300 s with `wait=60`. The store is simulated: it shows
 new objects after a lag, loses 2 % of its responses, and lets old objects expire.
 
-The columns from "pause" to "error" count a story's events. A twin is a second process with the same
-rank. An error ends a worker, which is then restarted. A worker's share is that of the
+The columns from "pause" to "error" count a scenario's events. A twin is a second process with the
+same rank. An error ends a worker, which is then restarted. A worker's share is that of the
 rounds that include its update, among those in which it was running and the store was healthy. The
 script checks that replicas are equal after every round, and that no update is applied twice.
 
@@ -433,7 +436,7 @@ script checks that replicas are equal after every round, and that no update is a
 
 `qsparse_local_sgd` with H = 8 sends 5 % of the entries. Cells give the mean and the standard
 deviation of 3 seeds. A star marks a result that is worse than that of the good workers alone by
-more than two of their standard deviations. Shards are alike (iid) or sorted (non-iid).
+more than two of their standard deviations. Shards are alike (IID) or sorted (non-IID).
 
 Accuracy in percent of an MLP (784-64-10) on MNIST, after 240 local steps of SGD:
 
