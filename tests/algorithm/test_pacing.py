@@ -99,6 +99,17 @@ def test_on_a_slow_link_the_last_round_begins_with_the_last_step(steps: int) -> 
     assert stages[-1].late == 0
 
 
+@pytest.mark.parametrize(("now", "latency"), [(START, 0.0), (Stage(3, 8, 8), 7.0)])
+def test_only_the_last_round_sends_a_bias_whole(now: Stage, latency: float) -> None:
+    spans = Spans(("weight", "bias"), ((100, 100), (100,)))
+    budget = Budget(
+        1.0, [Wait(latency, 0.0)], lambda *at: expected_bytes(in_stage(SPARSE, *at), spans)
+    )
+    stages = [next_stage(now, 99, budget, Run(position, 800)) for position in (700, 795)]
+    counts = [in_stage(SPARSE, 99, each.sparsity).layout(spans).counts.tolist() for each in stages]
+    assert counts == [[500, 5], [500, 100]]
+
+
 @pytest.mark.parametrize("steps", [16, 48, 300])
 def test_on_a_hopeless_link_it_waits_and_still_sends_enough(steps: int) -> None:
     stages, time = whole_run(bandwidth(1e-4), steps)

@@ -22,7 +22,7 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 from thinwire.algorithm.waits import Wait
-from thinwire.base.schedules import FIRST_STAGE, Stage
+from thinwire.base.schedules import FIRST_STAGE, FLUSH_SMALL, Stage
 
 LADDER = (4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256)
 """The values of H. Below 4 the loss hardly improves."""
@@ -272,15 +272,17 @@ def _usual_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
 
 
 def _as_last_round(stage: Stage, first: int, budget: Budget, run: Run) -> Stage:
-    """Returns a stage that ends with the run, if this round is its last and rounds are slow.
-
-    Else the run would wait for a round on its way, and then for another with its last few steps.
-    """
+    """Returns the stage of the run's last round, if this is that round; else the given one."""
     left = run.total - run.position
     is_slow = stage.late > 0 or stage.H > USUAL_H
-    if not (is_slow and 0 < left < MAX_LAST_H * stage.H):
-        return stage
-    return Stage(first, left, 0, _last_sparsity(first, stage, budget, run))
+    if is_slow and 0 < left < MAX_LAST_H * stage.H:
+        # Else the run would wait for a round on its way, and then for one with its last few steps.
+        stage = Stage(first, left, 0, _last_sparsity(first, stage, budget, run))
+    may_flush = 0 < left <= stage.H and not stage.sparsity
+    if may_flush and budget.size(first, FLUSH_SMALL) > budget.size(first, 0):
+        # What stays in the residuals is not saved, and may be most of a bias or of a small head.
+        return stage._replace(first=first, sparsity=FLUSH_SMALL)
+    return stage
 
 
 def _last_sparsity(round: int, stage: Stage, budget: Budget, run: Run) -> int:

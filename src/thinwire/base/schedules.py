@@ -100,8 +100,8 @@ class Stage(NamedTuple):
         first: the round with which it begins.
         H: local steps per round.
         late: local steps that a worker takes while a round is exchanged.
-        sparsity: from 2 on, an update keeps at most one entry in so many. With 0 it has the density
-            that its compressor gives the round. See `SHORT_WARM_UP` for 1.
+        sparsity: from 3 on, an update keeps at most one entry in so many. With 0 it has the density
+            that its compressor gives the round. `SHORT_WARM_UP` is 1, and `FLUSH_SMALL` 2.
     """
 
     first: int
@@ -115,6 +115,8 @@ FIRST_STAGE = Stage(0, 8, 0)
 SHORT_WARM_UP = 1
 """The `sparsity` with which round r is as sparse as the compressor's round r (r + 2). No run
 chooses it, but stored runs and logged schedules have it."""
+FLUSH_SMALL = 2
+"""The `sparsity` of a last round on a fast link: as with 0, but small tensors are sent whole."""
 
 
 @dataclass(frozen=True, repr=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-from thinwire.base.schedules import SHORT_WARM_UP
+from thinwire.base.schedules import FLUSH_SMALL, SHORT_WARM_UP
 from thinwire.compress.base import Chain, Compressor
 from thinwire.compress.by_tensor import ByTensor
 from thinwire.compress.layout import kept_of
@@ -31,6 +31,14 @@ class LimitedTopK(TopK):
         return max(super().count(length, width), protected)
 
 
+@dataclass(frozen=True, repr=False)
+class FlushingTopK(TopK):
+    """`TopK` that keeps all entries of a small tensor."""
+
+    def count(self, length: int, width: int) -> int:
+        return length if length <= MIN_ENTRIES else super().count(length, width)
+
+
 def in_stage(compressor: Compressor, round: int, sparsity: int) -> Compressor:
     """Returns the compressor of one round, given the `Stage.sparsity` of that round.
 
@@ -43,6 +51,8 @@ def in_stage(compressor: Compressor, round: int, sparsity: int) -> Compressor:
         >>> spans = Spans(("weight", "bias"), ((100, 100), (100,)))
         >>> [in_stage(SPARSE, 0, n).layout(spans).counts.tolist() for n in (0, 10, 100)]
         [[10000, 100], [1000, 100], [500, 100]]
+        >>> [in_stage(SPARSE, 999, n).layout(spans).counts.tolist() for n in (0, FLUSH_SMALL)]
+        [[500, 5], [500, 100]]
     """
     if sparsity == SHORT_WARM_UP:
         return compressor.in_round(round * (round + 2))
@@ -61,7 +71,11 @@ def _limited(agreed: Compressor, own: Compressor, sparsity: int) -> Compressor:
         return own
     assert first.density is not None
     density = max(1 / sparsity, agreed.sparsifier.density or 0.0)
-    if first.density <= density:
+    top_k: TopK
+    if sparsity == FLUSH_SMALL:
+        top_k = FlushingTopK(density=first.density, small_dense=first.small_dense)
+    elif first.density > density:
+        top_k = LimitedTopK(density=density, small_dense=first.small_dense, unlimited=first.density)
+    else:
         return own
-    limited = LimitedTopK(density=density, small_dense=first.small_dense, unlimited=first.density)
-    return limited >> own.quantizer if isinstance(own, Chain) else limited
+    return top_k >> own.quantizer if isinstance(own, Chain) else top_k

@@ -24,7 +24,7 @@ from thinwire.algorithm.routes import Route, RouteKind
 from thinwire.algorithm.waits import KEPT_ROUNDS, Timing, Wait, WaitEstimate, probe_sizes
 from thinwire.base.flat import Spans
 from thinwire.base.log import LOG, detail
-from thinwire.base.schedules import H_at, Stage, Stages, sparsity_at
+from thinwire.base.schedules import FLUSH_SMALL, H_at, Stage, Stages, sparsity_at
 from thinwire.base.streams import has_streams, mark, memory_of
 from thinwire.base.units import format_size
 from thinwire.compress import Compressor
@@ -236,7 +236,7 @@ class Pacer:
         if needed > free:
             self._has_room = False
             LOG.info(
-                "round %d: %s has %s free at its peak, and a late round needs about %s. So "
+                "round %d: %s has %s free at its peak, and an overlapped round needs about %s. So "
                 "H='auto' overlaps no rounds; a smaller batch would make room",
                 round, device, format_size(max(0, free)), format_size(needed),
             )  # fmt: skip
@@ -463,6 +463,8 @@ class Pacer:
             return
         step = self._agreed.step / 1e6
         for stage in sorted(set(stages.chosen) - set(known.chosen)):
+            if stage.sparsity == FLUSH_SMALL:
+                continue  # It concerns only the last round, and says nothing of the link.
             cost = budget.cost(stage.first // worker.settings.fragments, stage.sparsity)
             overlap = "training waits for it"
             if stage.late:
