@@ -214,3 +214,8 @@ def test_a_state_that_does_not_fit_leaves_the_method_alone() -> None:
 def test_a_round_is_applied_before_the_next_one_begins_also_with_a_schedule() -> None:
     ends = [cluster_of(2, H=((0, 2),), late=late)[1](range(8)) for late in (2, 5)]
     assert torch.equal(*ends)
+
+
+def test_non_iid_data_shortens_the_lookahead_unless_the_mean_keeps_its_direction() -> None:
+    assert Gain(2.0, is_non_iid=True).lead == pytest.approx(Gain(2.0).lead / 3)
+    assert Gain(8.0, boost=4.0, is_non_iid=True).lead == Gain(8.0, boost=4.0).lead

@@ -29,6 +29,9 @@ BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 BAND, BANDS = 128, 4
 """A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
 the work at the same loss; sixteen cost loss (bench/results/evening.md)."""
+NON_IID_LEAD = 1 / 3
+"""With non-IID data the lookahead is shorter by this factor: the other workers' residuals cancel
+most of this one's, so the global model never gets where that points."""
 MAX_LEAD = 0.8
 """What a worker does not train ahead by, it learns again during an overlapped round. With half, a
 model that reaches its optimum within one round swings around it for dozens."""
@@ -53,11 +56,13 @@ class Gain(NamedTuple):
         factor: by which it lengthens it.
         evenness: how far it evens it out, from 0 to 1.
         boost: the part of the factor that makes up for a low learning rate.
+        is_non_iid: whether this worker's updates say little of the mean, since its data differs.
     """
 
     factor: float = 1.0
     evenness: float = 0.0
     boost: float = 1.0
+    is_non_iid: bool = False
 
     @staticmethod
     def of(braked: float, risen: float, hidden: bool, boost: float = 1.0) -> Gain:
@@ -77,7 +82,11 @@ class Gain(NamedTuple):
         # Never further than its own steps have gone: else workers would swing against each other.
         # The boost counts as steps, or a late round would add them again before it shows them.
         factor = self.factor / self.boost
-        return max(1 / max(2.0, factor), MAX_LEAD / max(1.0, factor))
+        share = max(1 / max(2.0, factor), MAX_LEAD / max(1.0, factor))
+        if self.is_non_iid:
+            # A boost shows that the mean keeps one direction, so the residuals have more in common.
+            share *= min(1.0, NON_IID_LEAD * self.boost)
+        return share
 
 
 class Team(NamedTuple):

@@ -61,7 +61,9 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
         return None
     braked = (full * worker.monitor.factors).tolist()
     boosted = partial(Gain.of, boost=_boost(worker))
-    return list(map(boosted, braked, risen.tolist(), hidden_of(worker)))
+    gains = map(boosted, braked, risen.tolist(), hidden_of(worker))
+    is_non_iid = worker.gathers and worker.drift.has_begun
+    return [gain._replace(is_non_iid=is_non_iid) for gain in gains]
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
