@@ -173,7 +173,10 @@ class Registry:
 
     def name_run(self, seed: int) -> None:
         """Stores the run's size and seed, unless the store has them."""
-        self.store.create(RUN, json.dumps({"machines": self.N, "seed": seed}).encode())
+        self.store.create(RUN, self._run_object(seed))
+
+    def _run_object(self, seed: int) -> bytes:
+        return json.dumps({"machines": self.N, "seed": seed}).encode()
 
     def wait_for_restore(self, machine: int) -> bool:
         """Returns whether a client brings a run to an empty listener, which may replace another."""
@@ -430,9 +433,11 @@ class Registry:
         phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
         folders = ("machines/speeds", "machines/plans", "machines/ranks", *phases)
         inside = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
-        for name in (*inside, RUN):
+        for name in inside:
             if name not in backup and (data := self._get(name)):
                 backup[name] = data
+        # Not from the store, in which a new listener may just have named another run.
+        backup[RUN] = self._run_object(self.seed)
 
     def has_only_its_name(self) -> bool:
         """Returns whether a machine has named the run again, and what `back_up` takes is lost."""
