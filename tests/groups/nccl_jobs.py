@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import multiprocessing
 from datetime import timedelta
 from typing import Any
 
@@ -102,7 +102,7 @@ def seeds_its_card(me: Me) -> list[int]:
     """Returns the seed of a card: at the start, and after each backward pass."""
     card, seeds = torch.Generator(), []
     card.seed()
-    os.environ["RANK"] = "0"  # Else the name of this process would count.
+    multiprocessing.current_process().name = "MainProcess"  # Else it counts as a helper.
     torch.cuda.default_generators, torch.cuda.manual_seed_all = (card,), card.manual_seed
     _, rank = join_jobs.enter(me, (1, 2))
     seeds.append(card.initial_seed())
