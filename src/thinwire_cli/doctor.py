@@ -79,11 +79,11 @@ def doctor(
     thinwire doctor --node-rank 0 --master-addr 192.168.1.10
     thinwire doctor --node-rank 1 --master-addr 192.168.1.10
 
-    Each says whether they reach each other, whether the MTU is right, the line's
+    Each says whether they reach each other, whether the MTU is right, the link's
     speed, round trip and loss, and how to start training there. These options
     are torchrun's.
 
-    Under torchrun it tests the same lines, and shows the mesh of all ranks:
+    Under torchrun it tests the same links, and shows the mesh of all ranks:
     which would be a site, whether they reach each other, and the code for it.
 
     With a bucket, such as s3://bucket/run, it tries whether this machine may
@@ -95,7 +95,7 @@ def doctor(
     up to 22 MB each way, beside the rounds of a run that is there.
 
     With --gpu it writes thinwire-gpu.json, or --json FILE, and a Markdown file
-    beside it: what to send with a report on a card.
+    beside it: what to send with a report on a GPU.
 
     Exits with 1 if a test fails, or if --warm leaves kernels uncompiled.
     """
@@ -167,7 +167,7 @@ def examine_lines(number: int, size: int, address: str, port: int, json: Path | 
 
 
 def _show_lines_of_job(found: dict[str, Any]) -> None:
-    """Prints the lines between the machines of torchrun's job."""
+    """Prints the links between the machines of torchrun's job."""
     given = os.environ
     ranks = int(given.get("LOCAL_WORLD_SIZE", "1"))
     number = int(given["RANK"]) // ranks

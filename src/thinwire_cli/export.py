@@ -37,7 +37,7 @@ def export(
 ) -> None:
     """Write the model of a snapshot, a bucket or a hub, for other programs.
 
-    This is the model on which all workers agreed in their last round, without
+    This is the global model, the result of the last round, without
     the local steps since then. Its parameters have the names that they have
     without any wrapper. If it is a model of transformers, from_pretrained loads
     the folder; if it has adapters, PeftModel.from_pretrained does. A bucket or

@@ -169,7 +169,7 @@ def _measured(
 def _stopped(here: Machine, there: Machine, why: str) -> str:
     return (
         f"{here.name} connected to {there.name} at {there.address}, but then the connection "
-        f"stopped ({why}). The line loses very many packets, or a firewall or a tunnel on it cuts "
+        f"stopped ({why}). The link loses very many packets, or a firewall or a tunnel on it cuts "
         "connections that carry data. Check these, and run the doctor again"
     )
 

@@ -42,7 +42,7 @@ def show_lines(found: dict[str, Any], number: int, address: str, port: int, rank
         rows.append(("speed", speed(line)))
         rows.append(("loss", loss(line)))
     if len(machines) - 1 > len(found["lines"]) > 0:
-        rows.append(("", "the lines to further machines were not measured"))
+        rows.append(("", "the links to further machines were not measured"))
     if found["unresolved"]:
         rows.append(("names", unresolved(found)))
     console = Console(highlight=False)
@@ -86,16 +86,16 @@ def loss(line: dict[str, Any]) -> str:
     """
     to, back = line["loss"]
     if to is None or back is None:
-        return "not measured: the line carries no UDP, which training does not need"
+        return "not measured: the link carries no UDP, which training does not need"
     text = f"{to:.1%} of packets from machine 0 to {line['machine']}, {back:.1%} back"
     if not all(line["counted"]):
         return (
-            f"at most {text}. The line carries no UDP, so these are the packets that TCP sent "
+            f"at most {text}. The link carries no UDP, so these are the packets that TCP sent "
             "again at full speed"
         )
     text += f" ({sum(line['counted'])} were sent)"
     if max(to, back) >= HARMFUL_LOSS:
-        text += ". That slows TCP down: look for a weak wireless link, or other traffic on the line"
+        text += ". That slows TCP down: look for a weak wireless link, or other traffic on the link"
     return text
 
 
@@ -182,7 +182,7 @@ def outlook(found: dict[str, Any], ranks: int = 1) -> tuple[str, str]:
     text = (
         'train.py is your script for DDP, unchanged. thinwire runs it with isoloco(H="auto"), '
         f"which chooses how often to send. With {PARAMS // 10**6} million parameters, a round "
-        f"needs this line for {own}, and longer in the first rounds. DDP needs it for {ddp} at "
+        f"needs this link for {own}, and longer in the first rounds. DDP needs it for {ddp} at "
         "every step. For the time of a whole run, give your model's size and step time to:"
     )
     plan = (
@@ -217,7 +217,7 @@ def check_options(address: str | None, number: int | None, launched: bool) -> No
     if (address is None) != (number is None):
         given = f"--node-rank {number}" if address is None else f"--master-addr {address}"
         raise ConfigError(
-            f"{given} alone names no line to test; write `thinwire doctor --node-rank 0 "
+            f"{given} alone names no link to test; write `thinwire doctor --node-rank 0 "
             f"--master-addr {address or '192.168.1.10'}` on the first machine, at that address, "
             "and the same with --node-rank 1 on the other"
         )

@@ -241,13 +241,13 @@ class Meeting:
             if name == HELLO:
                 raise TransportError(
                     f"{self.address} accepted a connection to port {self.port}, but sent nothing "
-                    f"({reason(error)}). If the doctor runs there, the line drops packets with "
+                    f"({reason(error)}). If the doctor runs there, the link drops packets with "
                     "data: check firewalls and the tunnel. If not, another program has that port: "
                     "write another --master-port on all machines"
                 ) from error
             raise TransportError(
                 f"{whom} answered at first, but no longer does ({reason(error)}). Unless its own "
-                "last line names another cause, the line has gone down or loses very many "
+                "last line names another cause, the link has gone down or loses very many "
                 "packets: check the cable, wireless network or tunnel, and run the doctor again"
             ) from error
         if not line:

@@ -122,7 +122,7 @@ class Overview:
         if self.store_error:
             text = f"the run's store takes no writes ({self.store_error})"
         elif text == "silent":
-            text = "no machine shows a sign of life"
+            text = "no machine sends a heartbeat"
         elif text == "training" and 0 < counting < self.machines:
             text = f"training with {counting} of {self.machines} machines"
         if front is None or not front.step:

@@ -117,7 +117,7 @@ def run(
         bool,
         typer.Option(
             "--own-data",
-            help="Divide no data among joined machines: each reads all that it has, in an order of "
+            help="Shard no data among joined machines: each reads all that it has, in an order of "
             "its own.",
         ),
     ] = False,
@@ -126,7 +126,7 @@ def run(
         typer.Option(
             metavar="NUMBER",
             help="This joined machine's speed, such as 0.25 if its steps take four times as long. "
-            "By default it is measured; once one is typed, machines without one count as 1.",
+            "By default it is measured; once one is given, machines without one count as 1.",
         ),
     ] = None,
     restart: Annotated[
@@ -148,10 +148,10 @@ def run(
 ) -> None:
     """Train an unchanged script on several machines, with compressed rounds.
 
-    With --join or --listen, each machine runs the command that works on it alone:
+    Join mode (--join or --listen): each machine runs the command that works on it alone.
     thinwire run --join s3://team/run --machine 0/2 python train.py
 
-    Without them, put it before a command that already runs DDP across machines:
+    DDP mode: put it before a command that already runs DDP across machines.
     thinwire run torchrun --nnodes 2 ... train.py
 
     Both work with the trainers of Hugging Face and Lightning. Exit code,
@@ -311,7 +311,7 @@ def _check(chosen: dict[str, Any]) -> None:
         _warn(
             "preset-changed",
             f"--set {name} selects the preset {preset} in place of the default: "
-            f"H={options['H']}{sparse}, and no evened updates. That can cost loss. If you want "
+            f"H={options['H']}{sparse}, and no orthogonalization. That can cost loss. If you want "
             f"it, add --preset {preset}",
         )
 

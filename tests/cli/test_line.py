@@ -108,7 +108,7 @@ def test_a_silent_stranger_on_the_port_is_one_of_two_named_causes(monkeypatch) -
     monkeypatch.setattr(meeting, "CONNECT", 0.1)
     with (
         socket.create_server(("127.0.0.1", 0)) as stranger,
-        pytest.raises(TransportError, match=r"line drops packets .* another program has that port"),
+        pytest.raises(TransportError, match=r"link drops packets .* another program has that port"),
     ):
         meeting.Meeting(1, 2, *stranger.getsockname()).__enter__()
 

@@ -84,7 +84,10 @@ def test_ways_in_against_options(way_in: str, tmp_path) -> None:
     check(rows, first)
     check(rows, second)
     assert ("this run saves nothing" in run.logs[0]) == (WAYS_IN[way_in] is UNCOMPRESSED)
-    assert "isoloco, the largest 5 % of entries in 2 bits each, with evened updates" in run.logs[0]
+    assert (
+        "isoloco, the largest 5 % of entries in 2 bits each, with orthogonalized updates"
+        in run.logs[0]
+    )
     assert "From the command line: H=4\n" in run.logs[0]
 
 

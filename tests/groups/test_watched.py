@@ -61,7 +61,7 @@ def test_a_resumed_run_continues_its_file_and_outlives_one_that_fails(tmp_path) 
         file.write_text("notes")
         run.values(jobs.is_watched, slow=-1)
     assert [line["step"] for line in logged.rounds] == list(range(2, 16, 2))
-    assert (run.logs[0].count("training goes on without --log"), file.read_text()) == (1, "notes")
+    assert (run.logs[0].count("training continues without --log"), file.read_text()) == (1, "notes")
 
 
 @pytest.mark.network

@@ -102,7 +102,7 @@ def test_a_run_outlives_a_firewall_and_a_dead_line_and_names_the_cause(tmp_path,
     def meanwhile():
         stage("idle", firewall)
         stage("dead", cut)
-        until(lambda: logged("The run continues if the line returns"))
+        until(lambda: logged("The run continues if the link returns"))
         hosts.relay.restore(1)
         until(lambda: logged("answers again"))
         stage("lost", cut)

@@ -47,7 +47,7 @@ def test_an_exchange_that_decides_nothing_says_nothing(caplog) -> None:
 @pytest.mark.parametrize(
     ("options", "method"),
     [
-        ({}, "isoloco, the largest 5 % of entries in 2 bits each, with evened updates"),
+        ({}, "isoloco, the largest 5 % of entries in 2 bits each, with orthogonalized updates"),
         ({"join": {"machine": 0}}, "isoloco"),
         ({"join": {"machine": 1}}, None),
     ],

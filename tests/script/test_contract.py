@@ -226,7 +226,7 @@ def test_tensors_that_are_kept_from_a_state_follow_the_model(ran, way: str) -> N
     assert trained < 0.5 * untrained
     (earlier, _), (last, _) = first["stages"]
     assert not torch.equal(earlier, last)
-    # A new state waits for the late round on its way, and a kept one gets it when it is applied.
+    # A new state waits for the overlapped round, and a kept one gets it when it is applied.
     assert way == "late" or all(torch.equal(kept, new) for kept, new in first["stages"])
     # Under DDP each rank has the statistics of its own last batch.
     assert way == "ddp" or (torch.equal(last, second["stages"][1][0]) and first["told"] == [])

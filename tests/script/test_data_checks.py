@@ -204,7 +204,7 @@ def to_its_end(me, script):
         (schedule_by_hand, "was cut short at 53% of its highest rate"),
         (epochs_shorter_than_a_round, "at step 4 scores the same model"),
         (length_of_a_shuffled_validation, "got the length of this machine's part"),
-        (a_small_loader_in_order, "got its undivided length. So it is not divided"),
+        (a_small_loader_in_order, "got its unsharded length. So it is not sharded"),
     ],
 )
 def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str) -> None:

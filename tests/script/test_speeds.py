@@ -161,7 +161,7 @@ def test_typed_speeds_divide_an_epoch_and_all_score_one_model(train, given, leng
     assert all([len(own) for own in end["seen"]] == [BATCH * end["length"]] * 3 for end in ends)
     assert all(end["models"] == ends[0]["models"] and not end["corrects"] for end in ends)
     each_once(ends, padding=7)
-    assert logs[0].count("by their typed speeds") == 1
+    assert logs[0].count("by their given speeds") == 1
     if "wire" in given:
         assert ends[0]["stage"].late
         assert ends[0]["stage"].H % max(ends[0]["ratios"][0]) == 0

@@ -58,7 +58,7 @@ def _note(frame: Bytes, rank: int, length: int, ctx: RoundContext) -> list[int]:
     _, body = unseal(frame, ctx.address(rank, WATCH_PART), Kind.HELLO)
     if len(body) != 8 * length:
         raise FrameError(
-            f"frame from rank {rank}, round {ctx.round}: expected a note of {length} numbers. "
+            f"frame from rank {rank}, round {ctx.round}: expected metadata of {length} numbers. "
             "Use Snapshots in the same way on all ranks, and the same version of thinwire"
         )
     return list(struct.unpack(f"<{length}q", body))

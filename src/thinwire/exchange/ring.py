@@ -95,7 +95,7 @@ class Ring(Streaming):
             )
         if compressor.sends_index:
             return "gather", (
-                "sparse messages cannot be added up: selecting and coding entries again at every "
+                "sparse messages cannot be added up: selecting and encoding entries again at every "
                 "hop loses more than passing the messages on whole"
             )
         if self.links == "neighbours":

@@ -23,7 +23,7 @@ def _library() -> Library:
 def loops_of(module: Any) -> tuple[Any, Any]:
     """Returns the classes of the loops that fit and that evaluate, from the trainer's module."""
     fit, evaluation = (
-        _library().need(module, name, "divide the data") for name in ("_FitLoop", "_EvaluationLoop")
+        _library().need(module, name, "shard the data") for name in ("_FitLoop", "_EvaluationLoop")
     )
     return fit, evaluation
 

@@ -85,7 +85,7 @@ PATCHES = {
     "`--join`, `--listen`": [
         Patch(
             "`DataLoader`, its iterator and its fetcher; Accelerate's `prepare_data_loader`",
-            "divide the data",
+            "shard the data",
             "internals.torch:watch_loaders script.libraries.torch:_shard_loaders "
             "script.libraries.accelerate:install",
         ),
@@ -113,7 +113,7 @@ PATCHES = {
         ),
         Patch(
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",
-            "run rounds, and save the agreed model",
+            "run rounds, and save the global model",
             "internals.deepspeed:around script.libraries.deepspeed.engine:take_step "
             "script.libraries.deepspeed.stand_in:_probe_behaviour",
         ),
@@ -126,7 +126,7 @@ PATCHES = {
         ),
         Patch(
             "`dedup_save_plans` of `torch.distributed.checkpoint`",
-            "saves one worker's moments",
+            "saves one worker's optimizer state",
             "internals.torch:save_duplicates_of_one_rank",
         ),
         Patch(
@@ -188,7 +188,7 @@ PATCHES = {
     "Hugging Face": [
         Patch(
             "the trainer's `training_step`, `evaluate`, `predict`, `log`, saving",
-            "use the agreed model",
+            "use the global model",
             "trainers.huggingface.callback:_wrap_methods trainers.huggingface.callback:_wrap "
             "trainers.huggingface.callback:_save",
         ),
@@ -226,7 +226,7 @@ PATCHES = {
         ),
         Patch(
             "an average's `update_parameters`, the list of callbacks",
-            "use the agreed model",
+            "use the global model",
             "trainers.lightning.averages:follow trainers.lightning.averages:release "
             "trainers.lightning.strategy:_end_fit",
         ),

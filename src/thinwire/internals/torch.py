@@ -75,7 +75,7 @@ def unseen_by_autograd(tensors: Sequence[Tensor]) -> Iterator[None]:
 @contextmanager
 def untraced() -> Iterator[None]:
     """Keeps a block out of what `torch.jit.trace` records."""
-    purpose = "put the agreed weights into a model that is traced"
+    purpose = "put the global weights into a model that is traced"
     state = TORCH.need(torch._C, "_get_tracing_state", purpose)()
     put = TORCH.need(torch._C, "_set_tracing_state", purpose)
     put(None)
@@ -170,7 +170,7 @@ def hook_state_dict(
     module: nn.Module, after_save: Callable[..., Any], before_load: Callable[..., Any]
 ) -> None:
     """Registers hooks for a module's `state_dict` and `load_state_dict`; both get the module."""
-    purpose = "make state_dict() return the agreed model"
+    purpose = "make state_dict() return the global model"
     # Those of the base class: a scripted module's own refuse, although the hooks work.
     TORCH.need(nn.Module, "_register_state_dict_hook", purpose)(module, after_save)
     register = TORCH.need(nn.Module, "_register_load_state_dict_pre_hook", purpose)
@@ -629,11 +629,11 @@ def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) ->
         begin_pass: given a loader, its source and the batches to skip, returns a `LoaderPass`.
     """
     loaders: Any = torch.utils.data.dataloader
-    indices = TORCH.need(loaders.DataLoader, "_index_sampler", "divide the data").fget
-    iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "divide the data")
+    indices = TORCH.need(loaders.DataLoader, "_index_sampler", "shard the data").fget
+    iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "shard the data")
     init, reset, take = iterator.__init__, iterator._reset, iterator.__next__
 
-    kinds, starting = TORCH.need(loaders, "_DatasetKind", "divide the data"), threading.local()
+    kinds, starting = TORCH.need(loaders, "_DatasetKind", "shard the data"), threading.local()
     create_fetcher = kinds.create_fetcher
 
     def is_stream(loader: Any) -> bool:
@@ -756,7 +756,7 @@ def save_duplicates_of_one_rank() -> None:
     planner = sys.modules.get("torch.distributed.checkpoint.default_planner")
     if planner is None:
         return
-    choose = TORCH.need(planner, "dedup_save_plans", "save the moments of one worker")
+    choose = TORCH.need(planner, "dedup_save_plans", "save one worker's optimizer state")
     if not hasattr(choose, "__wrapped__"):
         lowest = functools.wraps(choose)(lambda plans, *_, **__: choose(plans, True))
         vars(planner)["dedup_save_plans"] = lowest

@@ -44,7 +44,7 @@ def named_buffers(given: Given, buffers: Buffers) -> Named:
 
 
 class SharedBuffers:
-    """The buffers that rounds share, and their last agreed values; local steps change them.
+    """The buffers that rounds share, and their last global values; local steps change them.
 
     Args:
         named: these buffers of the model, by name.
@@ -158,7 +158,7 @@ class SharedBuffers:
         self._agreed = agreed
 
     def agreed_copies(self) -> dict[int, Tensor]:
-        """Returns a copy of each shared buffer with its last agreed values, by its identity."""
+        """Returns a copy of each shared buffer with its last global values, by its identity."""
         parts = flat.pieces(self.agreed, self.tensors) if self.tensors else ()
         pairs = zip(self.tensors, parts, strict=True)
         return {id(t): part.to(t.device, t.dtype, copy=True) for t, part in pairs}
@@ -195,7 +195,7 @@ class SharedBuffers:
             log_warning(
                 "non-finite",
                 "rank %d, round %d: the model's buffers hold a NaN or an infinity; these entries "
-                "get their last agreed values again", ctx.rank, ctx.round,
+                "get their last global values again", ctx.rank, ctx.round,
             )  # fmt: skip
             own = own.where(fine, self.agreed)
         if self._how == "broadcast":

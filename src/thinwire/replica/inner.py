@@ -194,7 +194,7 @@ class InnerWatch:
         elif seen.doubt and evens:
             log_warning(
                 "unusual-optimizer",
-                "%s gets the plain mean, since %s: no update is evened out or lengthened, and "
+                "%s gets the plain mean, since %s: no update is orthogonalized or scaled, and "
                 "the loss may fall more slowly than with DDP", name, seen.doubt,
             )  # fmt: skip
         if seen.persists and evens and not corrected:

@@ -346,7 +346,7 @@ def _way_out(settings: Settings, round: int, first: bool) -> str:
     if isinstance(settings.outer, Evened) and first:
         return (
             f"From round {round + settings.fragments} on, all workers fall back to the plain mean: "
-            f"no update is evened out or lengthened. If the loss stays high, resume {advice}"
+            f"no update is orthogonalized or scaled. If the loss stays high, resume {advice}"
         )
     if isinstance(settings.outer, Evened):
         return f"The plain mean has not helped. Resume {advice}, or a larger batch on each worker"

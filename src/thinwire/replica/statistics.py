@@ -248,7 +248,7 @@ class Statistics(SharedBuffers):
         return vector.split_with_sizes(self.sizes)
 
     def _usable(self, values: Tensor) -> Tensor:
-        """Returns a copy, with the last agreed values in place of those that are not finite."""
+        """Returns a copy, with the last global values in place of those that are not finite."""
         if not len(values) or bool((fine := values.isfinite()).all()):
             return values.clone()
         if self._last is not None:
@@ -276,7 +276,7 @@ class Statistics(SharedBuffers):
             log_warning(
                 "non-finite",
                 "the statistics of %r hold a NaN or an infinity on this worker, as after a batch "
-                "that overflowed. Rounds leave such values out, and replace them by agreed ones",
+                "that overflowed. Rounds leave such values out, and replace them by global ones",
                 next(iter(self._layers[min(layers.keys() - finite.keys())].names.values())),
             )  # fmt: skip
         return finite

@@ -62,7 +62,9 @@ class CommandLog:
             self._add_point(self._log, step)
         except (ConfigError, OSError) as error:
             self._gave_up = True
-            log_warning("cannot-write", "training goes on without --log %s: %s", self._file, error)
+            log_warning(
+                "cannot-write", "training continues without --log %s: %s", self._file, error
+            )
 
     def peer_lost(self, error: Exception) -> None:
         """Notes why the run fails, unless a further round follows."""

@@ -31,7 +31,7 @@ LEARNED = "learned"
 """The key in a worker's state that holds what its model has learned since the last round."""
 LOST_STEPS = (
     "the program has changed the weights in place, and then loaded what state_dict() had returned. "
-    "Between two rounds that is the agreed model, so this rank's steps since the last round are "
+    "Between two rounds that is the global model, so this rank's steps since the last round are "
     "lost. To keep them, back up and restore model.parameters() themselves"
 )
 

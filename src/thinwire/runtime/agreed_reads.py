@@ -24,15 +24,15 @@ OWN_SAVED = (
 )
 LOST_WRITE = (
     "the program has written to a tensor of state_dict(). Between two rounds that is a copy of the "
-    "agreed model, so the write has not reached the model. Write to the parameter itself, under "
+    "global model, so the write has not reached the model. Write to the parameter itself, under "
     "torch.no_grad(), or call load_state_dict()"
 )
 NO_ROOM = (
-    "state_dict() copies the agreed model, and the GPU has no room for all of it. Some of the "
+    "state_dict() copies the global model, and the GPU has no room for all of it. Some of the "
     "tensors are on the host: saving and loading them works as usual"
 )
 NO_OVERLAP = (
-    "state_dict() is read after every step, and waits each time for the late round on its way: so "
+    "state_dict() is read after every step, and waits each time for the overlapped round: so "
     "late= overlaps nothing. Read it less often, or turn the overlap off"
 )
 HELD = (

@@ -316,7 +316,7 @@ def _check_stages(settings: Settings, members: Membership, can: bool) -> None:
         )
     if settings.auto_stages is not None and members.is_simulated:
         raise ConfigError(
-            "H='auto' measures a line, and a simulation has none: give a number for H, or the "
+            "H='auto' measures a link, and a simulation has none: give a number for H, or the "
             "schedule that a real run has logged"
         )
 

@@ -83,7 +83,7 @@ def check_same_steps(what: str, own: object) -> None:
     if difference := unequal(what, own):
         raise ConfigError(
             f"{difference}: one would wait for the other forever. Give all ranks the same dataset, "
-            "which the trainer divides; or set max_steps, and evaluate, log and save by steps "
+            "which the trainer shards; or set max_steps, and evaluate, log and save by steps "
             "instead of epochs"
         )
 

@@ -88,7 +88,7 @@ class Fault:
             )
         return (
             f"nothing has come from {machine} for {self.seconds:.0f} s, not even an answer of its "
-            "kernel: the line or the machine is down, or its address has changed. Check the "
+            "kernel: the link or the machine is down, or its address has changed. Check the "
             "network, the tunnel and that machine"
         )
 
@@ -224,7 +224,7 @@ class Lines:
                 self._named[address] = fault.seconds
                 log_warning(
                     "unreachable",
-                    "rank %d: %s. The run continues if the line returns before the timeout",
+                    "rank %d: %s. The run continues if the link returns before the timeout",
                     peers.rank, fault.described(_machine(address, peers)),
                 )  # fmt: skip
 

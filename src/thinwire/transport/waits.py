@@ -136,7 +136,7 @@ class Progress:
         if self.lanes is None or not self.lanes.peers.addresses:
             return ""
         fault = LINES.fault(self.lanes.peers, rank)
-        return f": {fault}" if fault else ". All machines answer, so a rank or the line is slow"
+        return f": {fault}" if fault else ". All machines answer, so a rank or the link is slow"
 
     def judge(self, problem: str) -> None:
         """Takes the reason why this wait is in vain, or ""; ends the wait when that is certain."""

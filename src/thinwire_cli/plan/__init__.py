@@ -49,7 +49,7 @@ def plan(
     ] = None,
     tokens: Annotated[
         str,
-        typer.Option(help="Tokens in one step of a worker, for the cost of isoloco's evening."),
+        typer.Option(help="Tokens in one step of a worker, for the cost of orthogonalization."),
     ] = "4096",
     workers: Annotated[
         str | None,
@@ -63,11 +63,11 @@ def plan(
             "--gpus",
             "--shards",
             help="How many GPUs each machine has. They form one worker, and each sends its share "
-            "of the update over the machine's line.",
+            "of the update over the machine's link.",
         ),
     ] = 1,
     bandwidth: Annotated[
-        str | None, typer.Option(help="Speed of each machine's line, each way: 200mbit, 25MB/s.")
+        str | None, typer.Option(help="Speed of each machine's link, each way: 200mbit, 25MB/s.")
     ] = None,
     latency: Annotated[
         str | None,
@@ -77,7 +77,7 @@ def plan(
     ] = None,
     loss: Annotated[
         str | None,
-        typer.Option(help="Share of packets that the line loses, as the doctor reports it: 0.1%."),
+        typer.Option(help="Share of packets that the link loses, as the doctor reports it: 0.1%."),
     ] = None,
     batchnorm: Annotated[
         str | None,
@@ -93,7 +93,7 @@ def plan(
     measure: Annotated[
         bool,
         typer.Option(
-            "--measure", help="Measure the lines between the machines first, under torchrun."
+            "--measure", help="Measure the links between the machines first, under torchrun."
         ),
     ] = False,
     step_from: Annotated[
@@ -146,16 +146,16 @@ def plan(
 
     With --measure run it on the real machines, as one process each: torchrun
     --nnodes 4 ... -m thinwire_cli plan --measure --params 1.1e9 ...; it then
-    measures the lines between the first machine and each of the others, the
+    measures the links between the first machine and each of the others, the
     step if --step-from names one, and how long compressing takes. It plans for
-    the slowest line and the slowest step.
+    the slowest link and the slowest step.
     """
     check_writable(json)
     through = None if join is None else meeting_place(join, measure, cores)
     if cores is not None and not coding:
         raise ConfigError(
-            f"--cores {cores} makes workers wait for each other's coding, which --no-coding leaves "
-            "out; leave out one of the two"
+            f"--cores {cores} makes workers wait for each other's compression, which --no-coding "
+            "leaves out; leave out one of the two"
         )
     d = units.count(params)
     each = () if speeds is None else parsed(speeds, alone=cores is None and shards == 1)
@@ -303,7 +303,7 @@ def check_measured(
         if value is not None:
             raise ConfigError(
                 f"{option} {value} cannot be used with --measure, which takes the workers from "
-                "torchrun and measures the lines between them; leave one of the two out"
+                "torchrun and measures the links between them; leave one of the two out"
             )
     if step_time is not None and step_from is not None:
         raise ConfigError(
@@ -418,9 +418,9 @@ WELL_TRIED = 16
 CAPTION = """\
 link: bytes on the busiest link in a round: sent or received, whichever is more.
 wire: time on the wire in a round, with headers, and with TCP's slow start
-and the limits that its buffers and lost packets set on a long line.
+and the limits that its buffers and lost packets set on a long link.
 codec: time to compress and decompress, {coding}.
-isoloco's includes evening out the update, estimated from --tokens.
+isoloco's includes orthogonalizing the update, estimated from --tokens.
 round: time of a whole round with the method's usual H: local steps, wire and
 codec. busy: what part of that time the machines compute.
 H for {asked}: the fewest local steps between two rounds that keep machines
@@ -578,7 +578,7 @@ def auto_prospect(job: Job, auto: AutoPlan) -> str:
     """Returns what a run without an option chooses, and what it takes."""
     late = f" and {auto.late} step{'s' * (auto.late > 1)} of overlap" * bool(auto.late)
     return (
-        f"It measures the line, and should end with H = {auto.H}{late}. The machines are "
+        f"It measures the link, and should end with H = {auto.H}{late}. The machines are "
         f"{busy(auto.utilisation)} busy, and so {job.workers * auto.utilisation:.2f} times as fast "
         f"as one. {whole_run(job, auto.seconds, auto.busiest_link)}"
     )

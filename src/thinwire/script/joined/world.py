@@ -50,7 +50,7 @@ NO_STEP = (
     "nothing. Put the tensors that train into a module, as nn.Parameter"
 )
 CHECKPOINT_OF_DDP_MODE = (
-    "the optimizer has loaded a checkpoint that was saved without --join. Its moments are kept, "
+    "the optimizer has loaded a checkpoint that was saved without --join. Its state is kept, "
     "and its weights only if this is a new run. Its round, its outer step and what it had not sent "
     "yet are lost"
 )
@@ -247,7 +247,7 @@ class JoinedWorld(World):
         if counted != size and rank == 0:
             log_warning(
                 "machines-differ",
-                "%s has %d ranks, but the data was divided for %d. Its epochs may have another "
+                "%s has %d ranks, but the data was sharded for %d. Its epochs may have another "
                 "length than the others': start a new run to fix that",
                 protocol.name, size, counted,
             )  # fmt: skip

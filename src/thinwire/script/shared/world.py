@@ -44,8 +44,8 @@ PLAIN_CHECKPOINT_WARNING = (
 )
 JOIN_CHECKPOINT_WARNING = (
     "the optimizer has loaded a checkpoint that was saved under --join, where the run's folder "
-    "holds the state of the rounds. Its weights and moments are used. The rounds start anew, and "
-    "what that run had not sent yet is lost"
+    "holds the state of the rounds. Its weights and optimizer state are used. The rounds start "
+    "anew, and what that run had not sent yet is lost"
 )
 SITE_LOAD_TIMEOUT = 20.0
 """Seconds that a rank which has loaded a checkpoint waits for its site's other ranks to load it."""

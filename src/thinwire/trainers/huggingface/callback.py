@@ -217,7 +217,7 @@ class ThinwireCallback:
         self._to_undo.close()
 
     def _wrap_methods(self, trainer: Any) -> None:
-        """Makes the trainer evaluate and save the agreed model, and log rounds, until it ends."""
+        """Makes the trainer evaluate and save the global model, and log rounds, until it ends."""
         assert self.rounds is not None
         self._evaluation = Evaluation()
         self._evaluation.add(self.rounds, [trainer.model])

@@ -83,7 +83,7 @@ class Pace:
             warn(
                 "missed-round",
                 f"this worker has missed steps, and its {type(config.scheduler).__name__} "
-                "cannot skip them: your module steps it, or it goes by epochs of unknown length. "
+                "cannot skip them: your module steps it, or it counts epochs of unknown length. "
                 "Take the rate from trainer.global_step, which is the run's",
             )
 

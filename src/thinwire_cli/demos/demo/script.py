@@ -29,14 +29,14 @@ GRACE = 10.0
 """Seconds that a machine gets to end its script."""
 RESULT = r"test accuracy (\S+%) after ([\d.]+) s"
 SUMMARY = """\
-                        time   accuracy   bytes on the line
+                        time   accuracy   bytes on the link
 one machine        {alone.seconds:7.1f} s   {alone.accuracy:>8}
 two, thinwire      {joined.seconds:7.1f} s   {joined.accuracy:>8}   {sent:>17}
 two, DDP         {ddp_time:>9} s              {ddp_sent:>17}
 
 Measured: the first two rows. Each machine is a process with one thread, so two cores must be free.
-Paced: the line, to {line}. Bytes are counted the busier way.
-Computed: DDP's row, as the bytes of its gradients, and the time that this line needs for them.
+Limited: the link, to {line}. Bytes are counted the busier way.
+Computed: DDP's row, as the bytes of its gradients, and the time that this link needs for them.
 
 To run it on two real machines, see the commands at the top of README.md."""
 
@@ -84,7 +84,7 @@ def compare(script: Sequence[str]) -> None:
 
 
 def summary(alone: str, joined: str, sent: int) -> str:
-    """Returns the comparison, given the output of both runs and the bytes on the line."""
+    """Returns the comparison, given the output of both runs and the bytes on the link."""
     of_ddp = units.size(_found(r"would have sent ([\d.]+ \w+)", joined, "bytes of DDP")[1])
     return SUMMARY.format(
         alone=Result.of(alone),

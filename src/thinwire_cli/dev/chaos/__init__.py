@@ -28,14 +28,12 @@ GRACE = 5.0
 
 
 def chaos(
-    stories: Annotated[int, typer.Option(min=1, help="Number of stories to play.")] = 20,
+    stories: Annotated[int, typer.Option(min=1, help="Number of fault scenarios.")] = 20,
     seed: Annotated[
         int,
-        typer.Option(
-            min=0, help="Seed of all stories: the same seed and story number give the same story."
-        ),
+        typer.Option(min=0, help="The same seed and scenario number give the same fault scenario."),
     ] = 0,
-    first: Annotated[int, typer.Option(min=0, help="Number of the first story.")] = 0,
+    first: Annotated[int, typer.Option(min=0, help="Number of the first scenario.")] = 0,
     kind: Annotated[
         list[str] | None,
         typer.Option(
@@ -62,11 +60,11 @@ def chaos(
 ) -> None:
     """Disturb training runs with random faults, and check that no update is lost.
 
-    In each story, four worker processes on this machine learn to read digits.
+    In each scenario, four worker processes on this machine learn to read digits.
     Where all send to all (sync or elastic, gather) they use the default method,
     isoloco; with a master, a ring or gossip they use the papers' methods.
     Meanwhile workers are killed or stopped, links slowed or cut, disks filled, or
-    snapshots altered. At the end of each story, every update must be accounted
+    snapshots altered. At the end of each one, every update must be accounted
     for; the accuracy must be that of the same run without faults, within the
     spread of fault-free runs with other seeds; and the weights must be exactly
     those of a fault-free run in which the same workers were absent.

@@ -48,16 +48,16 @@ class Part:
 
 
 PARTS = (
-    Part("start", "Every kernel on every card: time until the first round can begin", 180),
+    Part("start", "Every kernel on every GPU: time until the first round can begin", 180),
     Part("operations", "Every operation: bit-identical to the host", 120),
     Part("parameters", "Parameters of each type", 30),
     Part("presets", "Every preset: bit-identical to the host", 90),
     Part("mixed", "A rank on the device and one on the host", 60, 2),
-    Part("nccl", "Two cards by NCCL", 60, 2),
-    Part("overlap", "Late rounds on their own stream; waits in a local step", 60, 2),
-    Part("full_card", "A card that is nearly full, beside one with room", 120, 2),
-    Part("evening", "Evening, compared with a matrix product and with the host", 30),
-    Part("rounds", "Rounds of 100 million parameters, two workers on one card", 150, 2),
+    Part("nccl", "Two GPUs by NCCL", 60, 2),
+    Part("overlap", "Overlapped rounds on their own stream; waits in a local step", 60, 2),
+    Part("full_card", "A GPU that is nearly full, beside one with room", 120, 2),
+    Part("evening", "Orthogonalization, compared with a matrix product and with the host", 30),
+    Part("rounds", "Rounds of 100 million parameters, two workers on one GPU", 150, 2),
     Part("speed", "Speed, compared with a copy and with plain torch", 120),
     Part("long_vectors", "More than 2^31 entries", 90),
     Part("sanitizer", "Under compute-sanitizer", 210),

@@ -69,7 +69,7 @@ def on(args: Args, number: int = 0) -> Iterator[torch.device]:
 
 
 def start(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Tries every kernel on every card, which takes as long as a first round needs to begin."""
+    """Tries every kernel on every GPU, which takes as long as a first round needs to begin."""
     cards = torch.cuda.device_count() if args["device"] == "cuda" else 1
     for number in range(cards):
         with on(args, number) as device:
@@ -256,7 +256,7 @@ def nccl(rank: int, N: int, args: Args, emit: Emit) -> None:
     """Runs two cards over NCCL, without `torch.cuda.set_device`, as many programs do."""
     if torch.cuda.device_count() < 2:
         if rank == 0:
-            emit("row", ok=True, skipped="this machine has only one card")
+            emit("row", ok=True, skipped="this machine has only one GPU")
         return
     group = torch.distributed.new_group([0, 1], backend="nccl")
     methods = [PRESETS[DEFAULT], tw.local_sgd(H=1)]
@@ -278,7 +278,7 @@ def _train(
 
 
 def rounds(rank: int, N: int, args: Args, emit: Emit) -> None:
-    """Runs two workers on one card: a round's seconds, launches, copies and waits, and memory.
+    """Runs two workers on one GPU: a round's seconds, launches, copies and waits, and memory.
 
     It measures a settled round of each method, and the default's first two rounds.
     """
@@ -392,7 +392,7 @@ def evening(rank: int, N: int, args: Args, emit: Emit) -> None:
         ms, ten = (min(_timed(work, device, 1)["ms"] for _ in range(3)) for work in works)
         ends = orthogonalized(there)[0].cpu(), orthogonalized(X[:1])[0]
     cosine = float(torch.cosine_similarity(ends[0].flatten(), ends[1].flatten(), 0))
-    fault = "" if cosine > 0.95 else "the device evens out in another direction than the host"
+    fault = "" if cosine > 0.95 else "the GPU orthogonalizes differently from the host"
     emit(
         "row",
         ms=ms,

@@ -415,7 +415,7 @@ def show(result: dict[str, Any], line: Link) -> None:
 
 def overlap_of(result: dict[str, Any]) -> str:
     """Describes the lateness and the fragments of rounds; empty if there are neither."""
-    late = f", {result['late']} steps late" if "late" in result else ""
+    late = f", {result['late']} steps overlapped" if "late" in result else ""
     return late + (f", {result['fragments']} fragments" if "fragments" in result else "")
 
 

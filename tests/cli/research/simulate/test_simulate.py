@@ -99,7 +99,7 @@ def test_late_rounds_leave_machines_less_time_to_wait(more, tmp_path, capsys, mo
         job = ["--workers", "4", "--rounds", "6", "--link", "2mbit,10ms", "--json", "r.json"]
         code, out, _ = run([*job, *overlap, *more], capsys)
         assert code == 0
-        assert ("4 steps late" in out) == bool(overlap)
+        assert ("4 steps overlapped" in out) == bool(overlap)
         assert ("2 fragments" in out) == ("2" in overlap)
         (result,) = json.loads((tmp_path / "r.json").read_text())["results"]
         used.append(result["utilisation"])

@@ -278,7 +278,7 @@ class DataChecks:
             self._warn(
                 "machines-differ",
                 "order",
-                "machine %d has batches of %d, and machine %d of %d, but the data was divided in "
+                "machine %d has batches of %d, and machine %d of %d, but the data was sharded in "
                 "the ratio %d:%d. So their parts overlap: start a new run, with equal batches",
                 machine, own.batch_size, rank, other.batch_size, *planned,
             )  # fmt: skip

@@ -221,7 +221,7 @@ class MachineData:
         if is_unequal or max(previous_steps) > 1:
             LOG.info(
                 "by their %s speeds, the machines take steps in the ratio %s",
-                plan.how, ":".join(map(str, plan.steps)),
+                "given" if plan.how == "typed" else plan.how, ":".join(map(str, plan.steps)),
             )  # fmt: skip
         newly_excluded = (m for m, n in enumerate(plan.steps) if previous_steps[m] and not n)
         for machine in newly_excluded:
@@ -341,7 +341,7 @@ class MachineData:
         if role.batch_size and len(set(self.plan.steps)) == 1:
             global_batch_size = round(role.batch_size * reading_ranks(role) / shard.fraction)
             text += f"; a batch of all machines together has {global_batch_size:,} samples"
-        LOG.info("the loader of %s trains, so it is divided: %s", role.source_line, text)
+        LOG.info("the loader of %s trains, so it is sharded: %s", role.source_line, text)
         if len(self.sharded_loaders) == 1:
             factor = batch_factor(self.work().samples, self.plan.steps)
             LOG.info(
@@ -350,7 +350,7 @@ class MachineData:
                 "of many thousand steps can keep it", factor, factor,
             )  # fmt: skip
         if 0 < full_length * shard.fraction < 1 and self.plan.steps[self.machine]:
-            text = f"has %d batches, too few to divide. Use a smaller batch size. {OWN_DATA_HINT}"
+            text = f"has %d batches, too few to shard. Use a smaller batch size. {OWN_DATA_HINT}"
             self.roles.warn(role, text, full_length)
 
 

@@ -47,7 +47,7 @@ PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "prog
 PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")
 """Matches the start of a source line that only prints or logs a length."""
 OWN_DATA_HINT = (
-    "With --own-data nothing is divided: each machine reads all data, in an order of its own"
+    "With --own-data nothing is sharded: each machine reads all data, in an order of its own"
 )
 
 
@@ -327,12 +327,12 @@ class LoaderRoles:
                 if not role.trains:
                     role.stays_unsharded = True  # The script may rely on getting that many batches.
                 if role.stays_unsharded:
-                    consequence = "So it is not divided, and each machine trains on all of it."
+                    consequence = "So it is not sharded, and each machine trains on all of it."
                 else:
                     consequence = "A schedule that was made from that length is too long."
                 self.warn(
                     role,
-                    "trains, but %s got its undivided length. %s Create the loader with "
+                    "trains, but %s got its unsharded length. %s Create the loader with "
                     f"shuffle=True, and call len() before the first step. {OWN_DATA_HINT}",
                     format_source_line(length_stack),
                     consequence,

@@ -177,11 +177,11 @@ class StepCounter:
         """Returns why the plan cannot change; "" if it can."""
         data = self._data
         if data.plans[0].how == "typed":
-            return "The speeds were typed"
+            return "The speeds were set by --speed"
         if data.H:
-            return "With a fixed H all machines take equally many steps, unless speeds are typed"
+            return "With a fixed H all machines take equally many steps, unless --speed is given"
         if self.in_block or (data.counts_epochs and not data.shards_all_loaders):
-            return "Each machine reads all its data, unless speeds are typed"
+            return "Each machine reads all its data, unless --speed is given"
         if data.has_promised_length or sum(each.trains for each in data.open_passes()) > 1:
             return "The script's epochs cannot change their length; its next run remembers this"
         return ""
