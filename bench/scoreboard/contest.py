@@ -19,19 +19,16 @@ import torch
 import torch.distributed as dist
 
 sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab", "suite", "papers")]
-import paced_gpt
 import stored
 from contestants import METHODS, Setting
 from lab import own_counters
 from standings import (
     ALONE,
     COMMAND,
+    DILOCO,
     NAME,
     OUTER,
-    PACED,
     PEERS,
-    RACES,
-    SLOW,
     entries,
     quality,
     steps_to,
@@ -42,18 +39,16 @@ from tuning import climb
 from thinwire.kernels import cpu
 
 RATES = {
-    PACED: tuple(0.000125 * 2**n for n in range(7)),
     "resnet-sgd": tuple(0.025 * 2**n for n in range(7)),
 }
-LOCAL, DILOCO = "post-local SGD", "torchft DiLoCo"
+LOCAL = "post-local SGD"
 SIZES = {
-    PACED: {DILOCO: (16, 128), ALONE: (1,)},
     "resnet-sgd": {"PowerSGD": (8,), LOCAL: (16, 64), DILOCO: (16, 64), "QPRSGD": (5,)},
 }
 """The values of H, or the ranks, that each method tries."""
 AS_DDP = {("resnet-sgd", "PowerSGD"), ("resnet-sgd", "QPRSGD")}
 """These keep DDP's learning rate: their runs are costly, and follow DDP's closely."""
-UNTUNED = ("DDP", "DDP, fp16 hook", ALONE, "thinwire")
+UNTUNED = ("DDP", "DDP, fp16 hook", "thinwire")
 """These run with DDP's learning rate, and no further setting."""
 STRIDE, LONGEST = 1.5, 6
 """The next run of a setting is so many times as long or as short; up to so many times DDP's."""
@@ -72,13 +67,13 @@ def check_replicas(model: torch.nn.Module, setting: Setting) -> None:
     torch.testing.assert_close(own, first, equal_nan=True, msg=f"the replicas of {setting} differ")
 
 
-def train(task: Task, setting: Setting, pace: float, timed_from: int = 0) -> stored.Row:
+def train(task: Task, setting: Setting, timed_from: int = 0, seed: int = 0) -> stored.Row:
     """Returns the scores of rank 0's saved model, the seconds, and the busiest link's bytes."""
-    rank, N, draws = dist.get_rank(), dist.get_world_size(), torch.Generator().manual_seed(0)
-    parts = 1 if (setting.method, setting.size) == (ALONE, 0) else N
+    rank, N, draws = dist.get_rank(), dist.get_world_size(), torch.Generator().manual_seed(seed)
+    parts = 1 if setting.method == ALONE else N
     is_idle = setting.method == ALONE and rank > 0
     # torchft cannot flatten weights that are channels-last.
-    raw = task.model(0).to(memory_format=torch.contiguous_format)
+    raw = task.model(seed).to(memory_format=torch.contiguous_format)
     inner = task.optimizer(raw)
     for group in inner.param_groups:
         group["lr"] = setting.lr
@@ -91,14 +86,11 @@ def train(task: Task, setting: Setting, pace: float, timed_from: int = 0) -> sto
                 began, before = time.monotonic(), own_counters()
             if is_idle:
                 continue
-            until = time.monotonic() + pace * N / parts
             x, y = (each.chunk(parts)[rank] for each in task.batch(draws))
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(x).flatten(0, -2), y.flatten()).backward()
             if task.clip is not None:
                 torch.nn.utils.clip_grad_norm_(raw.parameters(), task.clip, foreach=True)
-            # DDP's exchange counts towards this time, as it overlaps with the passes on a GPU.
-            time.sleep(max(0.0, until - time.monotonic()))
             optimizer.step()
             schedule.step()
         (saved := task.model(0)).load_state_dict(raw.state_dict())
@@ -123,10 +115,6 @@ class Contest:
     line: str
     out: Path
 
-    @property
-    def pace(self) -> float:
-        return RACES[self.name].pace if self.line else 0.0
-
     def rows(self, **wanted: Any) -> list[stored.Row]:
         return stored.find(stored.rows_of(NAME, self.out), task=self.name, **wanted)
 
@@ -141,7 +129,7 @@ class Contest:
         steps = setting.H * max(1, round(steps / setting.H))
         key = {"kind": "run", "line": self.line, **setting._asdict(), "steps": steps}
         if not self.rows(**key):
-            found = train(replace(self.task, steps=steps), setting, self.pace)
+            found = train(replace(self.task, steps=steps), setting)
             timed = ("seconds", "bytes") if not self.line else ()
             self.store(key, {name: v for name, v in found.items() if name not in timed})
         return self.rows(**key)[0]
@@ -149,9 +137,9 @@ class Contest:
     def probe(self, setting: Setting) -> None:
         """Stores the seconds and the bytes of some whole rounds."""
         key = {"kind": "probe", "line": self.line, **setting._asdict()}
-        steps = max(2 if self.pace else 8, setting.H)
+        steps = max(8, setting.H)
         while not self.rows(**key):
-            found = train(replace(self.task, steps=WARM + steps), setting, self.pace, WARM)
+            found = train(replace(self.task, steps=WARM + steps), setting, WARM)
             if found["seconds"] >= PROBE:
                 self.store(key, {"steps": steps, **found})
             steps *= min(16, int(1.3 * PROBE / found["seconds"]) + 1)
@@ -211,7 +199,7 @@ class Contest:
             if method in ("thinwire", "QPRSGD"):
                 # A process loads its kernels once, which is start-up, as imports are.
                 cpu.warm()
-                train(replace(self.task, steps=32), setting, 0.0, 1)
+                train(replace(self.task, steps=32), setting, 1)
             self.bracket(setting) if method == "thinwire" else self.probe(setting)
 
     def confirm(self) -> None:
@@ -228,7 +216,7 @@ def main() -> None:
     asked = json.loads(sys.argv[1])
     dist.init_process_group("gloo")
     stored.origin()
-    task = {**tasks(Path(asked["images"])), PACED: paced_gpt.task()}[asked["task"]]
+    task = tasks(Path(asked["images"]))[asked["task"]]
     task.batch(torch.Generator())  # Reads the data.
     contest = Contest(asked["task"], task, asked["line"], Path(asked["out"]))
     for method in asked["methods"]:
@@ -236,8 +224,7 @@ def main() -> None:
             contest.race(method)
         elif method == "DDP" or method in SIZES[contest.name]:
             contest.tune(method)
-    # Paced steps take a known time, so one line is enough to check the extrapolation.
-    if contest.line and (not contest.pace or contest.line == SLOW):
+    if contest.line:
         contest.confirm()
     dist.barrier()
     os._exit(0)  # torchft leaves threads that would keep the interpreter alive.

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from standings import ALONE, OUTER
+from standings import ALONE, DILOCO, OUTER, STREAMING
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -30,8 +30,7 @@ class Setting(NamedTuple):
     Args:
         method: a key of `METHODS`.
         lr: the peak learning rate.
-        size: H, or PowerSGD's rank; 0 if the method has neither. One machine alone takes the
-            batch of all hosts for 0, and that of one host for 1.
+        size: H, or PowerSGD's rank; 0 if the method has neither.
         outer: the place of DiLoCo's outer step in `OUTER`.
     """
 
@@ -87,6 +86,23 @@ def diloco(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
     with (
         _torchft_manager(model) as manager,
         DiLoCo(manager, [model], optimizer, outer, setting.H, use_bucketization=True),
+    ):
+        yield model, optimizer
+
+
+def streaming_diloco(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    """Sends the two halves of a GPT in turn, each beside the next H / 8 steps."""
+    from torchft.local_sgd import DiLoCo
+
+    middle = len(model.blocks) // 2
+    first = nn.ModuleList([model.token, model.place, *model.blocks[:middle]])
+    fragments = [first, nn.ModuleList([*model.blocks[middle:], model.norm])]
+    lr, momentum = OUTER[setting.outer]
+    outer = [torch.optim.SGD(f.parameters(), lr, momentum, nesterov=True) for f in fragments]
+    overlap = {"fragment_sync_delay": setting.H // 8, "fragment_update_alpha": 0.5}
+    with (
+        _torchft_manager(model) as manager,
+        DiLoCo(manager, fragments, optimizer, outer, setting.H, use_bucketization=True, **overlap),
     ):
         yield model, optimizer
 
@@ -150,7 +166,8 @@ METHODS: dict[str, Callable[[nn.Module, Optimizer, Setting], Trained]] = {
     "DDP, fp16 hook": fp16,
     "PowerSGD": power_sgd,
     "post-local SGD": post_local_sgd,
-    "torchft DiLoCo": diloco,
+    DILOCO: diloco,
+    STREAMING: streaming_diloco,
     "thinwire": thinwire,
     "QPRSGD": qprsgd,
 }

@@ -1,7 +1,6 @@
-"""Time and bytes to DDP's final quality on slow lines: thinwire's default beside tuned peers.
+"""Time and bytes to DDP's final quality on a slow link: thinwire's default beside tuned peers.
 
-    sudo python bench/scoreboard/run.py --data DIR      # about two hours
-    sudo python bench/scoreboard/run.py --tasks gpt-paced
+    sudo python bench/scoreboard/run.py --data DIR
 
 First the peers are tuned, on a line that costs nothing. Then each line is timed: run nothing beside
 that. Stored runs are left out. To repeat a line, delete its rows.
@@ -20,12 +19,12 @@ sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab", "s
 import jobs
 import stored
 from lab import Lab
-from standings import ALONE, LINES, NAME, PEERS, RACES
+from standings import LINES, NAME, PEERS, RACES
 from suite_tasks import decode
 
 from thinwire_cli.signals import run_program
 
-METHODS = (*PEERS, ALONE, "QPRSGD", "thinwire")
+METHODS = (*PEERS, "QPRSGD", "thinwire")
 CONTEST = str(Path(__file__).with_name("contest.py"))
 QUIET = {"RUST_LOG": "off", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 
@@ -42,7 +41,7 @@ def measure(asked: argparse.Namespace) -> None:
                 job |= {"images": images, "out": str(asked.out.resolve())}
                 with Lab(RACES[task].hosts, rate, trip=trip) as lab:
                     lab.job([CONTEST, json.dumps(job)], QUIET, torchrun=False)
-    print("`python bench/pages.py` writes the page, and the README's picture")
+    print("`python bench/pages.py` writes the page")
 
 
 def main() -> int:

@@ -10,11 +10,13 @@ from typing import NamedTuple
 from stored import Row, find
 
 NAME, COMMAND = "scoreboard", "python bench/scoreboard/run.py"
-SLOW, MIDDLE, FAST = "20 Mbit/s, 50 ms", "100 Mbit/s, 50 ms", "1 Gbit/s"
-LINES = {SLOW: (20e6, 0.05), MIDDLE: (100e6, 0.05), FAST: (1e9, None)}
+SLOW = "20 Mbit/s, 50 ms"
+LINES = {SLOW: (20e6, 0.05)}
 """Bits a second, and seconds of a round trip."""
 ALONE = "one machine alone"
-PEERS = ("DDP", "DDP, fp16 hook", "PowerSGD", "post-local SGD", "torchft DiLoCo")
+DILOCO = "torchft DiLoCo"
+STREAMING = "torchft DiLoCo, streaming"
+PEERS = ("DDP", "DDP, fp16 hook", "PowerSGD", "post-local SGD", DILOCO)
 OUTER = ((1.0, 0.2), (1.0, 0.5), (0.9, 0.7), (0.7, 0.9), (0.4, 0.9))
 """Pairs of outer learning rate and Nesterov momentum. DiLoCo's paper has (0.7, 0.9)."""
 FIELDS = ("method", "lr", "size", "outer")
@@ -28,21 +30,15 @@ class Race(NamedTuple):
         parameters: of that model.
         hosts: that share each batch.
         lines: keys of `LINES`.
-        pace: the seconds that a host takes for its part of a batch; 0 for as fast as it can.
     """
 
     model: str
     parameters: int
     hosts: int
     lines: tuple[str, ...]
-    pace: float = 0.0
 
 
-PACED = "gpt-paced"
-RACES = {
-    PACED: Race("GPT", 10_737_408, 2, (SLOW, MIDDLE, FAST), pace=0.2),
-    "resnet-sgd": Race("tiny ResNet", 70_378, 4, (SLOW,)),
-}
+RACES = {"resnet-sgd": Race("tiny ResNet", 70_378, 4, (SLOW,))}
 
 
 class Entry(NamedTuple):
@@ -106,11 +102,6 @@ def entries(rows: Sequence[Row], line: str) -> Iterator[Entry]:
         setting = tuple(own[0][name] for name in FIELDS)
         found = [steps_to(own, target, name) for name in ("steps", "seconds", "bytes")]
         yield Entry(setting) if None in found else Entry(setting, *found, "between two whole runs")
-
-
-def best_other(found: dict[str, Entry]) -> Entry:
-    """Returns the fastest peer other than plain DDP, among what `fastest` has found."""
-    return next(entry for entry in found.values() if entry.is_peer and entry.method != "DDP")
 
 
 def fastest(rows: Sequence[Row], task: str, line: str) -> dict[str, Entry]:

@@ -613,7 +613,7 @@ def options() -> tuple[Option, ...]:
             "DiLoCo, ring",
             "tw.diloco(H={H})",
             diloco(),
-            "torchft's, on a GPT and a ResNet: bench/results/scoreboard.md",
+            "torchft's, on a GPT: bench/results/peers.md",
         ),
         Option(
             "8-bit ring",

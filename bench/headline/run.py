@@ -1,0 +1,129 @@
+"""The README's two commands from the first step to the saved file, beside one machine and DDP.
+
+    sudo python bench/headline/run.py lora --seeds 0 1 2
+    sudo python bench/headline/run.py nanogpt --clone DIR
+
+DIR is a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run. Stored runs
+are left out. Run nothing beside this. Needs root on Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab")]
+import jobs
+import stored
+from headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP
+from lab import PORT, Lab
+
+from thinwire_cli.signals import run_program
+
+HERE = Path(__file__).resolve().parent
+MODEL = "HuggingFaceTB/SmolLM2-135M"
+LORA = {
+    THINWIRE: ["--accumulation=1"],
+    ALONE: [],
+    MUON: ["--muon"],
+    DDP: ["--accumulation=1", "--ddp"],
+}
+NANOGPT = {THINWIRE: ["--batch_size=6"], ALONE: ["--batch_size=12"]}
+"""What each method adds to its script's arguments."""
+NANOGPT_ON_CPU = {
+    "device": "cpu", "compile": False, "eval_iters": 20, "log_interval": 1, "block_size": 64,
+    "n_layer": 4, "n_head": 4, "n_embd": 128, "max_iters": 2000, "lr_decay_iters": 2000,
+    "dropout": 0.0,
+}  # fmt: skip
+
+
+def readme_commands(address: str) -> list[list[str]]:
+    """Returns the README's command for the key, and what it puts before each machine's script."""
+    readme = (stored.ROOT / "README.md").read_text(encoding="utf-8")
+    lines = re.findall(r"^thinwire (.*?)(?: python train.py| +#.*)$", readme, re.MULTILINE)
+    program = [sys.executable, "-m", "thinwire_cli"]
+    return [[*program, *line.replace("192.168.1.10", address).split()] for line in lines]
+
+
+def measure(method: str, script: list[str], files: Path | None) -> stored.Row:
+    """Runs a script on one host or on two, each in its own folder with a copy of some files."""
+    hosts = range(2 if method in (THINWIRE, DDP) else 1)
+    with tempfile.TemporaryDirectory() as top, Lab(2, RATE, trip=TRIP) as lab:
+        make_key, *launchers = readme_commands(lab.address(0))
+        subprocess.run(make_key, cwd=top, check=True, capture_output=True)
+        folders = [Path(top, str(host)) for host in hosts]
+        log = Path(top, "log")
+        with jobs.together() as running:
+            for host, folder in enumerate(folders):
+                folder.mkdir()
+                shutil.copy(Path(top, "run.key"), folder)
+                if files is not None:
+                    shutil.copytree(files, folder, dirs_exist_ok=True)
+                command = ["ip", "netns", "exec", lab.names[host], "env", f"--chdir={folder}"]
+                environment = {"XDG_CACHE_HOME": str(folder), "GLOO_SOCKET_IFNAME": "eth0"}
+                if method == THINWIRE:
+                    command += launchers[host]
+                if method == DDP:
+                    environment |= jobs.variables(host, 2, lab.address(0), PORT)
+                running.append(jobs.start([*command, sys.executable, *script], environment, log))
+            try:
+                jobs.wait(running)
+            finally:
+                sys.stderr.write(log.read_text())
+        found = [json.loads((folder / "found.json").read_text()) for folder in folders]
+        assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
+        seconds = max(each["saved"] for each in found) - min(each["began"] for each in found)
+        warnings = re.findall(r"^thinwire: .* \[([a-z-]+)\]$", log.read_text(), re.MULTILINE)
+        return {
+            **{name: round(found[0][name], 4) for name in ("loss", "printed") if name in found[0]},
+            "seconds": round(seconds, 1),
+            "bytes": sum(lab.counters(lab.names[0])),
+            "warnings": sorted(set(warnings)),
+        }
+
+
+def script_of(job: str, seed: int) -> list[str]:
+    if job == "nanogpt":
+        options = [f"--{name}={value}" for name, value in NANOGPT_ON_CPU.items()]
+        return [str(HERE / "timed_nanogpt.py"), "config/train_shakespeare_char.py", *options]
+    from huggingface_hub import snapshot_download
+
+    # The hosts have no way to the hub.
+    model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    return [str(HERE / "timed_finetune.py"), f"--model={model}", f"--seed={seed}"]
+
+
+def measure_all(asked: argparse.Namespace) -> None:
+    jobs.compile_kernels()
+    stored.origin()
+    command = f"python bench/headline/run.py {asked.job}"
+    for seed in asked.seeds:
+        for method, arguments in (LORA if asked.job == "lora" else NANOGPT).items():
+            key = {"job": asked.job, "method": method, "seed": seed}
+            if method in asked.methods and not stored.find(stored.rows_of(NAME, asked.out), **key):
+                found = measure(method, [*script_of(asked.job, seed), *arguments], asked.clone)
+                stored.store(NAME, command, key, found, asked.out)
+    print("`python bench/pages.py` writes the page, and the README's picture")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("job", choices=("lora", "nanogpt"))
+    parser.add_argument("--clone", type=Path, help="of nanoGPT")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0])
+    parser.add_argument("--methods", nargs="+", choices=LORA, default=list(LORA))
+    parser.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
+    asked = parser.parse_args()
+    if asked.job == "nanogpt" and (asked.clone is None or asked.seeds != [0]):
+        parser.error("nanogpt needs --clone DIR, and takes no --seeds: its script sets its own")
+    return run_program(NAME, lambda: measure_all(asked), "the same command continues")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

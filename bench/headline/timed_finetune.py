@@ -1,0 +1,47 @@
+"""Runs examples/finetune.py, and writes when it took its first step and when it had saved."""
+
+import hashlib
+import json
+import sys
+import time
+from functools import partialmethod
+from pathlib import Path
+
+from torch.nn.parallel import DistributedDataParallel
+from transformers import TrainerCallback
+
+sys.path += [str(Path(__file__).parents[2] / name) for name in ("examples", "recipes/gpt")]
+from finetune import make_trainer, parser
+from gpt_muon import MuonAndAdamW
+
+
+class FirstStep(TrainerCallback):
+    """Notes when the first step begins."""
+
+    began = 0.0
+
+    def on_step_begin(self, *_, **__):
+        self.began = self.began or time.time()
+
+
+parser.add_argument("--muon", action="store_true")
+parser.add_argument("--ddp", action="store_true")
+given = parser.parse_args()
+if given.ddp:
+    # thinwire does not send weights that are equal already, so DDP need not either.
+    DistributedDataParallel.__init__ = partialmethod(
+        DistributedDataParallel.__init__, init_sync=False, forward_sync_buffers=False
+    )
+trainer = make_trainer(given)
+if given.muon:
+    adapters = {"params": [p for p in trainer.model.parameters() if p.requires_grad], "muon": True}
+    trainer.optimizer = MuonAndAdamW([adapters], trainer.args.learning_rate, weight_decay=0.0)
+first_step = FirstStep()
+trainer.add_callback(first_step)
+trainer.train()
+trainer.save_model("adapter")
+found = {"began": first_step.began, "saved": time.time(), "loss": trainer.evaluate()["eval_loss"]}
+file = Path("adapter/adapter_model.safetensors")
+if file.exists():
+    found["model"] = hashlib.sha256(file.read_bytes()).hexdigest()
+Path("found.json").write_text(json.dumps(found))

@@ -1,0 +1,134 @@
+"""One GPT on the same data by every method, with AdamW and with Muon: whole runs, three seeds.
+
+    sudo python bench/scoreboard/peers.py losses    # tunes the peers, and runs all seeds
+    sudo python bench/scoreboard/peers.py times     # run nothing beside this
+
+Stored runs are left out. Needs root on Linux, and torchft.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch.distributed as dist
+
+sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab", "suite")]
+import jobs
+import stored
+from contest import train
+from contestants import Setting
+from lab import Lab
+from peers_page import NAME, RATE, SEEDS, STEPS, TRIP, WINDOWS
+from run import QUIET
+from standings import ALONE, DILOCO, FIELDS, OUTER, STREAMING, quality
+from suite_tasks import GPT, Shape, Task, code, language
+from tuning import climb
+
+from thinwire.kernels import cpu
+from thinwire_cli.signals import run_program
+
+COMMAND = "python bench/scoreboard/peers.py"
+SHAPE = Shape(layers=2, heads=4, width=128, context=32)
+RATES = tuple(0.0005 * 2**n for n in range(8))
+FIRST_RATES = {"AdamW": 0.002, "Muon": 0.008}
+H = 16
+POWER_SGD_RANK = 8
+
+
+def task_with(optimizer: str) -> Task:
+    task = language(code, 0.0, STEPS, muon=optimizer == "Muon", windows=WINDOWS, scored=512)
+    return replace(task, model=lambda seed: GPT(SHAPE, seed))
+
+
+@dataclass(frozen=True)
+class Runs:
+    """The runs with one inner optimizer. Both ranks read each result from the same file."""
+
+    optimizer: str
+    out: Path
+
+    def losses(self) -> None:
+        """Tunes the peers on the first seed, and runs the others; no link changes their loss."""
+        ddp = self._best(Setting("DDP", FIRST_RATES[self.optimizer]), "lr", RATES)
+        outer_steps = range(len(OUTER))
+        diloco = self._best(Setting(DILOCO, ddp.lr, H, 1), "outer", outer_steps)
+        diloco = self._best(diloco, "lr", RATES)
+        chosen = [ddp, diloco, self._best(diloco._replace(method=STREAMING), "outer", outer_steps)]
+        if self.optimizer == "AdamW":
+            chosen.append(Setting("PowerSGD", ddp.lr, POWER_SGD_RANK))
+        for setting in chosen:
+            for seed in SEEDS:
+                self._run("loss", setting, seed)
+
+    def times(self) -> None:
+        """Times each peer once, and thinwire with each seed, since its rounds follow the link."""
+        tuned = self._rows(kind="loss", seed=SEEDS[-1])
+        if not tuned:
+            sys.exit(f"no tuned settings are stored; run `{COMMAND} losses` first")
+        chosen = {row["method"]: Setting(*(row[name] for name in FIELDS)) for row in tuned}
+        ours = chosen["DDP"]._replace(method="thinwire")
+        # A process loads its kernels once, which is start-up, as imports are.
+        cpu.warm()
+        train(replace(task_with(self.optimizer), steps=16), ours, timed_from=1)
+        for seed in SEEDS:
+            self._run("time", ours, seed)
+        for setting in (ours._replace(method=ALONE), *chosen.values()):
+            self._run("time", setting, SEEDS[0])
+
+    def _best(self, setting: Setting, name: str, values: Sequence[float]) -> Setting:
+        def score(value: float) -> float:
+            return quality(self._run("loss", setting._replace(**{name: value}), SEEDS[0]))
+
+        return setting._replace(**{name: climb(values, getattr(setting, name), score)})
+
+    def _rows(self, **wanted: object) -> list[stored.Row]:
+        return stored.find(stored.rows_of(NAME, self.out), optimizer=self.optimizer, **wanted)
+
+    def _run(self, kind: str, setting: Setting, seed: int) -> stored.Row:
+        key = {"kind": kind, **setting._asdict(), "seed": seed}
+        if not self._rows(**key):
+            found = train(task_with(self.optimizer), setting, seed=seed)
+            if dist.get_rank() == 0:
+                kept = found if kind == "time" else {"loss": found["loss"]}
+                stored.store(NAME, COMMAND, {"optimizer": self.optimizer, **key}, kept, self.out)
+            dist.barrier()
+        return self._rows(**key)[0]
+
+
+def be_a_rank(part: str, out: Path) -> None:
+    dist.init_process_group("gloo")
+    stored.origin()
+    for optimizer in FIRST_RATES:
+        runs = Runs(optimizer, out)
+        if part == "losses":
+            runs.losses()
+        else:
+            runs.times()
+    dist.barrier()
+    os._exit(0)  # torchft leaves threads that would keep the interpreter alive.
+
+
+def start_ranks(part: str) -> None:
+    jobs.compile_kernels()
+    with Lab(2, RATE, trip=TRIP) if part == "times" else Lab(2, None) as lab:
+        lab.job([__file__, *sys.argv[1:]], QUIET, torchrun=False)
+    print("`python bench/pages.py` writes the page")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("part", choices=("losses", "times"))
+    parser.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
+    asked = parser.parse_args()
+    if "RANK" in os.environ:
+        be_a_rank(asked.part, asked.out)
+    return run_program(NAME, lambda: start_ranks(asked.part), "the same command continues")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
