@@ -106,10 +106,11 @@ def test_plans_that_change_amid_an_epoch_cover_it_and_keep_machines_level(sizes,
 
 
 def test_a_verdict_needs_lasting_evidence_of_time_that_matters() -> None:
-    def rounds_until(*seconds):
+    def rounds_until(*seconds, unread=()):
         streak = []
         for number in range(1, 200):
-            notes = {m: RoundMetadata(seconds=own, strain=streak) for m, own in enumerate(seconds)}
+            shared = {"strain": streak, "unread": list(unread)}
+            notes = {m: RoundMetadata(seconds=own, **shared) for m, own in enumerate(seconds)}
             verdict = verdict_of(notes, (1, 1), Workload([8, 8]), 8)
             if verdict.steps:
                 return number, verdict.steps
@@ -120,6 +121,9 @@ def test_a_verdict_needs_lasting_evidence_of_time_that_matters() -> None:
     assert rounds_until(0.1, 0.15) == (6, (3, 2))
     assert rounds_until(0.1, 0.108) is rounds_until(0.001, 0.004) is rounds_until(0.1, 0) is None
     assert rounds_until(0.1, 9.0) == (1, (16, 1))
+    # Without a loader, a few slow seconds must not part the scripts' step counts.
+    assert rounds_until(0.125, 0.25, unread=(0, 0)) == (20, (2, 1))
+    assert rounds_until(0.1, 0.4, unread=(0, 0)) == (1, (4, 1))
 
 
 @given(st.binary(max_size=40) | st.sampled_from([b"[-1]", b"[NaN]", b'["x"]', b"{}", b"7"]))

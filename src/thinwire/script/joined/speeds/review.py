@@ -35,6 +35,10 @@ LARGE_SPEEDUP = 1.8
 """From this speedup on, one round is enough evidence."""
 MIN_SAVED_MS_IF_LARGE = 300
 """Replaces `MIN_SAVED_MS` if the speedup is large."""
+LARGE_SPEEDUP_IN_LOCKSTEP = 3.0
+MIN_SAVED_MS_IN_LOCKSTEP = 20_000
+"""Replace the usual limits while scripts without a sharded loader take equally many steps. Another
+ratio parts their step counts for good, so that they evaluate and save different models."""
 MIN_SPEEDUP_TO_WARN = 1.25
 """If the plan cannot change, a warning is logged from this speedup on."""
 
@@ -94,7 +98,10 @@ def verdict_of(
 
     saved_ms = 1e3 * min(step_times) * current_time * H * (1 - 1 / speedup)
     streak = ImbalanceStreak(previous.rounds + 1, previous.saved_ms + int(saved_ms))
-    if speedup >= LARGE_SPEEDUP:
+    is_lockstep = max(steps) == 1 and all(each.unread == [0, 0] for each in metadata.values())
+    if is_lockstep and speedup < LARGE_SPEEDUP_IN_LOCKSTEP:
+        has_evidence = is_persistent and streak.saved_ms >= MIN_SAVED_MS_IN_LOCKSTEP
+    elif speedup >= LARGE_SPEEDUP:
         has_evidence = streak.saved_ms >= MIN_SAVED_MS_IF_LARGE
     else:
         has_evidence = is_persistent and streak.saved_ms >= MIN_SAVED_MS
