@@ -25,7 +25,7 @@ def main() -> None:
         subprocess.run(command, check=True)
         stories = json.loads(Path(folder, "found").read_text())["results"]
     lines = [
-        "| kind | stories | faults | accuracy | without faults | largest difference, points "
+        "| kind | scenarios | faults | accuracy | without faults | largest difference, points "
         "| updates accounted for to |"
     ]
     for kind in dict.fromkeys(story["kind"] for story in stories):

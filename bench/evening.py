@@ -1,4 +1,4 @@
-"""What evening out an update costs at GPT-2's 124 M parameters, and the loss of its bands.
+"""What orthogonalizing an update costs at GPT-2's 124 M parameters, and the loss of its bands.
 
     python bench/evening.py                   # a minute of one core
     python bench/evening.py --device cuda
@@ -116,12 +116,12 @@ def page(rows: list[stored.Row]) -> list[str]:
         for r in sorted(timed, key=lambda row: (row["device"], row["seconds"]))
     ]
     losses = [
-        [str(band or "no evening, the same gains"),
+        [str(band or "none, the same step sizes"),
          ", ".join(f"{row['loss']:.3f}" for row in stored.find(trained, band=band))]
         for band in sorted({row["band"] for row in trained})
     ]  # fmt: skip
     return [
-        "# What evening out an update costs",
+        "# What orthogonalizing an update costs",
         "GPT-2's shapes, 124 M parameters; on a CPU one thread and float32. The plain product "
         "multiplies each hidden matrix by a square one. The last column says on how many tokens "
         "forward and backward take as long.",

@@ -230,7 +230,7 @@ def record_the_preset() -> None:
 
 def record_memory() -> None:
     """Counts the memory of a card in real workers, which choose their own place."""
-    lines = ["| ranks in a worker | free | late | state | between rounds | peak |"]
+    lines = ["| ranks in a worker | free | `late` | state | between rounds | peak |"]
     for ranks, free, late in ((1, 99, 0), (1, 99, 1), (1, 4, 1), (2, 99, 1), (2, 4, 1)):
         with TemporaryDirectory() as folder, run_of(variant(ranks), Path(folder)) as run:
             found, _ = run.values(room_jobs.counts, shapes=SHAPES, free=free, late=late, **DEFAULT)
@@ -242,7 +242,7 @@ def record_memory() -> None:
 def record_machines() -> None:
     """Counts a settled round on two machines of eight ranks."""
     lines = [
-        "| group | late | bytes to the device | waits | waits in a step | share of the evening "
+        "| group | `late` | bytes to the device | waits | waits in a step | share orthogonalized "
         "| bytes held |"
     ]
     way = "process group"  # machine_memory.py measures a bucket.

@@ -48,7 +48,7 @@ WATCHED = (
     (SharedKey, "encrypt"), (SharedKey, "decrypt"), (host, "to_cpu"), (host, "to_device"),
 )  # fmt: skip
 """All that brings bytes to the host, or takes them away. No kernel of the mock runs meanwhile."""
-PHASES = ("a round on time", "a late round", "storing a state", "loading one, at the start")
+PHASES = ("a blocking round", "an overlapped round", "storing a state", "loading one, at the start")
 COMMAND = "python -m tests.cuda.mock python bench/machine_memory.py"
 
 
@@ -177,7 +177,7 @@ def main() -> None:
     host.KEPT = host.SHELF = 0
     ctypes.CDLL(None).mallopt(-3, 1 << 17)  # M_MMAP_THRESHOLD
     evening.BATCH["cuda"] = 1 << 22  # So that eight cards fit into this host.
-    lines = [f"| inside | parameters | to a card | {' | '.join(PHASES)} |"]
+    lines = [f"| inside | parameters | to a GPU | {' | '.join(PHASES)} |"]
     # Under DDP each card holds the whole model, and eight of GPT-2's size do not fit.
     for how, width in (("FSDP2", 768), ("DDP", 480)):
         lines.append(row(how, language_model(width, 12, 50257 * width // 768)))

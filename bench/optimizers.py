@@ -57,7 +57,7 @@ def batches(seeds: list[int], by_class: bool, size: int = BATCH) -> list[Tensor]
 
 
 def train(make: Maker, lr: float, by_class: bool, rounds: bool) -> float:
-    """Returns the loss on new data, or `by_class` the share that is right in the worst class.
+    """Returns the loss on new data, or `by_class` the accuracy in the worst class.
 
     Without `rounds` this rank alone trains on the batches of both, which is what DDP computes.
     """
@@ -186,12 +186,12 @@ def page(rows: list[stored.Row]) -> list[str]:
         f"**{len(rows) - len(far)} of {len(rows)} optimizers end within 15 % of their own loss "
         f"under DDP.** Of the other {len(far)}, {sum(map(bool, far))} get a warning. The median is "
         f"{100 * (median(ratios) - 1):+.1f} %.",
-        f"Two workers train an MLP of 6,922 parameters for {STEPS} steps, with the default method, "
+        f"Two workers train an MLP of 6,922 parameters for {STEPS} steps, with `isoloco`, a fixed "
         f"H = 8 and a weight decay of {DECAY}. The rate is the best of {len(RATES)} for DDP, which "
         "is computed as one process with the batches of both workers. timm's optimizers from apex "
         "and bitsandbytes are left out.",
         f"In a second job of {BY_CLASS_STEPS} steps, each worker has five of ten classes. The "
-        "table gives the share that is right in the worst class.",
+        "table gives the accuracy in the worst class.",
         stored.table(head, lines),
     ]
 

@@ -10,20 +10,26 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-sys.path += [str(Path(__file__).parent / name) for name in ("suite", "scoreboard", "papers")]
+sys.path += [
+    str(Path(__file__).parent / name) for name in ("suite", "scoreboard", "papers", "headline")
+]
 import budgets_page
 import cifar_line
 import evening
+import headline_page
 import in_time
 import jobs_page
 import optimizers
 import papers_page
+import peers_page
 import scoreboard_page
 import stored
 import stored_tables
 import suite_page
 
 PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
+    "headline": headline_page.page,
+    "peers": peers_page.page,
     "scoreboard": scoreboard_page.page,
     "papers": papers_page.page,
     "suite": suite_page.page,
@@ -38,11 +44,11 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
 
 
 def main() -> None:
-    from scoreboard_picture import draw
+    from headline_picture import draw
 
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))
-    draw(stored.rows_of("scoreboard"), stored.FOLDER / "scoreboard.png")
+    draw(stored.rows_of("headline"), stored.FOLDER / "headline.png")
 
 
 if __name__ == "__main__":

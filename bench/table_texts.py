@@ -210,7 +210,8 @@ trained again.
 {scripts}
 
 **Loss** is that of machine 0's last evaluation. nanoGPT and torchtitan draw the batches for it from
-their held-out text; torchtitan's depend on the number of ranks. Its machine 1 scored 2.959.
+their held-out text; torchtitan's depend on the number of ranks. Its joined loss is that of one
+machine's own weights; the other scored 2.959.
 
 **Bytes** are what machine 0's interface counted in the busier direction. Most of a joined run's are
 from the start and from the restart of machine 1.
@@ -232,18 +233,11 @@ plus one step. All machines of a run have saved the same model. One seed.
 counts steps takes 600 on the fastest machine, so a second machine can only add data. The slower
 script then still has its remaining steps to take, which are not timed here.
 
-### A pretrained model
-
-[An unchanged `Trainer` script](../netlab/joined_trainer.py) fine-tunes all weights of EleutherAI's
-Pythia-14m, for one epoch of 336 windows of 64 tokens. The link is the same; `--speed` sets speeds.
-Steps sleep until they have taken 0.5 s. Rounds run on the two cores that all machines share.
-Seconds include the start of the run, at which the first machine sends its model. One seed.
-
-{pretrained}
-
 ### A slow link
 
-The same script trains an epoch of 600 windows. Two equal machines share a link of 563 kbit/s: a
+[An unchanged `Trainer` script](../netlab/joined_trainer.py) fine-tunes all weights of EleutherAI's
+Pythia-14m, for one epoch of 600 windows of 64 tokens. Steps sleep until they have taken 0.5 s, and
+rounds run on the two cores that all share. Two equal machines have a link of 563 kbit/s: a
 [budget](../../docs/slow-links.md#the-budget) of 0.02, as for 1 B parameters with steps of a second
 at 20 Mbit/s. Seconds are from the first step to the saved model. The forecast is the first one in
 the run's own log, and bytes are those of the first machine's interface, in one direction. One seed.
@@ -483,7 +477,6 @@ The hosts are network namespaces that share one machine's cores. Each has one wo
 
 Seconds of a round of two machines, at 100 Mbit/s and a round trip of 50 ms. They are medians of 7,
 each after a pause, until the slower machine has ended. The process group does not encrypt.
-Other work loaded the machine, and the measurement had priority over it.
 
 {time}
 

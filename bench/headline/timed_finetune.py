@@ -35,7 +35,7 @@ if given.ddp:
 trainer = make_trainer(given)
 if given.muon:
     adapters = {"params": [p for p in trainer.model.parameters() if p.requires_grad], "muon": True}
-    trainer.optimizer = MuonAndAdamW([adapters], trainer.args.learning_rate, weight_decay=0.0)
+    trainer.optimizer = MuonAndAdamW([adapters], lr=3e-3, weight_decay=0.0)
 first_step = FirstStep()
 trainer.add_callback(first_step)
 trainer.train()

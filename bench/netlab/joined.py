@@ -1,8 +1,7 @@
 """Joined machines that share one port, beside the same script on the fastest machine alone.
 
     sudo python bench/netlab/joined.py               # stores its table
-    sudo python bench/netlab/joined.py --pretrained  # an unchanged Trainer script; stores its table
-    sudo python bench/netlab/joined.py --slow-link   # the same at a budget of 0.02
+    sudo python bench/netlab/joined.py --slow-link   # an unchanged Trainer script at a budget of 0.02
 
 The scripts know of one machine only. Their passes sleep, as if they waited for a GPU.
 """
@@ -37,10 +36,10 @@ THINWIRE = [sys.executable, "-m", "thinwire_cli"]
 COMMAND = "python bench/netlab/joined.py"
 RUNS = (
     ("epochs", (1, 1), ""),
-    ("epochs", (1, 1 / 4), "typed"),
-    ("epochs", (1, 1 / 2, 1 / 4, 1 / 8), "typed"),
-    ("epochs", (1, 1 / 10), "typed"),
-    ("epochs", (1, 1 / 40), "typed"),
+    ("epochs", (1, 1 / 4), "given"),
+    ("epochs", (1, 1 / 2, 1 / 4, 1 / 8), "given"),
+    ("epochs", (1, 1 / 10), "given"),
+    ("epochs", (1, 1 / 40), "given"),
     ("epochs without len()", (1, 1 / 4), "measured"),
     ("steps", (1, 1 / 4), "measured"),
     ("steps", (1, 1 / 4), "remembered"),
@@ -144,7 +143,7 @@ def paced(batches: int, home: str, chosen: Sequence[int]) -> list[str]:
     for counts, speeds, known in map(RUNS.__getitem__, chosen):
         command = [sys.executable, __file__, "--train", counts, f"{batches}"]
         for each in ([] if counts in alone else [(1,)]) + [speeds]:
-            found = run(command, [STEP / speed for speed in each], home, known == "typed")
+            found = run(command, [STEP / speed for speed in each], home, known == "given")
             time = found["seconds"] / alone.setdefault(counts, found["seconds"])
             cells = (named(each), known) if each[1:] else ("1, without thinwire", "")
             lines.append(
@@ -155,21 +154,21 @@ def paced(batches: int, home: str, chosen: Sequence[int]) -> list[str]:
     return lines
 
 
-def trainer_command(home: str, windows: int) -> list[str]:
-    """Returns the command that fine-tunes Pythia-14m, for an epoch of so many steps alone."""
+def trainer_command(home: str) -> list[str]:
+    """Returns the command that fine-tunes Pythia-14m, for an epoch of 600 steps alone."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     script, model = Path(__file__).with_name("joined_trainer.py"), f"{home}/model"
     for kind in (AutoModelForCausalLM, AutoTokenizer):  # The hosts have no way to the hub.
         kind.from_pretrained("EleutherAI/pythia-14m").save_pretrained(model)
-    return [sys.executable, str(script), model, f"{windows}"]
+    return [sys.executable, str(script), model, "600"]
 
 
 def slow_link(home: str, seconds: float, budget: float) -> list[str]:
     """Returns the table of the Trainer script, alone and on two machines with such a budget."""
     from thinwire.base.units import format_size
 
-    command = trainer_command(home, 600)
+    command = trainer_command(home)
     lines = ["| machines | seconds | time beside one | forecast | loss | bytes | warnings |"]
     alone = run(command, [seconds], home)
     two = run(command, [seconds] * 2, home, rate=budget * PYTHIA / seconds)
@@ -184,23 +183,6 @@ def slow_link(home: str, seconds: float, budget: float) -> list[str]:
     ]
 
 
-def pretrained(home: str, seconds: float, speeds: Sequence[float]) -> list[str]:
-    """Returns the table of the Trainer script, alone and on machines of these speeds."""
-    from thinwire.base.units import format_size
-
-    command = trainer_command(home, 336)
-    lines = ["| speeds | steps | seconds | loss before | loss after | bytes on the first link |"]
-    for each in ((1,), speeds):
-        found = run(command, [seconds / s for s in each], home, True)
-        name, sent = named(each), format_size(found["bytes"])
-        cells = (name, sent) if each[1:] else ("1, without thinwire", "")
-        lines.append(
-            f"| {cells[0]} | {found['steps']} | {found['seconds']:.0f} | {found['before']:.3f} | "
-            f"{found['loss']:.3f} | {cells[1]} |"
-        )
-    return lines
-
-
 def main() -> None:
     import jobs
     import stored_tables
@@ -210,8 +192,7 @@ def main() -> None:
     parser.add_argument(
         "--runs", type=int, nargs="+", default=[*range(len(RUNS))], help="by number"
     )
-    parser.add_argument("--pretrained", action="store_true", help="fine-tune Pythia-14m instead")
-    parser.add_argument("--slow-link", action="store_true", help="do so at a budget of 0.02")
+    parser.add_argument("--slow-link", action="store_true", help="fine-tune Pythia-14m instead")
     asked = parser.parse_args()
     jobs.compile_kernels()
     with tempfile.TemporaryDirectory() as home:
@@ -219,9 +200,6 @@ def main() -> None:
             stored_tables.record(
                 "join", "slow", f"{COMMAND} --slow-link", slow_link(home, 0.5, 0.02)
             )
-        elif asked.pretrained:
-            lines = pretrained(home, 0.5, (1, 1 / 2, 1 / 4))
-            stored_tables.record("join", "pretrained", f"{COMMAND} --pretrained", lines)
         elif asked == parser.parse_args([]):
             stored_tables.record("join", "speed", COMMAND, paced(asked.batches, home, asked.runs))
         else:

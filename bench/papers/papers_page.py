@@ -36,8 +36,8 @@ The papers' figures come from their abstracts and from public accounts of them.
   step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
 - **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits with H = 5,
   which is a 20th of DDP's bytes. Its time is that of [the scoreboard's](scoreboard.md) ResNet,
-  extrapolated for both methods. On that line the steps alone take more than an 18th of DDP's time,
-  so the claim needs a slower line or faster steps.
+  extrapolated for both methods. On that link the steps alone take more than an 18th of DDP's time,
+  so the claim needs a slower link or faster steps.
 - The second paper also claims a linear speed-up in the workers and in H.
   We have no stored result on that."""
 CIFAR = f"""\

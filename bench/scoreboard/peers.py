@@ -23,7 +23,7 @@ import stored
 from contest import train
 from contestants import Setting
 from lab import Lab
-from peers_page import NAME, RATE, SEEDS, STEPS, TRIP, WINDOWS
+from peers_page import NAME, RATE, SEEDS, SHAPE, STEPS, TRIP, WINDOWS
 from run import QUIET
 from standings import ALONE, DILOCO, FIELDS, OUTER, STREAMING, quality
 from suite_tasks import GPT, Shape, Task, code, language
@@ -33,7 +33,6 @@ from thinwire.kernels import cpu
 from thinwire_cli.signals import run_program
 
 COMMAND = "python bench/scoreboard/peers.py"
-SHAPE = Shape(layers=2, heads=4, width=128, context=32)
 RATES = tuple(0.0005 * 2**n for n in range(8))
 FIRST_RATES = {"AdamW": 0.002, "Muon": 0.008}
 H = 16
@@ -42,7 +41,7 @@ POWER_SGD_RANK = 8
 
 def task_with(optimizer: str) -> Task:
     task = language(code, 0.0, STEPS, muon=optimizer == "Muon", windows=WINDOWS, scored=512)
-    return replace(task, model=lambda seed: GPT(SHAPE, seed))
+    return replace(task, model=lambda seed: GPT(Shape(**SHAPE), seed))
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,8 @@ from standings import ALONE, FIELDS
 from stored import Row, find, source, table
 
 NAME = "peers"
-PARAMETERS = 0
+SHAPE = {"layers": 2, "heads": 4, "width": 128, "context": 32}
+PARAMETERS = 431_360
 STEPS = 256
 WINDOWS = 32
 SEEDS = (0, 1, 2)

@@ -37,12 +37,12 @@ def page(rows: list[stored.Row]) -> list[str]:
     )
     lines = [[name, f"{right:.1f} %", f"{n / 1e6:,.0f} MB", time] for name, right, n, time in runs]
     return [
-        "# CIFAR-10 on a slow line",
+        "# CIFAR-10 on a slow link",
         stored.source(rows),
         f"{HOSTS} hosts run `recipes/cifar10/train.py` for {own['epochs']} epochs, with no option "
-        f"but its data, and one seed. They share the machine's cores. The line has {MBIT} Mbit/s "
+        f"but its data, and one seed. They share the machine's cores. The link has {MBIT} Mbit/s "
         f"and a round trip of {1e3 * TRIP:.0f} ms.",
-        stored.table(["", "right", "sent by the busiest host", "time"], lines),
+        stored.table(["", "accuracy", "sent by the busiest host", "time"], lines),
         "thinwire's bytes are those of the network interface. DDP's accuracy does not depend on "
         "the line, and is that of [the same recipe on loopback](papers.md); its bytes and time are "
         f"calculated. thinwire chose H=`{own['H']}`.",

@@ -131,15 +131,15 @@ def page(rows: list[stored.Row]) -> list[str]:
         "# DDP's loss in DDP's time",
         stored.source(rows),
         f"{HOSTS} hosts run one script for DDP: [the suite's](suite.md) GPT with AdamW, one seed. "
-        "DDP has a line that costs nothing. `thinwire run`, with no option, has "
+        "DDP has a link that costs nothing. `thinwire run`, with no option, has "
         f"a slow one with a round trip of {1e3 * TRIP:.0f} ms.",
-        f"**Steps and line are paced.** A step sleeps until it has taken {1e3 * STEP:.0f} ms, and "
-        "the line is so slow that a round takes about 8 steps, as with GPUs on a real one; the "
+        f"**Steps and link are slowed.** A step sleeps until it has taken {1e3 * STEP:.0f} ms, and "
+        "the link is so slow that a round takes about 8 steps, as with GPUs on a real one; the "
         "table has its median in the second half. The model is scored after "
         f"{', '.join(f'{100 * share:.0f}' for share in LOOKS)} % of the steps.",
         stored.table(head, lines),
         "If the cores cannot keep that pace, DDP's time is over the steps' nominal one, and the "
-        "line weighs less than on a faster machine. A model that has DDP's loss at the first look "
+        "link weighs less than on a faster machine. A model that has DDP's loss at the first look "
         "may have reached it sooner.",
         "Workers wait for rounds that take longer than H steps. The dense first rounds "
         "cost the same time in any run, so they weigh more in a short one.",

@@ -70,7 +70,7 @@ def against_ddp(rows: Sequence[Row], task: str, score: str = "loss", **run: obje
 def of_ddp(rows: Sequence[Row], task: str) -> str:
     own = [row for row in find(rows, task=task, method="ddp") if row["workers"] in (1, 4)]
     if own and "accuracy" in own[0]:
-        return f"{mean(row['accuracy'] for row in own):.1f} % right"
+        return f"{mean(row['accuracy'] for row in own):.1f} % accuracy"
     return f"{mean(row['loss'] for row in own):.4g}" if own else ""
 
 
@@ -94,12 +94,12 @@ def by_stage(rows: Sequence[Row]) -> str:
     tasks = [task for task in TASKS if any(row["H"] != 8 for row in find(own, task=task))]
     lines = [
         [
-            *map(str, (H, late, H + late)),
+            *map(str, (H, late, H + overlap)),
             *(against_ddp(rows, t, method="isoloco", workers=4, H=H, late=late) for t in tasks),
         ]
         for H, late in sorted({(row["H"], row["late"]) for row in own})
     ]
-    return table(["H", "late", "delay", *map(TASKS.get, tasks)], lines)
+    return table(["H", "overlap", "delay", *map(TASKS.get, tasks)], lines)
 
 
 def beside_one(rows: Sequence[Row]) -> str:
@@ -125,7 +125,7 @@ def beside_one(rows: Sequence[Row]) -> str:
         ["before training", *(of_one(task, "before") for task in tasks)],
         ["one machine alone", *(of_one(task, "loss") for task in tasks)],
         ["4 machines", *(joined(task, method="joined", late=0) for task in tasks)],
-        ["4 machines, late", *(joined(task, method="joined", late=8) for task in tasks)],
+        ["4 machines, overlapped", *(joined(task, method="joined", late=8) for task in tasks)],
         ["speeds 1, 1/4", *(joined(task, method="unequal", workers=2) for task in tasks)],
         ["1, 1/2, 1/4, 1/8", *(joined(task, method="unequal", workers=4) for task in tasks)],
     ]
@@ -142,7 +142,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         ABOUT,
         table(["task", "DDP's loss"], [[name, of_ddp(rows, task)] for task, name in TASKS.items()]),
         "## `isoloco(H=8)`",
-        "A late round is applied 8 steps after it began.",
+        "An overlapped round is applied 8 steps after it began.",
         by_workers(rows, "isoloco", (0, 8), WORKERS[:-1]),
         "With 16 workers, four costly tasks are left out:",
         by_workers(rows, "isoloco", (0, 8), WORKERS[-1:]),
@@ -154,7 +154,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         "## `qsparse_local_sgd(H=8)`",
         by_workers(rows, "qsparse_local_sgd", (0,)),
         "## Longer and later rounds",
-        '`isoloco` with 4 workers. The delay is H + late; in runs of this length `H="auto"` '
+        '`isoloco` with 4 workers. The delay is H + overlap; in runs of this length `H="auto"` '
         "goes beyond H = 8 only [on a slow link](budgets.md).",
         by_stage(rows),
     ]

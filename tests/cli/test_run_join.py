@@ -445,11 +445,12 @@ def test_restart_repeats_a_command_up_to_a_limit(machines, works_at, starts, cod
 
 @pytest.mark.slow
 def test_a_signal_ends_the_restarts_and_a_run_without_steps_takes_another_size(machines) -> None:
-    script = 'echo "$WANDB_RUN_GROUP $THINWIRE_MACHINES"; exec cat'
+    script = 'echo "$WANDB_RUN_GROUP $THINWIRE_MACHINES $MLFLOW_RUN_CONTEXT"; exec cat'
     groups = set()
     for N in (3, 2):
         started = machines.start(f"--join run --machine 0/{N} --restart", "sh", "-c", script)
-        group, size = started.stdout.readline().split()
+        group, size, tags = started.stdout.readline().split(maxsplit=2)
+        assert f'"thinwire.run": "{group}"' in tags
         groups.add(group)
         started.terminate()
         assert (int(size), started.wait(30)) == (N, -signal.SIGTERM)

@@ -7,7 +7,7 @@ import pytest
 from tests.cuda.runs import faults
 
 END = {"scores": [1.0, 0.4], "model": "a"}
-LOG = "INFO thinwire: The anchor and a float32 residual are on the GPU; rounds may overlap\n"
+LOG = "INFO thinwire: The global model and a float32 residual are on the GPU; rounds may overlap\n"
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ LOG = "INFO thinwire: The anchor and a float32 residual are on the GPU; rounds m
         ({"scores": [1.0, 0.6]}, LOG, "has not halved"),
         ({"scores": [1.0, float("nan")]}, LOG, "has not halved"),
         ({}, "", "rounds have run on []"),
-        ({}, LOG + "INFO thinwire: The anchor is on the host", "on ['GPU', 'host']"),
+        ({}, LOG + "INFO thinwire: The global model is on the host", "on ['GPU', 'host']"),
         ({}, LOG + "WARNING thinwire: the kernels do not work", "the kernels do not work"),
         ({}, LOG + "loop.py:3: UserWarning: the model was saved", "the model was saved"),
         ({}, LOG + "[rank1]: Traceback (most recent call last):", "Traceback"),

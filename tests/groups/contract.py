@@ -16,7 +16,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "`qsparse_local_sgd()`": (YES, YES, YES, "its H; the hub's compressor"),
     "no `exchange=`, with a compressor or without": (YES, YES, YES, "the hub's settings"),
     "`agreed_model()` and `model.state_dict()` between rounds": ALL,
-    "export of the agreed model": ALL,
+    "export of the global model": ALL,
     "the same weights loaded before step 1": (YES, YES, REFUSED, REFUSED),
     "the same weights loaded between rounds": (YES, YES, REFUSED, "sent as an update; a warning"),
     "weights loaded on one worker alone": (
@@ -36,7 +36,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "`outer_on`, `residual`": ALL,
     "a bound, with three workers": (YES, YES, YES, "`thinwire hub --bound`"),
     "a bound, with two workers": (REFUSED,) + ("off; a warning",) * 2 + ("off",),
-    "a NaN on one worker": ("all raise",) * 2 + ("it raises; the others go on",) * 2,
+    "a NaN on one worker": ("all raise",) * 2 + ("it raises; the others continue",) * 2,
     '`Watch(nonfinite="skip")`': (YES, REFUSED, REFUSED, REFUSED),
     "`late`": (YES, YES, YES, REFUSED),
     "`fragments`": (YES, YES, REFUSED, REFUSED),
@@ -49,7 +49,7 @@ TABLE: dict[str, tuple[str, str, str, str]] = {
     "`attach`": ALL,
     "`tw.DistributedDataParallel`: it scores what it saves, and resumes": ALL,
     "Trainer, Lightning, Accelerate: one model, from different batches": ALL,
-    "their checkpoints hold the agreed model; stop and resume": ALL,
+    "their checkpoints hold the global model; stop and resume": ALL,
     "their best model at the end": (YES, YES, YES, "each worker its own best"),
     "Trainer and Lightning with `Timed`": (REFUSED,) * 2
     + ("each its own schedule; a warning",) * 2,

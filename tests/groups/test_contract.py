@@ -135,7 +135,7 @@ def test_with_two_optimizers_on_one_model_a_save_holds_the_agreed_one(tmp_path) 
     assert first["saved"] == second["saved"] == first["agreed"] != first["own"]
 
 
-@cell("export of the agreed model")
+@cell("export of the global model")
 def test_an_export_holds_the_agreed_model(way, promise, tmp_path) -> None:
     pytest.importorskip("safetensors")
     with run_of(way, tmp_path) as run:

@@ -101,7 +101,7 @@ def test_data_that_is_not_shuffled_differs_too(way, data, trainer, tmp_path) -> 
     "hub-Accelerate",
 )
 @each_trainer
-@cell("their checkpoints hold the agreed model; stop and resume")
+@cell("their checkpoints hold the global model; stop and resume")
 def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path) -> None:
     given = {"trainer": trainer, "saves": True, "steps": 11}
     with run_of(way, tmp_path) as run:

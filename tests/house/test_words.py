@@ -190,15 +190,15 @@ TOGETHER = {
     "fsdp2_checkpoints.py": (4, r"^loss (0\.\d{6}), and \1 from the checkpoint on; 8 rounds\n"),
 }
 """For each example of several processes: the ranks that torchrun starts, and what it prints."""
-OF_TRAINERS = {"huggingface_trainer.py", "lightning_trainer.py", "lora.py"}
-"""tests/trainers runs these."""
+OF_TRAINERS = {"huggingface_trainer.py", "lightning_trainer.py", "lora.py", "finetune.py"}
+"""tests/trainers and tests/docs run these."""
 
 
 def test_every_example_is_run() -> None:
     assert {path.name for path in EXAMPLES} == {*ALONE, *TOGETHER, *OF_TRAINERS}
 
 
-@pytest.mark.parametrize("name", ["ddp.py", "train.py"])
+@pytest.mark.parametrize("name", ["ddp.py", "train.py", "finetune.py"])
 def test_the_plain_scripts_know_nothing_of_thinwire(name: str) -> None:
     _, _, code = (ROOT / "examples" / name).read_text(encoding="utf-8").split('"""', 2)
     assert "thinwire" not in code

@@ -44,20 +44,16 @@ def test_the_readme_has_the_stored_figures() -> None:
     for claim, page in claims:
         held = set(re.findall(r"\d+(?:\.\d+)?", (ROOT / page).read_text(encoding="utf-8")))
         assert set(re.findall(r"\d+(?:\.\d+)?", claim)) <= held, claim
-    summary = pages.scoreboard_page.summary(stored.rows_of("scoreboard")).splitlines()[2]
     (picture,) = re.findall(r"!\[.*", text)
-    assert re.findall(r"(\d+) s\b", picture) == re.findall(r"(\d+) s\b", summary)[:4]
+    results = pages.headline_page.lora_results(stored.rows_of("headline"))
+    assert re.findall(r"(\d+) s\b", picture) == [f"{each.seconds:.0f}" for each in results]
 
 
-def test_the_scoreboards_summary_has_the_shortest_time_in_bold() -> None:
-    for row in pages.scoreboard_page.summary(stored.rows_of("scoreboard")).splitlines()[2:]:
-        times = re.findall(r"\| (\**)(\d+) s", row)
-        assert [int(s) for bold, s in times if bold] == [min(int(s) for _, s in times)]
-
-
-def test_the_scoreboards_summary_has_the_sizes_of_the_models() -> None:
-    tasks = importlib.import_module("suite_tasks").tasks(Path())
-    tasks[standings.PACED] = importlib.import_module("paced_gpt").task()
+def test_the_pages_of_the_peers_have_the_sizes_of_their_models() -> None:
+    suite = importlib.import_module("suite_tasks")
+    gpt = suite.GPT(suite.Shape(**pages.peers_page.SHAPE), 0)
+    assert sum(p.numel() for p in gpt.parameters()) == pages.peers_page.PARAMETERS
+    tasks = suite.tasks(Path())
     for name, race in standings.RACES.items():
         assert sum(p.numel() for p in tasks[name].model(0).parameters()) == race.parameters
 
@@ -100,7 +96,6 @@ def test_the_standings_say_what_is_extrapolated_and_what_was_not_reached() -> No
         ("DDP", 100, 50, 700, "extrapolated"),
         (diloco, 0, 0, 0, "not reached"),
     ]
-    assert standings.best_other(found).method == local
 
 
 def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path) -> None:

@@ -119,6 +119,15 @@ class Cluster:
     def new_store(self) -> Objects:
         return Objects(self._created)
 
+    def take_disks_of(self, stopped: Cluster) -> None:
+        """Begins with the store and the disks of an earlier run; a new machine gets a checkpoint."""
+        for machine, old in zip(self.machines, stopped.machines, strict=False):
+            machine.disk = old.disk
+        for machine in self.machines[len(stopped.machines) :]:
+            machine.disk.checkpoint = stopped.machines[0].disk.checkpoint
+        self.bucket = stopped.bucket
+        self.store.on_create = self._created
+
     def trouble_until(self, seconds: float) -> None:
         self.healthy_since = max(self.healthy_since, self.scheduler.now + seconds)
 

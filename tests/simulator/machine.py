@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 RESTART_SECONDS = 2.0
 """The pause of the manual's restart loop."""
 SLOWDOWN = 5.0
+SLOWDOWN_OF_STRAGGLER = 40.0
 """Of a slow spell."""
 
 
@@ -148,6 +149,7 @@ class Machine:
     Attributes:
         scripts: each start of its script.
         is_done: whether its loop has ended.
+        step_seconds: of its last step.
         received_before_fault: the bytes that its link had received when its last fault struck.
         on_call: is told of each of its store calls.
         errors: those with which its scripts and launchers have failed.
@@ -166,6 +168,7 @@ class Machine:
         self.scripts: list[Script] = []
         self.errors: list[ThinwireError] = []
         self.is_done = False
+        self.step_seconds = hardware.step_seconds
         self.received_before_fault = 0.0
         self._cluster = cluster
         self._scheduler = cluster.scheduler
@@ -298,7 +301,9 @@ class Machine:
     def compute_step(self, process: Process) -> None:
         """Takes the time of a forward and a backward pass."""
         is_slow = self._scheduler.now < self._slow_until
-        process.sleep(self.hardware.step_seconds * (SLOWDOWN if is_slow else 1))
+        slowdown = SLOWDOWN_OF_STRAGGLER if self.scenario.straggler == self.number else SLOWDOWN
+        self.step_seconds = self.hardware.step_seconds * (slowdown if is_slow else 1)
+        process.sleep(self.step_seconds)
         while (left := self._hangs_until - self._scheduler.now) > 1e-9:
             process.sleep(left)
         if process is self._deadlocked:

@@ -84,6 +84,7 @@ class Scenario:
         handles_sigterm: whether a script then saves and exits; else it dies.
         status_interval: seconds between two looks of a launcher. The real 0.1 is slow to simulate.
         restarts: whether the launchers have `--restart`.
+        straggler: a machine with the smallest share of the steps, whose slow spells are extreme.
         seed: of the random numbers that processes draw.
     """
 
@@ -101,6 +102,7 @@ class Scenario:
     handles_sigterm: bool = True
     status_interval: float = 2.0
     restarts: bool = False
+    straggler: int | None = None
     seed: int = 0
 
     def crossing_seconds(self) -> float:

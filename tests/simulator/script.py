@@ -24,6 +24,8 @@ from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.rendezvous import exchange_shapes
 from thinwire.script.joined.speeds.first import SpeedInfo
+from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN
+from thinwire.script.joined.speeds.stragglers import Stragglers
 from thinwire.script.joined.status import StatusTracker
 from thinwire_cli.join.host import Admission
 
@@ -196,6 +198,8 @@ class Script:
         runner.on_begin.append(self._round_begins)
         runner.on_applied.append(lambda _: self._take_run_state())
         self._watch_residual()
+        if self._scenario.straggler is not None:
+            self._watch_stragglers(self._scenario.straggler)
         self._take_run_state()
         self._tracker.has_joined(protocol, runner)
 
@@ -233,6 +237,7 @@ class Script:
             samples=BATCH * (self.step - self._step_of_last_round),
             step=self.step,
             rates=[LEARNING_RATE],
+            seconds=0.0 if self._scenario.straggler is None else self._machine.step_seconds,
         )
         self._step_of_last_round = self.step
         self.attempts.append(Attempt(self.step))
@@ -240,6 +245,14 @@ class Script:
             round = self.optimizer.runner.on_way[-1]
             with round.took.running(), round.coding.running():
                 self.process.sleep(self._machine.hardware.coding_seconds)
+
+    def _watch_stragglers(self, slowest: int) -> None:
+        """Does what `StepCounter` does, as if that machine's share could shrink no further."""
+        stragglers = Stragglers()
+        steps = [MAX_SLOWDOWN] * self._identity.machines
+        steps[slowest] = 1
+        self.protocol.stragglers = stragglers.machines
+        self.protocol.on_metadata.append(lambda metadata: stragglers.after_round(metadata, steps))
 
     def _watch_residual(self) -> None:
         """Notes what each round tells the worker to do with its update."""

@@ -55,7 +55,7 @@ class Objects(Store):
     def __init__(self, on_create: Callable[[str, bytes], None]) -> None:
         self.data: dict[str, bytes] = {}
         self._folders: defaultdict[str, dict[str, None]] = defaultdict(dict)
-        self._on_create = on_create
+        self.on_create = on_create
 
     def __str__(self) -> str:
         return "the store"
@@ -64,7 +64,7 @@ class Objects(Store):
         if name in self.data:
             return False
         self.data[name] = data
-        self._on_create(name, data)
+        self.on_create(name, data)
         while name:
             name, _, last = name.rpartition("/")
             self._folders[name][last] = None

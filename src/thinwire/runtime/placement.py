@@ -174,7 +174,7 @@ def _drift_bytes(worker: Worker) -> int:
 def _described(worker: Worker, plan: Plan) -> str:
     residual = worker.state.exchange_state.get("residual")
     dtype = "" if residual is None else str(residual.dtype).removeprefix("torch.")
-    what = f"The anchor and a {dtype} residual are" if dtype else "The anchor is"
+    what = f"The global model and a {dtype} residual are" if dtype else "The global model is"
     parts = [f"{what} on {'the GPU' if plan.on_card else 'the host, where rounds are slower'}"]
     if worker.settings.overlaps:
         parts.append("rounds may overlap" if plan.overlaps else "no round overlaps")

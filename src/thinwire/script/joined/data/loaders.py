@@ -346,8 +346,8 @@ class MachineData:
             factor = batch_factor(self.work().samples, self.plan.steps)
             LOG.info(
                 "a step covers %.3g times the data, and so do a warm-up, a schedule or an EMA that "
-                "counts steps. To train as one machine does, divide its batch size by %.3g; a run "
-                "of many thousand steps can keep it", factor, factor,
+                "counts steps. To train as one machine does, divide its batch size by %.3g, if you "
+                "have not yet; a run of many thousand steps can keep it", factor, factor,
             )  # fmt: skip
         if 0 < full_length * shard.fraction < 1 and self.plan.steps[self.machine]:
             text = f"has %d batches, too few to shard. Use a smaller batch size. {OWN_DATA_HINT}"

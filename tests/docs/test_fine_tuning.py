@@ -1,0 +1,79 @@
+"""The commands of docs/fine-tuning.md run in two network namespaces, with a tiny base model."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.docs.test_two_machines import ADDRESSES, LIMIT, ended, joined, machines  # noqa: F401
+
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs" / "fine-tuning.md").read_text(encoding="utf-8")
+RENTED, HOME = "attic", "cellar"
+SLOW_WHILE_HELD = """
+import os, time
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+register_optimizer_step_pre_hook(
+    lambda *_: time.sleep(2 * (os.path.exists("../held") and bool(os.listdir("out"))))
+)
+"""
+"""Else the tiny model would have finished before the preemption."""
+
+
+def wait_until(condition, process) -> None:
+    deadline = time.monotonic() + LIMIT
+    while not condition():
+        assert process.poll() is None, ended(process).text
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.network
+def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None:  # noqa: F811
+    peft = pytest.importorskip("peft")
+    jobs = pytest.importorskip("tests.trainers.finetuning_jobs")
+    page = PAGE.replace("rented.example", ADDRESSES[RENTED])
+    plan, key, listen, join, status = re.findall(r"^thinwire .*", page, re.MULTILINE)
+    folder = machines.folder
+    disks = {name: folder / f"disk-{name}" for name in ADDRESSES}
+    script = (ROOT / "examples" / "finetune.py").read_text(encoding="utf-8")
+    for disk in disks.values():
+        # A folder of the model's name takes the place of the download.
+        jobs.base().save_pretrained(disk / "HuggingFaceTB/SmolLM2-135M")
+        jobs.tokenizer().save_pretrained(disk / "HuggingFaceTB/SmolLM2-135M")
+        (disk / "finetune.py").write_text(SLOW_WHILE_HELD + script)
+
+    def start(name: str, command: str):
+        disk = str(disks[name])
+        return machines.start(name, f"cd {disk} && exec {command}", XDG_CACHE_HOME=disk)
+
+    planned = ended(start(HOME, plan)).text
+    shown = re.search(r"^forecast .*?(?=^```)", PAGE, re.MULTILINE | re.DOTALL)[0]
+    assert [line for line in shown.splitlines() if " ".join(line.split()) not in planned] == []
+    assert ended(start(HOME, key)).code == 0
+    shutil.copy(disks[HOME] / "run.key", disks[RENTED])
+
+    (folder / "held").touch()
+    rented = start(RENTED, listen)
+    home = start(HOME, join)
+    wait_until((disks[RENTED] / "out/checkpoint-16/trainer_state.json").exists, rented)
+    assert re.search(r"0 training .* 1 training", ended(start(HOME, status)).text)
+    rented.terminate()
+    assert rented.wait(LIMIT) != 0
+    returned = start(RENTED, listen)
+    assert any("continues the run" in line for line in returned.stdout)
+    (folder / "held").unlink()
+
+    results = [ended(home), ended(returned)]
+    assert [result.code for result in results] == [0, 0], results
+    assert "by SIGTERM. The same command brings it back" in results[0].text
+    assert any("all 2 machines have saved the same model" in each.text for each in results), results
+    files = [disk / "out/adapter/adapter_model.safetensors" for disk in disks.values()]
+    assert files[0].read_bytes() == files[1].read_bytes()
+    model = peft.PeftModel.from_pretrained(jobs.base(), files[0].parent)
+    assert any(p.any() for name, p in model.named_parameters() if "lora_B" in name)
