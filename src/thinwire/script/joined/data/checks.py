@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -196,8 +196,9 @@ class DataChecks:
                 self._warn(
                     "machines-differ",
                     "hashes",
-                    "machines %d and %d have different values of PYTHONHASHSEED, so classes that "
-                    "are numbered by a set differ. Give both the same value, or none",
+                    "machines %d and %d hash strings differently, so classes that are numbered by "
+                    "a set differ. Sort such sets; or give both the same PYTHONHASHSEED, or none, "
+                    "and do not mix Python 3.10 with a later one",
                     machine, rank,
                 )  # fmt: skip
             if own.data and other.data:
@@ -442,7 +443,10 @@ class DataChecks:
         if total:
             steps = attributes["last_epoch"]
             counts_steps = 2 * steps > self._rounds.script_steps
-            is_cut_short = counts_steps and abs(steps / total / fraction - 1) < 0.1
+            # Earlier epochs may have had another ratio of steps.
+            fractions = [fraction, *(self._fraction_under(plan.steps) for plan in data.plans[:-1])]
+            is_explained = 0.9 * min(fractions) < steps / total < 1.1 * max(fractions)
+            is_cut_short = counts_steps and is_explained and steps < total
             where = f"at step {steps:,} of {total:,}"
         else:
             # A rate that changes in every round depends on steps, and not on epochs.
@@ -460,6 +464,11 @@ class DataChecks:
                 "len(loader)",
                 where, 100 * fraction,
             )  # fmt: skip
+
+    def _fraction_under(self, steps: Sequence[int]) -> float:
+        """Returns this machine's share of the data under a ratio of steps."""
+        samples = [n * each for n, each in zip(steps, self._data.work().samples, strict=True)]
+        return samples[self._data.machine] / sum(samples)
 
     def training_ends(self, is_last: bool) -> None:
         """Runs the final checks, and logs the sample count if no other optimizer has rounds."""
