@@ -120,11 +120,13 @@ class Cluster:
         return Objects(self._created)
 
     def take_disks_of(self, stopped: Cluster) -> None:
-        """Begins with the store and the disks of an earlier run; a new machine gets a checkpoint."""
+        """Begins with the store and the disks of a stopped run; new machines get a checkpoint."""
         for machine, old in zip(self.machines, stopped.machines, strict=False):
             machine.disk = old.disk
         for machine in self.machines[len(stopped.machines) :]:
             machine.disk.checkpoint = stopped.machines[0].disk.checkpoint
+        # The stop has ended each script by a signal, and not all at one step.
+        self.struck += [Fault("SIGTERM", m.number, m.scripts[-1].step) for m in stopped.machines]
         self.bucket = stopped.bucket
         self.store.on_create = self._created
 

@@ -24,6 +24,7 @@ from thinwire_cli.join.launcher import Launcher
 from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.port_keeper import PortKeeper
 from thinwire_cli.join.registry import Registry
+from thinwire_cli.join.resize import settle_size
 from thinwire_cli.signals import Interrupted
 
 if TYPE_CHECKING:
@@ -251,6 +252,8 @@ class Machine:
                 str(store), None, self.number, N, own_data=False, restarts=restarts
             )
             return Launcher(options, Registry(store, N, process), self).run(None)
+        registry = Registry(self.disk.folder, N, process)
+        settle_size(registry, decides=True)
         self._is_claimed = False
         process.wait_until(lambda: self.listener is None or not self.listener.is_open)
         self.listener = Listener(self.disk.folder, self.link, process)
@@ -258,7 +261,7 @@ class Machine:
             "/run", Address.of("0.0.0.0:7077"), self.number, N, own_data=False, restarts=restarts
         )
         keeper = PortKeeper(self, Registry(self.disk.folder, None, process), self.number)
-        return Launcher(options, Registry(self.disk.folder, N, process), self).run(keeper)
+        return Launcher(options, registry, self).run(keeper)
 
     def _launcher_has_exited(self) -> None:
         self._launcher = self._command = None

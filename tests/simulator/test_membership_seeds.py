@@ -11,7 +11,8 @@ from tests.simulator.scenario import Fault, Hardware, from_seed
 from thinwire_cli.join.registry import Registry
 
 SEEDS = [pytest.param(n, marks=[pytest.mark.exhaustive] if n >= 6 else []) for n in range(60)]
-DAY = 86_400
+LIMIT = 3 * 3600
+"""Virtual seconds by which a run is long overdue."""
 
 
 @pytest.mark.slow
@@ -21,11 +22,11 @@ def test_a_straggler_is_not_waited_for_until_it_is_quick_again(seed: int) -> Non
     N = len(drawn.machines)
     straggler = seed % N
     # Its own faults strike once the others have stopped waiting.
-    faults = [replace(fault, step=40 + fault.step) for fault in drawn.faults]
-    faults.append(Fault("slow steps", straggler, step=7, counts="writes", seconds=30.0))
+    faults = [replace(fault, step=48 + fault.step) for fault in drawn.faults]
+    faults.append(Fault("slow steps", straggler, step=15, counts="writes", seconds=30.0))
     machines = (Hardware(mbit=drawn.parameters / 1e5, step_seconds=0.025),) * N
     changes = {"machines": machines, "straggler": straggler, "faults": tuple(faults)}
-    cluster = play(replace(drawn, steps=320, H=8, **changes))
+    cluster = play(replace(drawn, steps=480, H=8, **changes))
     check(cluster)
     if not drawn.faults:
         assert "rounds do not wait for it" in str(cluster.timeline)
@@ -36,26 +37,26 @@ def test_a_straggler_is_not_waited_for_until_it_is_quick_again(seed: int) -> Non
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_stopped_run_continues_with_another_number_of_machines(seed: int) -> None:
     drawn = from_seed(seed)
-    listener = None if drawn.listener is None else 0
-    after = replace(drawn, listener=listener, steps=drawn.steps + 64, save_every=10)
-    shrinks = len(after.machines) == 2 or seed % 2
+    after = replace(drawn, steps=drawn.steps + 64, save_every=10)
+    shrinks = len(after.machines) == 2 or bool(after.listener) or seed % 2 == 1
     machines = (*after.machines, after.machines[0]) if shrinks else after.machines[:-1]
-    with closing(Cluster(replace(after, machines=machines, faults=()))) as stopped:
-        for second in range(DAY):
+    with closing(Cluster(replace(after, machines=machines, faults=(), seed=-1 - seed))) as stopped:
+        for second in range(LIMIT):
             stopped.run(second)
             if stopped.decided:
                 break
         registry = Registry(stopped.store)
         registry.seed = registry.find()
         registry.ask_to_stop()
-        stopped.run(DAY)
-        assert stopped.is_done, stopped.timeline
+        stopped.run(LIMIT)
+        assert stopped.is_done, str(stopped.timeline)
     last = History(stopped).rounds[max(stopped.decided)].manifest
 
     with closing(Cluster(after)) as cluster:
         cluster.take_disks_of(stopped)
-        cluster.run(DAY / 4)
+        cluster.run(LIMIT)
     check(cluster)
     if not any(fault.kind == "lost listener" for fault in cluster.struck):
         rounds = History(cluster).rounds
-        assert rounds[min(rounds)].manifest.after == last.digest, cluster.timeline
+        assert rounds[min(rounds)].manifest.after == last.digest, str(cluster.timeline)
+    assert f"machine {len(after.machines)} " not in str(cluster.timeline)

@@ -717,7 +717,8 @@ class JoinProtocol(StoreRounds):
     def _log_changes(self, round: int, manifest: RoundManifest) -> None:
         """Logs which other machines have come into a round, or have dropped out unexplained."""
         last = self._manifests.last
-        before = set(last.ranks if last else manifest.ranks)
+        # Before a stop the run may have had more machines.
+        before = {machine for machine in (last or manifest).ranks if machine < self.N}
         explained = {*manifest.ranks, *manifest.left, *self._excused(), self.rank}
         for machine in sorted(before - explained):
             log_warning(
