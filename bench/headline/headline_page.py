@@ -1,5 +1,15 @@
 """The page of the README's headline, from its stored rows."""
 
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+from typing import NamedTuple
+
+from stored import Row, find, source, table
+
+from thinwire.base.units import format_size
+
 NAME = "headline"
 RATE = 50e6
 TRIP = 0.05
@@ -9,3 +19,120 @@ MUON = "one machine, Muon"
 DDP = "two machines, DDP"
 MBITS = (20, 100, 1000)
 STEPS = 600
+TOKENS = 8192
+FLOPS = 100e12
+"""Of the simulation: a machine's steps, the tokens of each, and its GPU's operations a second."""
+
+ABOUT = f"""\
+The first two tables are whole runs of the README's commands with default settings. A machine is a
+network namespace with one CPU thread, and no step sleeps. The link has {RATE / 1e6:g} Mbit/s and a
+round trip of {1e3 * TRIP:g} ms. Two machines take half of the batch each.
+
+**Seconds** run from the beginning of the first step until all machines have saved their file.
+**Traffic** is all that the first machine's interface counted, in both directions together, from the
+start of the command to its end. Both machines of thinwire saved the same weights, bit for bit."""
+LORA = """\
+[The guide's script](../../docs/fine-tuning.md) trains adapters of 2.44 M parameters for Hugging
+Face's pretrained SmolLM2-135M, in 96 steps of 128 tokens."""
+LORA_NOTES = """\
+The limit is a speed-up of 2. Here the two cores that train also compress the updates, run the
+listener, and copy the frozen base into its folder.
+
+DDP does not send the model at its start either. AdamW has the script's learning rate in all three
+rows. Muon has the better of that rate and three times as much."""
+NANOGPT = """\
+The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
+for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
+Tiny Shakespeare. We ran it without an edit, and on two machines with `--batch_size=6`."""
+NANOGPT_NOTES = """\
+The script prints an estimate from 20 random batches, and keeps the checkpoint with the best one.
+"Held-out loss" scores that file on all of the validation text. Since the file may be from an
+earlier step, these seconds run to the end of the script. thinwire's lower loss is no merit of a
+second machine: it orthogonalizes its updates, and [Muon gains more on one](peers.md)."""
+SCALE = f"""\
+**Every cell is simulated.** Join mode's own protocol runs in virtual time, through a listener, with
+a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,} tokens on
+a GPU that sustains {FLOPS / 1e12:g} TFLOP/s. A cell has the speed-up over one such machine on the
+same data, and the traffic of a link in both directions together."""
+SCALE_NOTES = """\
+A star marks a run that warns that it will not pay. More tokens in a step help as much as a faster
+link does. At 1,000 Mbit/s a run chooses shorter rounds, which cost more compression and less loss.
+The time of compression on a GPU is [an estimate](gpu_model.md). The simulation says nothing about
+the loss; [small models show what slow links cost](budgets.md)."""
+
+
+class Result(NamedTuple):
+    """The means of one method's runs."""
+
+    method: str
+    runs: int
+    seconds: float
+    loss: float
+    bytes: float
+
+    @staticmethod
+    def of(rows: Sequence[Row], job: str, method: str) -> Result:
+        own = find(rows, job=job, method=method)
+        means = (fmean(row[name] for row in own) for name in ("seconds", "loss", "bytes"))
+        return Result(method, len(own), *means)
+
+    @property
+    def traffic(self) -> str:
+        return format_size(self.bytes) if self.method in (THINWIRE, DDP) else ""
+
+    def cells(self, alone: Result) -> list[str]:
+        times = [f"{self.seconds:.0f}", f"{alone.seconds / self.seconds:.2f}"]
+        return [self.method, str(self.runs), *times, self.traffic, f"{self.loss:.3f}"]
+
+
+HEAD = ["", "runs", "seconds", "speed-up", "traffic", "held-out loss"]
+
+
+def lora_results(rows: Sequence[Row]) -> list[Result]:
+    return [Result.of(rows, "lora", method) for method in (ALONE, MUON, DDP, THINWIRE)]
+
+
+def _lora(rows: Sequence[Row]) -> str:
+    results = lora_results(rows)
+    return table(HEAD, [each.cells(results[0]) for each in results])
+
+
+def _nanogpt(rows: Sequence[Row]) -> str:
+    alone = Result.of(rows, "nanogpt", ALONE)
+    lines = [
+        [*Result.of(rows, "nanogpt", row["method"]).cells(alone), f"{row['printed']:.3f}"]
+        for row in rows
+    ]
+    return table([*HEAD, "printed at step 2,000"], lines)
+
+
+def _count(parameters: float) -> str:
+    return f"{parameters / 1e9:g} B" if parameters >= 1e9 else f"{parameters / 1e6:g} M"
+
+
+def _scale(rows: Sequence[Row]) -> str:
+    lines = []
+    for parameters, trained, step in sorted(
+        {(r["parameters"], r["trained"], r["step"]) for r in rows}
+    ):
+        what = "all weights" if trained == parameters else f"LoRA, {_count(trained)}"
+        line = [_count(parameters), what, f"{step:.2g} s"]
+        for mbit in MBITS:
+            (row,) = find(rows, parameters=parameters, trained=trained, mbit=mbit)
+            star = "\\*" if row["warns"] else ""
+            line.append(f"{row['speedup']:.2f}{star}; {format_size(row['bytes'])}")
+        lines.append(line)
+    return table(["model", "trains", "a step", *(f"{mbit:,} Mbit/s" for mbit in MBITS)], lines)
+
+
+def page(rows: Sequence[Row]) -> list[str]:
+    """Returns the paragraphs and tables of the page."""
+    parts = ["# What a second machine gains", ABOUT]
+    for job, title, before, make_table, after in (
+        ("lora", "LoRA on SmolLM2-135M", LORA, _lora, LORA_NOTES),
+        ("nanogpt", "A published recipe", NANOGPT, _nanogpt, NANOGPT_NOTES),
+        ("scale", "To scale", SCALE, _scale, SCALE_NOTES),
+    ):
+        own = find(rows, job=job)
+        parts += [f"## {title}", before, make_table(own), source(own), after]
+    return parts

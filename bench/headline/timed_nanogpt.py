@@ -22,6 +22,7 @@ def note_first_step(*_):
 sys.path.insert(0, ".")
 hook = torch.nn.modules.module.register_module_forward_pre_hook(note_first_step)
 names = runpy.run_path("train.py", run_name="__main__")
+found["saved"] = time.time()  # Its best checkpoint may be an earlier one.
 
 file = Path(names["out_dir"], "ckpt.pt")
 weights = torch.load(file)["model"]
@@ -31,7 +32,6 @@ text = torch.tensor(np.fromfile(f"{names['data_dir']}/val.bin", np.uint16).astyp
 windows = text.unfold(0, names["block_size"] + 1, names["block_size"])
 with torch.no_grad():
     sums = [len(w) * model(w[:, :-1], w[:, 1:].contiguous())[1] for w in windows.split(64)]
-found["saved"] = file.stat().st_mtime
 found["loss"] = float(sum(sums)) / len(windows)
 found["printed"] = float(names["losses"]["val"])
 found["model"] = hashlib.sha256(b"".join(t.numpy().tobytes() for t in weights.values())).hexdigest()

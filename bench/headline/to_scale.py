@@ -13,7 +13,7 @@ import torch
 
 sys.path += [str(Path(__file__).resolve().parents[depth]) for depth in (1, 2)]
 import stored
-from headline_page import MBITS, NAME, STEPS, TRIP
+from headline_page import FLOPS, MBITS, NAME, STEPS, TOKENS, TRIP
 
 from tests.simulator.cluster import play
 from tests.simulator.invariants import check
@@ -23,9 +23,6 @@ from thinwire.runtime.pacer import CODING_ON_GPU
 COMMAND = "python bench/headline/to_scale.py"
 ADAPTERS = {135e6: 4.9e6, 1e9: 11e6, 7e9: 40e6}
 """For each model, about the parameters of LoRA with rank 16 on all linear layers."""
-TOKENS = 8192
-FLOPS = 100e12
-"""The tokens of one machine's step, and the operations a second that its GPU sustains."""
 
 
 def simulate(trained: float, step: float, mbit: float) -> stored.Row:

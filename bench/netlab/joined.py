@@ -1,7 +1,7 @@
 """Joined machines that share one port, beside the same script on the fastest machine alone.
 
     sudo python bench/netlab/joined.py               # stores its table
-    sudo python bench/netlab/joined.py --slow-link   # an unchanged Trainer script at a budget of 0.02
+    sudo python bench/netlab/joined.py --slow-link   # a Trainer script at a budget of 0.02
 
 The scripts know of one machine only. Their passes sleep, as if they waited for a GPU.
 """

@@ -94,7 +94,7 @@ def by_stage(rows: Sequence[Row]) -> str:
     tasks = [task for task in TASKS if any(row["H"] != 8 for row in find(own, task=task))]
     lines = [
         [
-            *map(str, (H, late, H + overlap)),
+            *map(str, (H, late, H + late)),
             *(against_ddp(rows, t, method="isoloco", workers=4, H=H, late=late) for t in tasks),
         ]
         for H, late in sorted({(row["H"], row["late"]) for row in own})
