@@ -62,7 +62,8 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
     braked = (full * worker.monitor.factors).tolist()
     boosted = partial(Gain.of, boost=_boost(worker))
     gains = map(boosted, braked, risen.tolist(), hidden_of(worker))
-    is_non_iid = worker.gathers and worker.drift.has_begun
+    # Of two workers, each one's residual is half of the mean, and a shorter lookahead costs loss.
+    is_non_iid = worker.drift.has_begun and worker.present > 2 and worker.gathers
     return [gain._replace(is_non_iid=is_non_iid) for gain in gains]
 
 
