@@ -1,8 +1,4 @@
-"""Fine-tunes a language model with LoRA and Hugging Face's Trainer, on Python's documentation.
-
-It is written for one machine, and resumes from its last checkpoint. docs/fine-tuning.md runs it on
-two.
-"""
+"""LoRA with Hugging Face's Trainer, written for one machine; docs/fine-tuning.md runs it on two."""
 
 import argparse
 from pydoc_data.topics import topics

@@ -148,7 +148,7 @@ def run(
 ) -> None:
     """Train an unchanged script on several machines, with compressed rounds.
 
-    Join mode (--join or --listen): each machine runs the command that works on it alone.
+    Join mode (--join, --listen): each machine runs what works on it alone.
     thinwire run --join s3://team/run --machine 0/2 python train.py
 
     DDP mode: put it before a command that already runs DDP across machines.

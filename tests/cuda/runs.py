@@ -126,4 +126,4 @@ def faults(
 
 def places_in(output: str) -> set[str]:
     """Returns where the log says that the state of the rounds is."""
-    return set(re.findall(r"anchor .*?(?:is|are) on the (GPU|host)", output))
+    return set(re.findall(r"The global model .*?(?:is|are) on the (GPU|host)", output))
