@@ -15,7 +15,7 @@ from thinwire.base.flat import Spans
 from thinwire.base.value import Value
 from thinwire.compress import ByTensor, Chain, Compressor
 from thinwire.compress.base import Everything, Float32
-from thinwire.compress.staged import LimitedTopK
+from thinwire.compress.staged import FlushingTopK, LimitedTopK
 from thinwire.exchange.base import ExcludingRanks
 from thinwire.exchange.partial_gather import GatherListed
 from thinwire.simulate.virtual_time import Compute
@@ -34,6 +34,7 @@ COMPRESSORS: tuple[Compressor, ...] = (
     TopK(density=0.6, small_dense=True),
     TopK(density=0.1, thinning=0.75),
     LimitedTopK(density=0.05, unlimited=0.2),
+    FlushingTopK(density=0.05),
     RandK(density=0.2, thinning=0.5),
     RandK(k=3),
     RandK(density=0.3, scope="global"),
@@ -210,6 +211,7 @@ NAMES = {
     **{name: getattr(tw, name) for name in tw.__all__},
     **{c.__name__: c for c in (Chain, Compute, Everything, Float32, ExcludingRanks, GatherListed)},
     "LimitedTopK": LimitedTopK,
+    "FlushingTopK": FlushingTopK,
 }
 """What a repr may name: the public door, and the halves it completes a lone half with."""
 
