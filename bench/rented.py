@@ -1,6 +1,6 @@
 """Seeded stories of rented machines: kills, preemptions, empty disks, a lost listener, evaluations.
 
-    python bench/rented.py             # 12 scenarios, four at a time; stores its table
+    python bench/rented.py             # 50 scenarios, four at a time; stores its table
     python bench/rented.py --waits     # a few, one at a time, for the time that is lost in waiting
 
 Each machine runs the manual's loop around `thinwire run` on loopback, with a folder as its disk.
@@ -363,7 +363,7 @@ def main() -> None:
 
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--waits", action="store_true", help="time a few stories, one at a time")
-    parser.add_argument("--stories", type=int, default=12, help="how many fault scenarios")
+    parser.add_argument("--stories", type=int, default=50, help="how many; 50 take 35 minutes")
     parser.add_argument("--seeds", type=int, nargs="+", help="only these stories; stores nothing")
     parser.add_argument("--keep", type=Path, help="a folder for the disks and logs of all stories")
     args = parser.parse_args()

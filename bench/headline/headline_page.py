@@ -39,7 +39,8 @@ The limit is a speed-up of 2. Here the two cores that train also compress the up
 listener, and copy the frozen base into its folder.
 
 DDP does not send the model at its start either. AdamW has the script's learning rate in all three
-rows. Muon has the better of that rate and three times as much, so only it was tuned."""
+rows. Muon has the better of that rate and three times as much, so only it was tuned.
+Its other run took 188 s for the same work, so times on this host vary by about a tenth."""
 NANOGPT = """\
 The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
 for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
@@ -47,8 +48,8 @@ Tiny Shakespeare. We ran it without an edit, and on two machines with `--batch_s
 NANOGPT_NOTES = """\
 The script prints an estimate from 20 random batches, and keeps the checkpoint with the best one.
 "Held-out loss" scores that file on all of the validation text. Since the file may be from an
-earlier step, these seconds run to the end of the script. thinwire's lower loss is no merit of a
-second machine: it orthogonalizes its updates, and [Muon gains more on one](peers.md).
+earlier step, these seconds run to the end of the script. thinwire's lower loss probably comes from
+its orthogonalized updates: on another GPT, [Muon gains more on one machine](peers.md).
 
 **The second machine saved no time here,** though the log forecast a speed-up of 1.45. A forecast
 assumes that half of a batch takes half of the time, and leaves out the script's evaluations."""

@@ -103,7 +103,7 @@ def run(
     """Runs a command on machines whose steps take so many seconds; a single one has no thinwire.
 
     Returns:
-        What the first machine has found; all `steps`, the `bytes` on its link, and the `log`.
+        What the first machine has found, the `bytes` on its link, and the `log`.
     """
     import jobs
     from lab import PORT, Lab
@@ -128,8 +128,7 @@ def run(
         found = [json.loads(Path(folder, f"{host}").read_text()) for host in range(N)]
         sent = max(lab.counters(lab.names[0]))
     assert len({each["model"] for each in found}) == 1, "the machines have saved different models"
-    steps = ", ".join(str(each["steps"]) for each in found)
-    return {**found[0], "steps": steps, "bytes": sent, "log": log}
+    return {**found[0], "bytes": sent, "log": log}
 
 
 def named(speeds: Sequence[float]) -> str:

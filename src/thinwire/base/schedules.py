@@ -116,7 +116,7 @@ SHORT_WARM_UP = 1
 """The `sparsity` with which round r is as sparse as the compressor's round r (r + 2). No run
 chooses it, but stored runs and logged schedules have it."""
 FLUSH_SMALL = 2
-"""The `sparsity` of a last round on a fast link: as with 0, but small tensors are sent whole."""
+"""The `sparsity` of a last round without a limit: as with 0, but small tensors are sent whole."""
 
 
 @dataclass(frozen=True, repr=False)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -436,7 +436,8 @@ class DataChecks:
         is_slower = data.plan.steps[data.machine] < max(data.plan.steps)
         if not data.sharded_loaders or self._rounds.state_keeper.run_has_ended or is_slower:
             return
-        fraction = self._newest_shard().fraction
+        shard = self._newest_shard()
+        fraction = shard.fraction
         attributes = scheduler or {}
         totals = (attributes.get(name) for name in TOTAL_STEPS_ATTRIBUTES)
         total = next((each for each in totals if each), 0)
@@ -444,7 +445,8 @@ class DataChecks:
             steps = attributes["last_epoch"]
             counts_steps = 2 * steps > self._rounds.script_steps
             # Earlier epochs may have had another ratio of steps.
-            fractions = [fraction, *(self._fraction_under(plan.steps) for plan in data.plans[:-1])]
+            earlier = (replace(shard, steps=plan.steps).fraction for plan in data.plans[:-1])
+            fractions = [fraction, *earlier]
             is_explained = 0.9 * min(fractions) < steps / total < 1.1 * max(fractions)
             is_cut_short = counts_steps and is_explained and steps < total
             where = f"at step {steps:,} of {total:,}"
@@ -464,11 +466,6 @@ class DataChecks:
                 "len(loader)",
                 where, 100 * fraction,
             )  # fmt: skip
-
-    def _fraction_under(self, steps: Sequence[int]) -> float:
-        """Returns this machine's share of the data under a ratio of steps."""
-        samples = [n * each for n, each in zip(steps, self._data.work().samples, strict=True)]
-        return samples[self._data.machine] / sum(samples)
 
     def training_ends(self, is_last: bool) -> None:
         """Runs the final checks, and logs the sample count if no other optimizer has rounds."""

@@ -38,7 +38,7 @@ MIN_SAVED_MS_IF_LARGE = 300
 LARGE_SPEEDUP_IN_LOCKSTEP = 3.0
 MIN_SAVED_MS_IN_LOCKSTEP = 20_000
 """Replace the usual limits while scripts without a sharded loader take equally many steps. Another
-ratio parts their step counts for good, so that they evaluate and save different models."""
+ratio makes their step counts diverge for good, so that they evaluate and save different models."""
 MIN_SPEEDUP_TO_WARN = 1.25
 """If the plan cannot change, a warning is logged from this speedup on."""
 
