@@ -59,13 +59,14 @@ def test_it_holds_with_owners_of_segments_and_in_sites(N, shards, fragments) -> 
 
 
 @pytest.mark.parametrize("gain", [0.3, 1.0, 1.4, 2.0])
-def test_with_the_lead_no_delay_makes_an_error_grow(gain) -> None:
+@pytest.mark.parametrize("is_deep", [False, True])
+def test_with_the_lead_no_delay_makes_an_error_grow(gain, is_deep) -> None:
     """The manual's argument, for entries that are sent at random times."""
     draws = np.random.default_rng(0)
     reach, chance = draws.random((2, 1000))
     error, pending, bound = np.ones(1000), np.zeros(1000), np.ones(1000)
     for _ in range(200):
-        pending += gain * reach * (error - Gain(gain).lead * pending)
+        pending += gain * reach * (error - Gain(gain, is_deep=is_deep).lead * pending)
         sent = pending * (draws.random(1000) < chance**3)
         error, pending = error - sent, pending - sent
         before, bound = bound, np.maximum(abs(error), abs(error - pending))
@@ -92,6 +93,17 @@ def test_a_single_overshoot_does_not_stop_a_tensor() -> None:
         brake = brake.after(place * ones, sample, full)
         gains.append(brake.factors[0] * 4)
     assert 0.5 < min(gains) < 1
+
+
+@pytest.mark.parametrize(("layers", "lead"), [(1, 0.8), (2, 0.5)])
+def test_only_a_shallow_model_trains_ahead_by_more_than_half(layers, lead) -> None:
+    workers = []
+    for rank in range(2):
+        model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(layers)))
+        inner = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+        workers.append(tw.LocalSGD(model, inner, group=tw.Seat(rank, 2), **tw.isoloco(1)))
+    tw.LockStep(workers).step()
+    assert max(gain.lead for gain in gains_of(workers[0].worker, 1)) == lead
 
 
 def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:

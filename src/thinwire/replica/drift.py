@@ -58,7 +58,7 @@ HIDDEN_RATE = 0.04
 larger outer step size, and so answers a shift more strongly."""
 NORM_RATE = 0.01
 """The rate at which the average norms follow those of each round."""
-MOMENTUM = 8
+MOMENTUM = 6
 """A shift needs about so many steps to show in an update, so shorter rounds get a lower rate."""
 SAMPLE, TENSORS = 256, 16
 """A sample has so many entries, of at most so many tensors."""
@@ -214,8 +214,10 @@ class Drift:
             of_gradients, of_updates = norms
             # The larger norm, so that no sudden long update moves a shift far.
             factors = of_gradients / torch.maximum(of_updates, latest)
-            # The mean of N sparse updates is about sqrt(N) times shorter than each of them.
-            factors *= (4 / len(outcome.results[0].updates)) ** 0.5
+            # The mean of N sparse updates is about sqrt(N) times shorter than each of them. Of
+            # few workers, each is also a large part of the mean, and so differs less from it.
+            fewer = 4 / len(outcome.results[0].updates)
+            factors *= max(fewer, fewer**0.5)
             differences = flat.pieces(sent.sub_(mean), own)
             for rows, move, factor, is_hidden in zip(
                 own, differences, factors, hidden, strict=True

@@ -61,10 +61,12 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
         return None
     braked = (full * worker.monitor.factors).tolist()
     boosted = partial(Gain.of, boost=_boost(worker))
-    gains = map(boosted, braked, risen.tolist(), hidden_of(worker))
+    hidden = hidden_of(worker)
+    gains = map(boosted, braked, risen.tolist(), hidden)
+    is_deep = any(hidden) and sum(len(shape) > 1 for shape in worker.whole_spans.shapes) > 1
     # Of two workers, each one's residual is half of the mean, and a shorter lookahead costs loss.
     is_non_iid = worker.drift.has_begun and worker.present > 2 and worker.gathers
-    return [gain._replace(is_non_iid=is_non_iid) for gain in gains]
+    return [gain._replace(is_non_iid=is_non_iid, is_deep=is_deep) for gain in gains]
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
