@@ -23,6 +23,7 @@ from thinwire.script.joined.environment import Environment, MachineId
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.rendezvous import exchange_shapes
+from thinwire.script.joined.run_state import goes_further
 from thinwire.script.joined.speeds.first import SpeedInfo
 from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN
 from thinwire.script.joined.speeds.stragglers import Stragglers
@@ -212,7 +213,8 @@ class Script:
         self._tracker.wait_ends()
         optimizer = self.optimizer
         advanced = self.protocol.state.most_advanced
-        if self._has_ended and self.step >= advanced.step + H_at(optimizer.H, optimizer.round):
+        H = H_at(optimizer.H, optimizer.round)
+        if self._has_ended and goes_further(self.protocol.rank, self.step, advanced, H):
             # This script trains for longer than the one that has finished.
             self._has_ended = self.protocol.state.has_ended = False
             self.ended_at_step = None

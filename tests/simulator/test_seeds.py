@@ -11,10 +11,9 @@ from tests.simulator.scenario import QUICK_SEEDS, FaultKind, from_seed
 SEEDS = 5000
 AT_ONCE = 20
 """The seeds of one exhaustive test."""
-FOUND_A_FAULT = (211, 637, 908, 941, 988, 1027, 1427)
+FOUND_A_FAULT = (211, 637, 908, 941, 988, 1027, 1427, 3589)
 """Further seeds that are worth their time in each run of the tests."""
 OPEN_FAULTS = {
-    3589: "a machine that is killed just after it has left trains on, while the other saves",
     3922: "a script that deadlocks before its first step is never taken for hung",
 }
 

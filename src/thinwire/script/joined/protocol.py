@@ -98,6 +98,7 @@ from thinwire.script.joined.run_state import (
     has_ended,
     merged_stages,
     most_advanced_of,
+    repeats_own_end,
     with_first_sparsity,
     with_most_advanced,
 )
@@ -232,7 +233,7 @@ class JoinProtocol(StoreRounds):
 
         members = yield from read_membership(worker.round, self._manifests.last)
         self._manifests.left = members.left
-        self.state.has_ended = self._has_ended({self.rank: self.metadata}, members)
+        self.state.has_ended = self._comes_after_end(members)
         if not self.state.has_ended:
             # A script that resumes has loaded other weights, and must not be advised to start anew.
             resumes = self.metadata.step > 1
@@ -241,6 +242,15 @@ class JoinProtocol(StoreRounds):
             )
         self.driver.has_joined = True
         self._look_for_next_phase()
+
+    def _comes_after_end(self, members: RoundMembership) -> bool:
+        """Returns whether the model is final for the script that has just joined."""
+        # Machines that all start again may mean to train for longer.
+        is_saved = any(peer.state == "finished" for peer in self._peers.values())
+        last = self._manifests.last
+        if is_saved and repeats_own_end(self.rank, self.metadata.step, last, members.left):
+            return True
+        return self._has_ended({self.rank: self.metadata}, members)
 
     def _open_run(self) -> StoreCoroutine[OpenedRun]:
         """Finds the run in the store, or creates it."""

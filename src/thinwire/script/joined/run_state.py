@@ -111,6 +111,30 @@ def has_ended(
     return all(each.slower or each.step < advanced.step + H for each in metadata.values())
 
 
+def repeats_own_end(
+    machine: int, step: int, last: RoundManifest | None, left: Container[int]
+) -> bool:
+    """Returns whether a script that has finished the run resumes from before its last step.
+
+    Its machine may have died just before it saved, and the others have saved the final model.
+    """
+    advanced = most_advanced_of(last)
+    if advanced is None or advanced.rank != machine or machine not in left:
+        return False
+    return 1 < step <= advanced.step
+
+
+def goes_further(machine: int, step: int, advanced: MostAdvanced, H: int) -> bool:
+    """Returns whether a script has passed the end of the one that has finished.
+
+    Example:
+        >>> [goes_further(machine, 25, MostAdvanced(0, 24, []), H=8) for machine in (0, 1)]
+        [True, False]
+    """
+    # Another script may have taken some steps after its last round.
+    return step >= advanced.step + (1 if advanced.rank == machine else H)
+
+
 def with_most_advanced(
     manifest: RoundManifest, metadata: Metadata, last: RoundManifest | None
 ) -> RoundManifest:

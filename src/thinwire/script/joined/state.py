@@ -32,7 +32,7 @@ from thinwire.script.joined.data.checks import DataChecks, SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.protocol import JoinProtocol
-from thinwire.script.joined.run_state import MostAdvanced
+from thinwire.script.joined.run_state import MostAdvanced, goes_further
 from thinwire.script.joined.speeds.step_counter import StepCounter
 from thinwire.script.loads import ROUNDS_STATE_KEY, SCRIPT_STEPS_KEY
 from thinwire.script.manual_steps import ManualSteps
@@ -429,11 +429,10 @@ class StateInStore(StateKeeper):
         for call in (*self.on_step, self.checks.step_ends):
             call()
         rounds = self._rounds
-        # The script that has finished may have taken some steps after its last round.
-        margin = H_at(rounds.H, rounds.round)
+        H = H_at(rounds.H, rounds.round)
         is_further = (
             self.most_advanced is not None
-            and rounds.script_steps >= self.most_advanced.step + margin
+            and goes_further(self._data.machine, rounds.script_steps, self.most_advanced, H)
             and not self._follows
         )
         if self.run_has_ended and is_further:
