@@ -134,6 +134,22 @@ def test_a_second_process_of_a_command_is_a_new_training(tmp_path) -> None:
     assert last_line in [end.stderr.splitlines()[-1] for end in ends]
 
 
+def test_the_files_of_keras_are_compared(tmp_path) -> None:
+    """A stand-in has the module through which Keras saves, and also writes without torch."""
+    (package := tmp_path / "keras/src/saving").mkdir(parents=True)
+    (tmp_path / "keras/__init__.py").touch()
+    (package / "saving_lib.py").write_text("def save_model(model, filepath): print(filepath)")
+    training = TRAINING.partition("print(")[0]
+    saving = "from keras.src.saving import saving_lib\nsaving_lib.save_model(model, 'm.keras')"
+    (script := tmp_path / "train.py").write_text(training + saving)
+    prefix = [*THINWIRE_RUN, "--H", "8", "--join", tmp_path / "run"]
+    commands = [[*prefix, "--machine", f"{m}/2", sys.executable, script, "1"] for m in (0, 1)]
+    run = partial(subprocess.run, capture_output=True, text=True, timeout=240)
+    with ThreadPoolExecutor() as pool:
+        logs = [end.stderr for end in pool.map(run, commands)]
+    assert "all 2 machines have saved the same model, that of step 100 of 100" in "".join(logs)
+
+
 def test_a_machine_that_restarts_finds_its_training_by_the_arguments(tmp_path) -> None:
     def found(arguments: int, last: Training | None) -> Training:
         return Driver(open_store(tmp_path), 0.0).drive(find_training(0, arguments, last))

@@ -50,7 +50,7 @@ PATCHES = {
         ),
         Patch(
             "`torch.save`; under `thinwire run` also safetensors' `save_file`, and the saves of "
-            "`torch.distributed.checkpoint`",
+            "Keras and `torch.distributed.checkpoint`",
             "write the global model, and let machines compare their files",
             "script.libraries.torch:watch_saves script.libraries.torch:watch_torch_save",
         ),

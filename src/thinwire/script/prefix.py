@@ -6,6 +6,7 @@ or begins to train, so a launcher or a data loader's worker process never pays f
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from thinwire.base.command import ON_ROUNDS, command_options
@@ -30,6 +31,15 @@ def in_safetensors(module: Any) -> None:
     from thinwire.script.libraries.torch import watch_saves
 
     watch_saves(module, "save_file", "tensors", "filename")
+
+
+def in_keras(module: Any) -> None:
+    """Lets the follower see the files of Keras, whose models are torch's with that backend."""
+    if "torch" in sys.modules:
+        from thinwire.script.libraries.torch import watch_saves
+
+        for name in {"save_model", "save_weights_only"} & vars(module).keys():
+            watch_saves(module, name, "model", "filepath")
 
 
 def in_distributed_checkpoint(module: Any) -> None:

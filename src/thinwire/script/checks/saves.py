@@ -1,6 +1,6 @@
 """Follows what a script saves, and compares that with the other machines when it ends.
 
-It sees each `state_dict()`, and each file of `torch.save`, safetensors and
+It sees each `state_dict()`, and each file of `torch.save`, safetensors, Keras and
 `torch.distributed.checkpoint`. Checksums tell which round's model a file holds, even if the script
 has kept a copy of it for many epochs.
 """

@@ -12,6 +12,7 @@ AWAITED = {
     "torch": "in_torch",
     "torch.distributed.checkpoint.state_dict_saver": "in_distributed_checkpoint",
     "safetensors.torch": "in_safetensors",
+    "keras.src.saving.saving_lib": "in_keras",
     "transformers.trainer": "in_transformers",
     "lightning.pytorch.trainer.trainer": "in_lightning",
     "pytorch_lightning.trainer.trainer": "in_lightning",
