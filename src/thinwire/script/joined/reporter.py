@@ -15,9 +15,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.base.log import LOG
 from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
+from thinwire.script.checks.precision import LossFall
 from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
@@ -51,6 +53,7 @@ class Reporter:
         self._tracker = StatusTracker(channel)
         self._status = self._tracker.status
         self._losses = LossSum()
+        self._fall = LossFall() if data.machines > 1 else None
         self._end = TotalStepsEstimator(data.batches_of_epoch)
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}
@@ -100,6 +103,8 @@ class Reporter:
         status.left_out = self._counts.missed
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
+        if self._fall and (caution := self._fall.caution(status.loss_sum, status.losses)):
+            LOG.info("%s", caution)
         step = max(self._steps.values())
         last = last or self._end.after_step(step)
         status.steps = self._earlier_steps + max(last, step) if last else 0

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 SHORT_RUN = 2000
 """Steps. Shorter runs lose much by a larger batch; see bench/results/jobs.md."""
+TINY_RUN = 64
+"""Steps. A shorter run has so few rounds that it loses much with any batch."""
 
 
 def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
@@ -43,9 +45,12 @@ def advice_for(steps: int, factor: float, batch_size: int, accumulates: int) -> 
         change = f"use a batch size of {smaller} in place of {batch_size}"
     else:
         return ""
-    return (
+    advice = (
         f"this run has only {steps:,} steps, where one machine alone would take about "
         f"{round(steps * factor):,}, and so short a run learns less in fewer steps. Unless you "
         f"have divided the batch already, {change}, likewise on all machines, and keep the "
         "learning rate"
     )
+    if steps < TINY_RUN:
+        advice += f". With under {TINY_RUN} steps, one machine alone may reach a far lower loss"
+    return advice
