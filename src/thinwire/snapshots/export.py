@@ -304,7 +304,8 @@ def write_model(folder: str | Path, model: Model, kind: Kind, about: Mapping[str
     if "quantized" in notes and not adapters:
         raise ConfigError(
             f"the weight {notes['quantized']!r} is quantized, and only its own library can write "
-            "it. Resume the run, and save the model inside `with optimizer.agreed_model():`"
+            "it. Resume the run, and let the script save the model; with `LocalSGD`, inside "
+            "`with optimizer.agreed_model():`"
         )
     target.mkdir(parents=True, exist_ok=True)
     if kind == "dcp":

@@ -89,7 +89,7 @@ METHODS = (
         qsparse_local_sgd(H=8, compressor=TopK(density=0.01) >> QSGD(bits=4)),
     ),
     # It is not tuned: like a script under `thinwire run`, it keeps DDP's rate.
-    Method("isoloco, H=8 (default)", 0.8, isoloco(H=8)),
+    Method("isoloco, H=8", 0.8, isoloco(H=8)),
 )
 
 

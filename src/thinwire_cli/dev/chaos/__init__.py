@@ -91,7 +91,7 @@ def chaos(
         again = ["thinwire chaos --stories 1", f"--seed {seed} --first {bad[0]['story']}"]
         again += [f"--kind {name}" for name in kind or []] + ["--namespaces"] * namespaces
         raise ThinwireError(
-            f"story {bad[0]['story']}: {problem(bad[0])}; replay it with `{' '.join(again)}`"
+            f"scenario {bad[0]['story']}: {problem(bad[0])}; replay it with `{' '.join(again)}`"
         )
     off = [balance.problem for balance in balances(results) if balance.problem]
     if off:
@@ -112,7 +112,7 @@ def play_all(scenarios: list[Scenario], run: RunLog, drawn: Bars) -> list[dict[s
         _read(player)
         drawn.finish("starting")
         for scenario in scenarios:
-            name = f"story {scenario.number}: {scenario.kind}, {scenario.form}"
+            name = f"scenario {scenario.number}: {scenario.kind}, {scenario.form}"
             drawn.add(name, 1)
             result = _ask(player, scenario.as_dict())
             seeds = _ask(player, {"seeds_of": [scenario.kind, scenario.form]})
@@ -163,7 +163,7 @@ def _read(player: subprocess.Popen[str]) -> dict[str, Any]:
     assert player.stdout is not None
     line = player.stdout.readline()
     if not line:
-        raise ThinwireError(f"the process that plays the stories ended with {player.wait()}")
+        raise ThinwireError(f"the process that plays the scenarios ended with {player.wait()}")
     answer: dict[str, Any] = json_format.loads(line)
     return answer
 
@@ -251,7 +251,7 @@ class Balance:
         if abs(self.mean) <= self.bound + HAIR:
             return None
         return (
-            f"{self.kind}: on average, the accuracy of {self.stories} stories differs by "
+            f"{self.kind}: on average, the accuracy of {self.stories} scenarios differs by "
             f"{100 * self.mean:+.2f} points from their fault-free runs (standard error "
             f"{100 * self.error:.2f}); at most {100 * self.bound:.2f} are allowed"
         )

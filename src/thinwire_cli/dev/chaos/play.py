@@ -288,7 +288,7 @@ def _run_lighthouse(file: Path, host: str) -> int:
 def _keep_complete_sets(path: Path) -> None:
     """Removes the whole files of sets that lack a rank; damaged files stay, and must be noticed.
 
-    The run would resume from such a set without that rank's residual, and a story must end
+    The run would resume from such a set without that rank's residual, and a scenario must end
     bit-identical to an undisturbed run.
     """
     folder, sets = folder_of(path), dict[tuple[int, str], list[str]]()

@@ -74,7 +74,7 @@ def test_demo_leaves_equal_replicas_and_compresses(tiny):
     results = {r["method"]: r for r in tiny[2]["results"]}
     assert all(r["replicas_equal"] for r in results.values())
     assert results["Local SGD, H=8"]["rounds"] == -(-44 // 8)
-    assert results["isoloco, H=8 (default)"]["ratio"] > 100
+    assert results["isoloco, H=8"]["ratio"] > 100
     assert results["TopK-SGD 1%"]["ratio"] > 10
     assert results["Qsparse TopK>>QSGD, H=8"]["ratio"] > 200
     for r in results.values():

@@ -51,7 +51,7 @@ def test_stories_of_a_kind_may_end_one_deviation_from_their_calm_runs_in_the_mea
     (worse,) = balances([result(0.96 - 1.1 * sd)] * 8)
     assert fine.bound == pytest.approx(sd)
     assert fine.problem is None
-    assert "elastic: on average, the accuracy of 8 stories differs by -0.18 points" in str(
+    assert "elastic: on average, the accuracy of 8 scenarios differs by -0.18 points" in str(
         worse.problem
     )
     # Of few scenarios the mean is luck.
