@@ -7,7 +7,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu dist lint warm table clean
 
-demo: .venv/demo ## a plain script alone, and on two machines with a slow line: time, accuracy and bytes
+demo: .venv/demo ## a plain script alone, and on two machines with a slow link: time, accuracy and bytes
 	@$(BIN)/python -m thinwire_cli.demos.demo.script examples/train.py
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger
@@ -29,7 +29,7 @@ test-all: test ## then the long ones: whole enumerations, training, chaos, load,
 fast: .venv/ready ## the tests of `make test` alone
 	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
 
-exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and cards
+exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and GPUs
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m exhaustive
 
 # MINIO=path names the server's program, if it is not on the PATH.
@@ -47,14 +47,14 @@ newest: .venv-newest/ready ## each extra alone from the wheel, then the quick te
 	.venv-newest/bin/thinwire doctor --warm
 	.venv-newest/bin/python -m pytest -n 2 -m "$(QUICK)" -W default
 
-# About 6 GB, once. It needs Linux, a C compiler and no card. TESTS="-k zero" chooses among the tests.
-cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of the cards: tests/cuda/README.md
+# About 6 GB, once. It needs Linux, a C compiler and no GPU. TESTS="-k zero" chooses among the tests.
+cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of the GPUs: tests/cuda/README.md
 	.venv-cuda/bin/thinwire doctor --warm
 	TEST_CARDS=mock .venv-cuda/bin/python -m pytest tests/cuda $(TESTS)
 
 # The doctor needs no more than thinwire itself, and writes thinwire-gpu.json and thinwire-gpu.md.
-# The scripts run even if it fails. pytest names those that need more cards than there are.
-gpu: .venv-cuda/ready ## on real cards: the kernels and their speed, then the scripts of `make cuda`
+# The scripts run even if it fails. pytest names those that need more GPUs than there are.
+gpu: .venv-cuda/ready ## on real GPUs: the kernels and their speed, then the scripts of `make cuda`
 	.venv-cuda/bin/thinwire doctor --gpu; doctor=$$?; \
 	TEST_CARDS=real .venv-cuda/bin/python -m pytest -rs tests/gpu tests/cuda $(TESTS) && exit $$doctor
 

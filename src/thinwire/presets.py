@@ -94,7 +94,7 @@ def qsparse_local_sgd(
 
 @known_names
 def isoloco(H: HSchedule = 8, lr: float | None = None) -> Preset:
-    """Qsparse-local-SGD's compression of evened updates: DDP's loss with DDP's learning rate.
+    """Qsparse-local-SGD's compression of orthogonalized updates, for DDP's learning rate.
 
     With `H="auto"` it is the default of `thinwire run`. Not for a hub.
 
@@ -104,7 +104,7 @@ def isoloco(H: HSchedule = 8, lr: float | None = None) -> Preset:
             learning rate; see `Isotropic`.
 
     Source: IsoLoCo (arXiv 2607.03011).
-    Differs: its authors' code does not compress, and evens out the mean.
+    Differs: its authors' code does not compress, and orthogonalizes the mean.
     """
     outer = Evened() if lr is None else Isotropic(lr)
     return Preset(H=H, compressor=SPARSE, exchange=Auto(), outer=outer)

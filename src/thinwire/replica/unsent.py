@@ -23,7 +23,8 @@ END_IN_CODE = "Call optimizer.finish() on all ranks after the last step"
 END_IN_SCRIPT = "Let all ranks take the same steps, and reach the end of the script"
 KEEP_IN_CODE = "save after finish(), or train for a multiple of a fixed H"
 KEEP_IN_SCRIPT = (
-    "score and save it after the training loop, or give an --H that divides the steps until then"
+    "score and save it after the training loop, or give an --H that divides the steps until then, "
+    "and those of an epoch"
 )
 
 

@@ -43,8 +43,8 @@ def plan(
     steps: Annotated[
         str | None,
         typer.Option(
-            help="How many steps each machine trains in all: 936, 50k. Without it the plan is for "
-            "a run of 10,000."
+            help="How many steps each machine trains in all, or with --speeds the fastest: 936, "
+            "50k. Without it the plan is for a run of 10,000."
         ),
     ] = None,
     tokens: Annotated[

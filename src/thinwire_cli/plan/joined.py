@@ -129,9 +129,10 @@ def show_joined(plan: JoinedPlan, whole: Forecast, job: Job, coding: str) -> Non
     if plan.speedup < MIN_SPEEDUP:
         verdict = f"This run will not pay: it is {verdict}. {why_it_does_not_pay(whole, route)}"
     overlap = f", overlapped with the next {plan.late}" if plan.late else ""
+    who = "the fastest machine" if len(set(job.speeds)) > 1 else "each machine"
     rows = {
         "forecast": verdict,
-        "time": f"{format_seconds(plan.seconds)} for {job.steps:,} steps on each machine "
+        "time": f"{format_seconds(plan.seconds)} for {job.steps:,} steps on {who} "
         f"(--steps); alone {format_seconds(plan.seconds_alone)}",
         "rounds": f"{plan.rounds:,}; the later ones every {plan.H} steps{overlap}{caution(whole)}",
         "traffic": f"{traffic_in_words(route, whole.update_bytes, plan.seconds)}. In all, the "
