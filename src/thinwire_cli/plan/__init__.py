@@ -217,7 +217,7 @@ def report_joined(
     how = "left out, as suits a GPU"
     if coding:
         how = "measured on this machine's CPU; for GPUs, give --no-coding"
-    show_joined(joined, whole, job, how)
+    show_joined(joined, whole, job, how, each)
 
 
 def how_coded(coding: bool, measure: bool) -> str:

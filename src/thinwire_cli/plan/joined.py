@@ -122,14 +122,16 @@ def _store_bytes(model: int, updates: int, rounds: int) -> int:
     return 2 * model + min(updates, round(2 * between_models))
 
 
-def show_joined(plan: JoinedPlan, whole: Forecast, job: Job, coding: str) -> None:
+def show_joined(
+    plan: JoinedPlan, whole: Forecast, job: Job, coding: str, speeds: tuple[float, ...]
+) -> None:
     """Prints a plan, and the commands that start its run; `coding` says how that was timed."""
     route = Route(plan.through, job.workers)
     verdict = f"{plan.speedup:.2f} times as fast as the fastest machine alone"
     if plan.speedup < MIN_SPEEDUP:
         verdict = f"This run will not pay: it is {verdict}. {why_it_does_not_pay(whole, route)}"
     overlap = f", overlapped with the next {plan.late}" if plan.late else ""
-    who = "the fastest machine" if len(set(job.speeds)) > 1 else "each machine"
+    who = "the fastest machine" if len(set(speeds)) > 1 else "each machine"
     rows = {
         "forecast": verdict,
         "time": f"{format_seconds(plan.seconds)} for {job.steps:,} steps on {who} "
