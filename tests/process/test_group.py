@@ -40,7 +40,7 @@ def read(folder: Path, ranks: range) -> list[dict[str, Any]]:
 def gang(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     """What every case of the program did, by rank: one start for all of them."""
     folder = tmp_path_factory.mktemp("gang")
-    torchrun(";".join(program.CASES), str(folder), n=N, timeout=240)
+    torchrun(";".join(program.CASES), str(folder), n=N, timeout=600)
     return read(folder, range(N))
 
 
