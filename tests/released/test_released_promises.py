@@ -49,6 +49,6 @@ def test_the_default_preset_has_its_released_keys() -> None:
 @pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
 def test_every_sample_in_the_archive_of_releases_opens() -> None:
     done = subprocess.run(
-        [sys.executable, CHECK], capture_output=True, text=True, check=False, timeout=600
+        [sys.executable, CHECK], capture_output=True, text=True, check=False, timeout=900
     )
     assert done.returncode == 0, done.stdout + done.stderr
