@@ -8,11 +8,12 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from tests.algorithm.quadratics import Cluster
+from tests.algorithm.quadratics import OPTIMIZERS, Cluster
 from thinwire.algorithm.brake import Brake
 from thinwire.algorithm.evening import Gain
 from thinwire.algorithm.sample import Sample
 from thinwire.base.flat import Spans
+from thinwire.replica.monitor import Monitor
 from thinwire.runtime.evened import gains_of
 
 slow = pytest.mark.slow
@@ -59,14 +60,14 @@ def test_it_holds_with_owners_of_segments_and_in_sites(N, shards, fragments) -> 
 
 
 @pytest.mark.parametrize("gain", [0.3, 1.0, 1.4, 2.0])
-@pytest.mark.parametrize("is_deep", [False, True])
-def test_with_the_lead_no_delay_makes_an_error_grow(gain, is_deep) -> None:
+@pytest.mark.parametrize("may_swing", [False, True])
+def test_with_the_lead_no_delay_makes_an_error_grow(gain, may_swing) -> None:
     """The manual's argument, for entries that are sent at random times."""
     draws = np.random.default_rng(0)
     reach, chance = draws.random((2, 1000))
     error, pending, bound = np.ones(1000), np.zeros(1000), np.ones(1000)
     for _ in range(200):
-        pending += gain * reach * (error - Gain(gain, is_deep=is_deep).lead * pending)
+        pending += gain * reach * (error - Gain(gain, may_swing=may_swing).lead * pending)
         sent = pending * (draws.random(1000) < chance**3)
         error, pending = error - sent, pending - sent
         before, bound = bound, np.maximum(abs(error), abs(error - pending))
@@ -95,14 +96,25 @@ def test_a_single_overshoot_does_not_stop_a_tensor() -> None:
     assert 0.5 < min(gains) < 1
 
 
-@pytest.mark.parametrize(("layers", "lead"), [(1, 0.8), (2, 0.5)])
-def test_only_a_shallow_model_trains_ahead_by_more_than_half(layers, lead) -> None:
+@pytest.mark.parametrize(
+    ("layers", "inner", "N", "lead"),
+    [
+        (1, "momentum", 2, 0.8),
+        (2, "momentum", 4, 0.5),
+        (2, "adam", 2, 0.5),
+        (2, "adam", 4, 0.8),
+    ],
+)
+def test_only_a_tensor_that_may_swing_has_the_long_lead(
+    layers, inner, N, lead, monkeypatch
+) -> None:
     workers = []
-    for rank in range(2):
-        model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(layers)))
-        inner = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
-        workers.append(tw.LocalSGD(model, inner, group=tw.Seat(rank, 2), **tw.isoloco(1)))
+    for rank in range(N):
+        model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(layers)))
+        optimizer = OPTIMIZERS[inner](model.parameters())
+        workers.append(tw.LocalSGD(model, optimizer, group=tw.Seat(rank, N), **tw.isoloco(1)))
     tw.LockStep(workers).step()
+    monkeypatch.setattr(Monitor, "factors", np.full(2 * layers, 0.3))
     assert max(gain.lead for gain in gains_of(workers[0].worker, 1)) == lead
 
 

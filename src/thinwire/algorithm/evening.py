@@ -34,8 +34,8 @@ NON_IID_LEAD = 1 / 3
 most of this one's, so the global model never gets where that points."""
 MAX_LEAD = 0.8
 """What a worker does not train ahead by, it learns again during an overlapped round. With half, a
-model that reaches its optimum within one round swings around it for dozens. A deep network does
-not, and keeps half: with more, its workers swing against each other, which the brake cannot see."""
+model that reaches its optimum within one round swings around it for dozens. Others keep half: with
+more, their workers swing against each other, which the brake cannot see."""
 
 
 class LocalSteps(NamedTuple):
@@ -58,14 +58,14 @@ class Gain(NamedTuple):
         evenness: how far it evens it out, from 0 to 1.
         boost: the part of the factor that makes up for a low learning rate.
         is_non_iid: whether this worker's updates say little of the mean, since its data differs.
-        is_deep: whether the model trains several matrices, of which some are hidden ones.
+        may_swing: whether the tensor is likely to swing around its optimum; see `MAX_LEAD`.
     """
 
     factor: float = 1.0
     evenness: float = 0.0
     boost: float = 1.0
     is_non_iid: bool = False
-    is_deep: bool = False
+    may_swing: bool = True
 
     @staticmethod
     def of(braked: float, risen: float, hidden: bool, boost: float = 1.0) -> Gain:
@@ -86,7 +86,7 @@ class Gain(NamedTuple):
         # The boost counts as steps, or a late round would add them again before it shows them.
         factor = self.factor / self.boost
         share = 1 / max(2.0, factor)
-        if not self.is_deep:
+        if self.may_swing:
             share = max(share, MAX_LEAD / max(1.0, factor))
         if self.is_non_iid:
             # A boost shows that the mean keeps one direction, so the residuals have more in common.

@@ -61,12 +61,20 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
         return None
     braked = (full * worker.monitor.factors).tolist()
     boosted = partial(Gain.of, boost=_boost(worker))
-    hidden = hidden_of(worker)
-    gains = map(boosted, braked, risen.tolist(), hidden)
-    is_deep = any(hidden) and sum(len(shape) > 1 for shape in worker.whole_spans.shapes) > 1
+    gains = map(boosted, braked, risen.tolist(), hidden_of(worker))
     # Of two workers, each one's residual is half of the mean, and a shorter lookahead costs loss.
     is_non_iid = worker.drift.has_begun and worker.present > 2 and worker.gathers
-    return [gain._replace(is_non_iid=is_non_iid, is_deep=is_deep) for gain in gains]
+    may_swing = _may_swing(worker)
+    return [gain._replace(is_non_iid=is_non_iid, may_swing=may_swing) for gain in gains]
+
+
+def _may_swing(worker: Worker) -> bool:
+    """Returns whether swings of the mean cost more than those of workers against each other."""
+    matrices = sum(len(shape) > 1 for shape in worker.whole_spans.shapes)
+    if matrices < 2 or not any(hidden_of(worker)):
+        return True
+    # Measured on deep networks: with SGD, and with two workers, the long lookahead costs loss.
+    return worker.inner_watch.behaviour.adaptive and worker.present > 2
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
