@@ -37,13 +37,13 @@ def cell(rows: Sequence[stored.Row], task: str, bits: float) -> str:
 
 def page(rows: Sequence[stored.Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
-    head = ["task", "seeds", "a fast link", *(f"budget {bits:g}" for bits in BUDGETS[1:])]
+    head = ["task", "a fast link", *(f"budget {bits:g}" for bits in BUDGETS[1:])]
 
     def table(names: dict[str, str]) -> str:
         lines = [
-            [title, f"{len(seeds)}", *(cell(rows, task, bits) for bits in BUDGETS)]
+            [title, *(cell(rows, task, bits) for bits in BUDGETS)]
             for task, title in names.items()
-            if (seeds := stored.find(rows, task=task, budget=0))
+            if stored.find(rows, task=task, budget=0)
         ]
         return stored.table(head, lines)
 
@@ -63,7 +63,8 @@ def page(rows: Sequence[stored.Row]) -> list[str]:
         "forecast; [a real run](join.md#a-slow-link) checks one.",
         "## Beside one machine alone",
         f"One machine takes an epoch of {EPOCH} steps, and each of two takes half of them. A cell "
-        "has the held-out loss beside one machine's, with the lowest and the highest of the seeds; "
+        "has the held-out loss beside one machine's, with the lowest and the highest of three "
+        "seeds, or without a range for one seed; "
         "then the time over that machine's, of which the limit is 0.5. The rule was tuned on "
         "Pythia, the fine-tuning and the GPT, with these seeds. The adapters of LoRA are so small "
         "that they keep more entries than the slowest link carries.",

@@ -25,11 +25,11 @@ JOBS = {
     "vae": "VAE",
     "vqvae": "VQ-VAE",
     "diffusion": "diffusion, with an EMA",
-    "gan": "GAN",
+    "gan": "GAN*",
     "contrastive": "contrastive",
-    "lstm": "LSTM",
-    "stairs": "CNN with BatchNorm, step decay",
-    "onecycle": "CNN with BatchNorm, one cycle",
+    "lstm": "LSTM*",
+    "stairs": "CNN with BatchNorm, step decay*",
+    "onecycle": "CNN with BatchNorm, one cycle*",
     "long": "a regression, 28,000 steps",
 }
 NON_IID = {
@@ -116,7 +116,9 @@ def page(rows: Rows) -> list[str]:
         f'schedule that `H="auto"` chooses at [a budget](budgets.md) of {BUDGET} for one update. '
         "A cell is a ratio of held-out losses: the geometric mean of three seeds, with the lowest "
         "and the highest. A cell without a range has one seed. Jobs with a star served to tune the "
-        f"method, with other seeds. Warnings in these runs: {', '.join(warned) or 'none'}.",
+        f"method, mostly with other seeds. Warnings in these runs: {', '.join(warned) or 'none'}. "
+        "The real command also [names runs of a few dozen steps, and a loss that falls a "
+        "hundredfold](../../docs/join.md#the-batch-size).",
         "## The batch size",
         "With a quarter of the batch, each machine takes as many steps as one alone. With the "
         "script's own batch it takes a quarter of them. DDP has the same batch as thinwire. "
