@@ -50,7 +50,7 @@ def export(
     if isinstance(place := locate(where := place_of(snapshots)), Path) and not place.is_dir():
         raise ConfigError(f"{snapshots} is not a folder; give the folder of the run's Snapshots")
     from thinwire.bucket.reader import NoStoredModel, latest_phase, newest_model, settings_in
-    from thinwire.hub.reader import hub_model, is_hub_state
+    from thinwire.hub import is_hub_state, needs_grpc
     from thinwire.port import open_place
     from thinwire.port.address import SCHEME
     from thinwire.snapshots.export import export as write
@@ -59,6 +59,8 @@ def export(
     if isinstance(place, Path) and is_hub_state(place):
         if step is not None:
             raise ConfigError(f"--step {step}: a hub holds the newest model alone; leave it out")
+        with needs_grpc():
+            from thinwire.hub.reader import hub_model
         updates, trained = hub_model(place)
         write_model(folder, trained, kind, {"updates": updates})  # type: ignore[arg-type]
         echo(f"{folder}: the trained parameters of the hub {snapshots} after {updates} updates")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from thinwire.errors import ConfigError
 
@@ -24,3 +25,8 @@ def needs_grpc() -> Iterator[None]:
         yield
     except ImportError as error:
         raise ConfigError(f"a hub needs gRPC ({error}): pip install 'thinwire[hub]'") from error
+
+
+def is_hub_state(folder: Path) -> bool:
+    """Returns whether a hub keeps its state in this folder; this needs no gRPC."""
+    return any(folder.glob("journal-*.twj"))

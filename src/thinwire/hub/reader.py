@@ -21,11 +21,6 @@ TRIES = 5
 """How often copying starts again if the hub replaces its journal by a snapshot meanwhile."""
 
 
-def is_hub_state(folder: Path) -> bool:
-    """Returns whether a hub keeps its state in this folder."""
-    return any(folder.glob("journal-*.twj"))
-
-
 def hub_model(folder: Path) -> tuple[int, Exported]:
     """Returns how many updates a hub has applied, and its trained parameters and statistics.
 

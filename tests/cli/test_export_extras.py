@@ -1,0 +1,16 @@
+"""`thinwire export` needs the hub's extra only for a hub."""
+
+import sys
+
+import pytest
+
+from thinwire_cli import main
+
+
+@pytest.mark.parametrize(("file", "words"), [("journal-0.twj", "thinwire[hub]"), ("x", "snapshot")])
+def test_without_protobuf_it_ends_in_one_line(tmp_path, monkeypatch, capsys, file, words) -> None:
+    monkeypatch.setitem(sys.modules, "thinwire.hub.reader", None)
+    (tmp_path / file).touch()
+    with pytest.raises(SystemExit, match="2"):
+        main(["export", str(tmp_path), str(tmp_path / "out")])
+    assert words in capsys.readouterr().err
