@@ -21,7 +21,7 @@ from tests.script.ddp_runs import two_machines, two_ranks
 pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
 WAYS = ["ddp", "run", "line", "machines"]
 JOINED = {"joined": 1, "joined DDP": 2}
-IN_CI = ("ddp", "run", "late", *JOINED)
+IN_CI = ("ddp", "run", "joined")
 """Each way runs all idioms once, which takes minutes."""
 
 
