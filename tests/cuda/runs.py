@@ -15,7 +15,7 @@ SCRIPTS = Path(__file__).with_name("scripts")
 ON_TIME_AND_LATE = ("--H", "((0, 4, 0, 0), (2, 4, 4, 1), (5, 4, 0, 1))")
 """Rounds of 4 steps. Rounds 2 to 4 run beside the next steps; the 32nd step ends one on time."""
 LIBRARIES = ("tests.cuda.preloaded_libraries",)
-OF_THE_CLOCK = ("is slow for its part", r"round \d+: waits for machine", "this run will not pay")
+OF_THE_CLOCK = ("is slow for its part", r"round \d+: waits for machine")
 """Warnings that any run may give on a busy host."""
 OF_LIBRARIES = (
     r"barrier\(\): using the device under current context",
