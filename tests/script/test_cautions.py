@@ -4,7 +4,7 @@ from itertools import accumulate
 
 import pytest
 
-from thinwire.script.checks.precision import LossFall
+from thinwire.script.joined.precision import LossFall
 from thinwire.script.joined.speeds.batch_size import advice_for
 
 

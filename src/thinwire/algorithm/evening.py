@@ -34,8 +34,8 @@ NON_IID_LEAD = 1 / 3
 most of this one's, so the global model never gets where that points."""
 MAX_LEAD = 0.8
 """What a worker does not train ahead by, it learns again during an overlapped round. With half, a
-model that reaches its optimum within one round swings around it for dozens. Others keep half: with
-more, their workers swing against each other, which the brake cannot see."""
+model that reaches its optimum within one round swings around it for dozens. It costs some deep
+networks loss, so runtime/evened.py decides which runs get it."""
 
 
 class LocalSteps(NamedTuple):

@@ -69,7 +69,7 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
 
 
 def _may_swing(worker: Worker) -> bool:
-    """Returns whether swings of the mean cost more than those of workers against each other."""
+    """Returns whether a run needs the long lookahead, lest it swing around its optimum."""
     matrices = sum(len(shape) > 1 for shape in worker.whole_spans.shapes)
     if matrices < 2 or not any(hidden_of(worker)):
         return True

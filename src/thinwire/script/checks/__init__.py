@@ -4,6 +4,5 @@ board.py     where machines leave short texts for each other
 settings.py  the optimizers' settings, at the first step
 saves.py     follows what the script saves
 weights.py   finds the weights in what it saves, and takes their checksums
-precision.py notices a loss that needs more precision than rounds may give
 verdict.py   says whether the machines have saved the same
 """

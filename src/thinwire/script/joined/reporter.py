@@ -19,11 +19,11 @@ from thinwire.base.log import LOG
 from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
-from thinwire.script.checks.precision import LossFall
 from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.phases import own_training
+from thinwire.script.joined.precision import LossFall
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.status import StatusTracker
 from thinwire.script.loops import TotalStepsEstimator

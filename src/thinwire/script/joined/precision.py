@@ -7,8 +7,9 @@ noise-free regression; see the SIREN and the PINN of bench/results/jobs.md.
 from __future__ import annotations
 
 FIRST_STEPS = 4
+"""The first loss is the mean of so many steps."""
 WINDOW = 32
-"""The steps whose mean is the first loss, and each later one."""
+"""Each later loss is the mean of so many steps."""
 DEEP_FALL = 100.0
 
 
