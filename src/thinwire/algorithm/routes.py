@@ -17,6 +17,9 @@ STORE_TRIPS = 11
 """The round trips of a round. A listener pushes updates, while a store is asked and listed."""
 POLLING = 1.125
 """A machine that polls a store finds each object a little after it is there."""
+TWO_WAY = 0.1
+"""A probe measures one direction at a time. If both are full, TCP's acknowledgements queue behind
+data, and a transfer takes longer by about this share: less with BBR, and twice that with Reno."""
 SHARDED_UPDATES = 4
 """What `Sharded` puts on a link, in updates: its own, and a mean of three times the bytes."""
 
@@ -76,7 +79,7 @@ class Route(NamedTuple):
         Example:
             >>> link = MeasuredLink(trip=0.25, up=1.0, down=1.0)
             >>> [Route("listener", N).wait([link]).per_byte for N in (2, 4)]
-            [1.0, 9.0]
+            [1.1, 9.0]
             >>> [Route("bucket", N).wait([link]).per_byte for N in (2, 4)]
             [2.25, 4.5]
         """
@@ -89,5 +92,5 @@ class Route(NamedTuple):
         # The listener's link is at least as fast as the quickest download from it.
         at_listener = self.busiest * min(link.down for link in links)
         # Its own update arrives while the others upload theirs.
-        at_others = max(up, down) + (others - 1) * down
+        at_others = max(up, down) + TWO_WAY * min(up, down) + (others - 1) * down
         return Wait(LISTENER_TRIPS * trip, max(at_listener, at_others))

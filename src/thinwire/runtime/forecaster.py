@@ -21,7 +21,7 @@ from thinwire.base.warning import log_warning
 
 MIN_SECONDS = 60.0
 """A shorter run gets no forecast."""
-TOLERANCE = 1.15
+TOLERANCE = 1.1
 """A forecast is logged again if measured rounds change it by this factor."""
 
 
