@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+from itertools import pairwise
+
 import numpy as np
 import pytest
 import torch
@@ -196,3 +199,30 @@ def test_a_cleared_residual_does_not_return_by_another_fragments_lead() -> None:
         for _ in range(2):
             cluster.all.step()
         assert (float(cluster.workers[0].residual.abs().max()) < 1e-6) == drops
+
+
+@pytest.mark.parametrize(
+    ("widths", "inner", "expected"),
+    [
+        ((32, 32, 4), torch.optim.SGD, True),
+        ((32, 32, 4), torch.optim.Adam, False),
+        ((32, 32), torch.optim.SGD, False),
+    ],
+)
+def test_only_a_deep_network_with_sgd_is_braked_firmly(widths, inner, expected) -> None:
+    torch.manual_seed(0)
+    first = nn.Sequential(*(nn.Linear(a, b) for a, b in pairwise(widths)))
+    models = [first, copy.deepcopy(first)]
+    method = {**tw.isoloco(1), "compressor": tw.TwoLevel()}
+    workers = [
+        tw.LocalSGD(model, inner(model.parameters(), 0.01), group=tw.Seat(rank, 2), **method)
+        for rank, model in enumerate(models)
+    ]
+    together = tw.LockStep(workers)
+    # The second gradient undoes the first, also against a momentum.
+    for gradient in (1.0, -4.0):
+        for p in (p for model in models for p in model.parameters()):
+            p.grad = torch.full_like(p, gradient)
+        together.step()
+    of_bias = gains_of(workers[0].worker, 2)[1].factor
+    assert of_bias < 0.5 if expected else 0.8 < of_bias < 1

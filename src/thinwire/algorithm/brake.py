@@ -23,7 +23,7 @@ WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
 MARGINS = (0.035, 0.065, 0.085, 0.085)
 """Added to their cosines. Weight decay, and the noise of compression, undo old moves in a sound
 run, too."""
-NON_IID_MARGIN = 0.1
+NON_IID_MARGIN = 0.05
 """Added, too, if the workers' data differ. Their opposite updates are sent in different rounds, and
 so undo each other without any overshoot."""
 DOWN, UP = 3.0, 0.3
@@ -31,6 +31,9 @@ DOWN, UP = 3.0, 0.3
 GENTLY = 0.05
 """Below a gain of 1, it falls at this share of the rate: after a single overshoot, a tensor must
 still be able to come back."""
+FIRMLY = 0.4
+"""The same for a deep network with SGD. At a high rate its norms' weights swing even with a gain of
+1. With Adam, and in a linear model, so quick a fall costs loss."""
 PULL = 0.1
 """Below a gain of 1, c gets this times -ln(gain) added: mere noise must not stop a tensor."""
 LOWEST = 0.01
@@ -68,7 +71,12 @@ class Brake:
         return Brake(np.ones(len(sample.counts)), values, earlier)
 
     def after(
-        self, values: Values, sample: Sample, full: PerTensor, is_non_iid: bool = False
+        self,
+        values: Values,
+        sample: Sample,
+        full: PerTensor,
+        is_non_iid: bool = False,
+        is_deep_sgd: bool = False,
     ) -> Brake:
         """Returns the brake after a round; a tensor that has not moved keeps its state.
 
@@ -77,6 +85,7 @@ class Brake:
             sample: its layout.
             full: each tensor's gain without the brake.
             is_non_iid: whether the workers' data are known to differ.
+            is_deep_sgd: whether SGD trains a deep network.
         """
         move = values - self.values
         norms = np.sqrt(sample.dots(move, move))
@@ -92,7 +101,8 @@ class Brake:
         c -= PULL * level.clip(max=0)
         step = np.where(c < 0, DOWN, UP) * c * moved
         below_one = (step + level.clip(min=0)).clip(max=0)
-        factors = self.factors * np.exp(step - (1 - GENTLY) * below_one)
+        share = FIRMLY if is_deep_sgd else GENTLY
+        factors = self.factors * np.exp(step - (1 - share) * below_one)
         earlier, follows = self.earlier.copy(), sample.spread(moved.astype(np.float64))
         for age, weight in enumerate(WEIGHTS):
             earlier[age] += weight * follows * ((earlier[age - 1] if age else move) - earlier[age])

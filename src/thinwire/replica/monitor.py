@@ -169,6 +169,7 @@ class Monitor:
         at: Address,
         lr: float,
         N: int,
+        is_deep_sgd: bool,
     ) -> CommCoroutine[str]:
         """Follows a round's result; returns a warning if the run diverges, else "".
 
@@ -181,6 +182,7 @@ class Monitor:
             at: this rank's address there, in the finished round.
             lr: the learning rate when that round began.
             N: its workers.
+            is_deep_sgd: whether SGD trains a deep network.
         """
         turns, amid = divmod(at.round + 1, settings.fragments)
         checks, sample = not (amid or turns % EVERY), self._sample
@@ -196,7 +198,7 @@ class Monitor:
             self._aside = {name: self._aside[name] for name in frozen}
         if full is not None:
             brake = self._brake or Brake.at(self._trend.values, sample)
-            self._brake = brake.after(values, sample, full, self.data_differs)
+            self._brake = brake.after(values, sample, full, self.data_differs, is_deep_sgd)
             # With fragments, a round may begin while another still changes the factor on all.
             if settings.fragments == 1:
                 boost = self._boost or Boost.at(brake.values)

@@ -68,10 +68,19 @@ def gains_of(worker: Worker, round: int) -> list[Gain] | None:
     return [gain._replace(is_non_iid=is_non_iid, may_swing=may_swing) for gain in gains]
 
 
+def _is_deep(worker: Worker) -> bool:
+    matrices = sum(len(shape) > 1 for shape in worker.whole_spans.shapes)
+    return matrices > 1 and any(hidden_of(worker))
+
+
+def is_deep_sgd(worker: Worker) -> bool:
+    """Returns whether a worker trains a deep network with steps that are not normalized."""
+    return not worker.inner_watch.behaviour.adaptive and _is_deep(worker)
+
+
 def _may_swing(worker: Worker) -> bool:
     """Returns whether a run needs the long lookahead, lest it swing around its optimum."""
-    matrices = sum(len(shape) > 1 for shape in worker.whole_spans.shapes)
-    if matrices < 2 or not any(hidden_of(worker)):
+    if not _is_deep(worker):
         return True
     # Measured on deep networks: with SGD, and with two workers, the long lookahead costs loss.
     return worker.inner_watch.behaviour.adaptive and worker.present > 2

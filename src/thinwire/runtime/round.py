@@ -57,7 +57,7 @@ from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.consistency import follow_changes
-from thinwire.runtime.evened import full_gains, hidden_of, update_of
+from thinwire.runtime.evened import full_gains, hidden_of, is_deep_sgd, update_of
 from thinwire.runtime.late_copies import LateCopies
 from thinwire.runtime.site_meeting import SiteMeeting, report_of_site
 from thinwire.runtime.unlike import follow_updates
@@ -488,6 +488,7 @@ class Round:
             at,
             self.lr,
             worker.present,
+            full is not None and is_deep_sgd(worker),
         )
         # On every machine, since its owner may see no other log.
         if found and worker.site.rank == 0:
