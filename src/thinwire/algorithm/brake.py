@@ -33,7 +33,7 @@ GENTLY = 0.05
 still be able to come back."""
 FIRMLY = 0.4
 """The same for a deep network with SGD. At a high rate its norms' weights swing even with a gain of
-1. With Adam, and in a linear model, so quick a fall costs loss."""
+1. With Adam, with non-IID data and in a linear model, so quick a fall costs loss."""
 PULL = 0.1
 """Below a gain of 1, c gets this times -ln(gain) added: mere noise must not stop a tensor."""
 LOWEST = 0.01
@@ -101,7 +101,7 @@ class Brake:
         c -= PULL * level.clip(max=0)
         step = np.where(c < 0, DOWN, UP) * c * moved
         below_one = (step + level.clip(min=0)).clip(max=0)
-        share = FIRMLY if is_deep_sgd else GENTLY
+        share = FIRMLY if is_deep_sgd and not is_non_iid else GENTLY
         factors = self.factors * np.exp(step - (1 - share) * below_one)
         earlier, follows = self.earlier.copy(), sample.spread(moved.astype(np.float64))
         for age, weight in enumerate(WEIGHTS):
