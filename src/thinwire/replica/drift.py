@@ -52,10 +52,12 @@ DRIFT = "drift"
 """The key in a worker's state."""
 KEPT, RATE = 0.97, 1.0
 LASTS = 0.998
-PLAIN_RATE = 0.15
-HIDDEN_RATE = 0.06
+PLAIN_RATE = 0.1
+HIDDEN_RATE = 0.04
 """The rates of the rule by updates, for four workers and `MOMENTUM` steps. A hidden matrix has the
 larger outer step size, and so answers a shift more strongly."""
+IF_ADAPTIVE = 1.5
+"""The factor on both with an optimizer such as Adam. With SGD it costs loss."""
 NORM_RATE = 0.01
 """The rate at which the average norms follow those of each round."""
 MOMENTUM = 6
@@ -184,6 +186,7 @@ class Drift:
         hidden: Sequence[bool],
         steps: int,
         at: Address,
+        is_adaptive: bool,
     ) -> CommCoroutine[None]:
         """Computes the next shifts by the updates of a round that has gathered them.
 
@@ -193,6 +196,7 @@ class Drift:
             hidden: whether each tensor is a hidden matrix.
             steps: its local steps.
             at: this rank's address in its site.
+            is_adaptive: whether the inner optimizer normalizes its steps.
         """
         if outcome.results[0].sent is None:
             return  # This worker's update does not count in this round.
@@ -223,6 +227,8 @@ class Drift:
                 own, differences, factors, hidden, strict=True
             ):
                 rate = share * (HIDDEN_RATE if is_hidden else PLAIN_RATE)
+                if is_adaptive:
+                    rate *= IF_ADAPTIVE
                 rows.add_(move.mul_(rate * factor).nan_to_num_(0.0, 0.0, 0.0).to(rows.device))
         yield from self._site.broadcast_in_site(self._params, at, shifts)
         self._coming = Known(known.count + 1, shifts, norms=norms)

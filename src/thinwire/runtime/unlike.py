@@ -50,7 +50,8 @@ def follow_updates(
         elif monitor.comparison.found and gathers:
             note_unlike_data(worker, at.round)
     if monitor.data_differs and gathers and corrects:
-        yield from worker.drift.follow(outcome, lengths, hidden_of(worker), steps, at)
+        is_adaptive = worker.inner_watch.behaviour.adaptive
+        yield from worker.drift.follow(outcome, lengths, hidden_of(worker), steps, at, is_adaptive)
 
 
 def note_unlike_data(worker: Worker, round: int) -> None:
