@@ -29,7 +29,7 @@ def windows_of_text(model: str) -> list[dict[str, torch.Tensor]]:
 
 def make_trainer(given: argparse.Namespace) -> Trainer:
     set_seed(given.seed)
-    base = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32)
+    base = AutoModelForCausalLM.from_pretrained(given.model).float()
     lora = LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
     model = get_peft_model(base, lora)
     model.print_trainable_parameters()
