@@ -35,7 +35,7 @@ JOBS = {
 NON_IID = {
     "mnist": "MNIST, Adam*",
     "mnist-sgd": "MNIST, SGD*",
-    "cifar": "CIFAR-10, Adam",
+    "cifar": "CIFAR-10, Adam*",
     "code": "Python's packages, Adam",
 }
 Rows = Sequence[stored.Row]
@@ -133,6 +133,9 @@ def page(rows: Rows) -> list[str]:
             ],
             [[title.replace("*", r"\*"), *_of_batch(rows, job)] for job, title in JOBS.items()],
         ),
+        "Three seeds can miss a rare failure. The LSTM must first leave a plateau. With a quarter "
+        "of the batch and the seeds 7 to 11, two runs of five ended near that plateau, at 13 and "
+        "47 times one machine's loss.",
         "## Non-IID data",
         "[Small classifiers](../suite/non_iid_jobs.py) with a quarter of the batch, over one "
         "machine that has all data. Each machine has two to four classes, or draws its shares of "
@@ -148,7 +151,7 @@ def page(rows: Rows) -> list[str]:
         "## By the real command",
         "[Plain scripts](../suite/real_jobs.py) behind `thinwire run`, with one seed and the "
         "default schedule, on one computer. Speeds are set by `--speed`."
-        " Steps are those of the fastest machine. Other work shared the cores, which "
+        " Steps are those of the fastest machine. All machines share two cores, which "
         "accounts for the warnings about speed.",
         stored.table(["job", "run", "steps", "held-out loss", "warnings"], _real_runs(rows)),
         "## Each heuristic switched off",
