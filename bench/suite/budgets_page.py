@@ -60,7 +60,8 @@ def page(rows: Sequence[stored.Row]) -> list[str]:
         f"budget, as if a probe had found it; a round computes for {CODING:g} steps, and its "
         f"latency is {LATENCY:g}. Two workers then train [the suite's tasks](suite.md) with that "
         "schedule, in one process. So the losses are measured, and the times are the rule's "
-        "forecast; [a real run](join.md#a-slow-link) checks one.",
+        "forecast for a link with its full rate in both directions at once; "
+        "[a real run](join.md#a-slow-link) checks one.",
         "## Beside one machine alone",
         f"One machine takes an epoch of {EPOCH} steps, and each of two takes half of them. A cell "
         "has the held-out loss beside one machine's, with the lowest and the highest of three "

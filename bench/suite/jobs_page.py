@@ -157,6 +157,7 @@ def page(rows: Rows) -> list[str]:
         "## Each heuristic switched off",
         "The loss without a heuristic, over the loss with all, for one seed. The jobs above have "
         "the script's batch, and the non-IID ones a quarter. [The suite's tasks](suite.md) have "
-        "four workers, and overlapped rounds of 8 steps.",
+        "four workers, and overlapped rounds of 8 steps. The boost increases the outer step size, "
+        "and the brake reduces it.",
         stored.table(["job", *(f"no {each}" for each in HEURISTICS)], _ablations(rows)),
     ]

@@ -34,7 +34,7 @@ the ResNet points of accuracy. The method was tuned on most of these tasks, with
 - **Pythia-14m,** which EleutherAI has pretrained, learns Python's documentation in 128 steps.
 - **The tasks after it keep a constant rate.** Except for the GPT they have made-up data, 2,080 to
   10,408 parameters, and 400 or 800 steps: regressions, ratings, and a classifier of 16 classes.
-  Its data are dealt to the workers by class, so each of 16 workers has about one."""
+  Its data are sharded by class, so each of 16 workers has about one."""
 OF_ONE = {
     "one-lora-low": "LoRA, a tenth of the rate",
     "one-fine-tuning-low": "fine-tuning, a tenth of the rate",
@@ -43,10 +43,10 @@ OF_ONE = {
     "one-wide": "GPT of width 512",
 }
 ABOUT_ONE = """\
-Under `--join` each machine keeps the script's batch and rate, so four machines take a quarter of
+Here each joined machine keeps the script's batch and rate, so four machines take a quarter of
 the steps on as much data. Alone, the fine-tunings take 384 steps of 8 windows. The wide GPT has one
 layer, and learns code from scratch in 256 steps. Figures are the held-out loss, and the share of
-one machine's fall in loss, with the lowest and the highest of the seeds. Machines of unequal speed
+one machine's loss reduction, with the lowest and the highest of the seeds. Machines of unequal speed
 run under `thinwire run --join --H 8 --speed`, and the fastest takes 80 % and 53 % of the steps."""
 WORKERS = (2, 4, 16)
 
@@ -85,7 +85,7 @@ def by_workers(
         if own and "other_text" in own[0]:
             forgets = (against_ddp(rows, task, "other_text", **run) or "not run" for run in runs)
             lines.append(["what it forgets: loss on other text", *forgets])
-    head = (f"{run['workers']}{', late' if run['late'] else ' workers'}" for run in runs)
+    head = (f"{run['workers']}{', overlapped' if run['late'] else ' workers'}" for run in runs)
     return table(["task", *head], lines)
 
 
