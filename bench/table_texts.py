@@ -244,6 +244,9 @@ the run's own log, and bytes are those of the first machine's interface, in one 
 
 {slow}
 
+That first forecast rests on a probe of one direction at a time. With both directions full, TCP Reno
+carries only about five sixths of the link's rate. The log corrects its forecast after four rounds.
+
 ## The commands
 
 For a script's own run, `HOSTS` is `--nnodes 2 --node_rank R --master_addr ADDRESS --master_port

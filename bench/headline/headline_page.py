@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
@@ -39,8 +40,7 @@ The limit is a speed-up of 2. Here the two cores that train also compress the up
 listener, and copy the frozen base into its folder.
 
 DDP does not send the model at its start either. AdamW has the script's learning rate in all three
-rows. Muon has the better of that rate and three times as much, so only it was tuned.
-Its other run took 188 s for the same work, so times on this host vary by about a tenth."""
+rows. Muon has the better of that rate and three times as much, so only it was tuned."""
 NANOGPT = """\
 The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
 for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
@@ -98,7 +98,18 @@ def lora_results(rows: Sequence[Row]) -> list[Result]:
 
 def _lora(rows: Sequence[Row]) -> str:
     results = lora_results(rows)
-    return table(HEAD, [each.cells(results[0]) for each in results])
+    spread = max(
+        abs(row["seconds"] / each.seconds - 1)
+        for each in results
+        for row in find(rows, method=each.method)
+    )
+    forecast = fmean(row["forecast"] for row in find(rows, method=THINWIRE))
+    return (
+        f"{table(HEAD, [each.cells(results[0]) for each in results])}\n\n"
+        f"Each run has another seed, and its time is within {math.ceil(100 * spread)} % of the "
+        f"mean. The log's first forecast, a speed-up of {forecast:.2f}, is too high: it assumes "
+        "that a step is as fast as on a machine alone."
+    )
 
 
 def _nanogpt(rows: Sequence[Row]) -> str:

@@ -26,5 +26,6 @@ def draw(rows: Sequence[Row], file: Path) -> None:
     axes.tick_params(axis="y", length=0)
     title = f"LoRA on SmolLM2-135M at {RATE / 1e6:g} Mbit/s: first step to saved adapter"
     figure.suptitle(title, weight="bold")
-    figure.supxlabel("Whole runs, with one CPU core for each machine.", size="small")
+    note = f"Means of {results[0].runs} whole runs, with one CPU core for each machine."
+    figure.supxlabel(note, size="small")
     figure.savefig(file, metadata={"Software": None})

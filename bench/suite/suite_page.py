@@ -46,7 +46,7 @@ ABOUT_ONE = """\
 Here each joined machine keeps the script's batch and rate, so four machines take a quarter of
 the steps on as much data. Alone, the fine-tunings take 384 steps of 8 windows. The wide GPT has one
 layer, and learns code from scratch in 256 steps. Figures are the held-out loss, and the share of
-one machine's loss reduction, with the lowest and the highest of the seeds. Machines of unequal speed
+one machine's loss reduction, with the lowest and highest of the seeds. Machines of unequal speed
 run under `thinwire run --join --H 8 --speed`, and the fastest takes 80 % and 53 % of the steps."""
 WORKERS = (2, 4, 16)
 
