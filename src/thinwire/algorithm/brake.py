@@ -32,8 +32,8 @@ GENTLY = 0.05
 """Below a gain of 1, it falls at this share of the rate: after a single overshoot, a tensor must
 still be able to come back."""
 FIRMLY = 0.4
-"""The same for a deep network with SGD. At a high rate its norms' weights swing even with a gain of
-1. With Adam, with non-IID data and in a linear model, so quick a fall costs loss."""
+"""Replaces `GENTLY` in a deep network with SGD and IID data, whose BatchNorm weights can oscillate
+even with a gain of 1. With Adam, and in a linear model, this quicker fall raises the loss."""
 PULL = 0.1
 """Below a gain of 1, c gets this times -ln(gain) added: mere noise must not stop a tensor."""
 LOWEST = 0.01
