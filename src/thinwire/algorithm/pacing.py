@@ -256,9 +256,7 @@ def _usual_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
     sparsities = {}
     for H in ladder(run, budget.is_tight):
         whole = run.whole(H)
-        # Rounds shorter than the usual ones are for links with room.
-        sparsest = run.sparsest(whole) if H >= USUAL_H else 0
-        sparsities[whole] = budget.sparsity_for(first, fill * whole, sparsest)
+        sparsities[whole] = budget.sparsity_for(first, fill * whole, run.sparsest(whole))
     H = run.whole(now.H)
     kept = now._replace(H=H, late=min(now.late, H))
     best, fastest = _best(first, sparsities, lambda n: budget.cost(first, n), run)
@@ -328,7 +326,7 @@ def _is_recent(stage: Stage, round: int, min_rounds: int) -> bool:
 
 
 def _is_short(stage: Stage, best: Stage) -> bool:
-    return delay(stage) <= 1.5 * delay(best) and bool(stage.late) <= bool(best.late)
+    return delay(stage) <= 1.25 * delay(best) and bool(stage.late) <= bool(best.late)
 
 
 def _is_fast(stage: Stage, cost: Cost, fastest: float, run: Run) -> bool:
