@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from glob import escape
-from math import prod
+from math import prod, sqrt
 from typing import Any, ClassVar
 
 import torch
@@ -120,6 +120,9 @@ TILE = 1024
 """They are evened out in tiles of at most so many rows, and four times as many columns."""
 RAMP = 4
 """The rounds in which the gains of `Evened` rise from 1: at first workers' updates agree."""
+LONG_RAMP = 8
+"""The same for the hidden matrices of three or more workers. An optimizer's first steps are large,
+and orthogonalized they fill small weights with noise."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -131,17 +134,16 @@ class Evened(Outer):
     size, and multiplies it by a gain. Decoupled weight decay is left as it is. The anchor then
     moves by the plain mean. Use the learning rate that you use with DDP.
 
-    The gain is 2 N^(1/4) with an optimizer that normalizes its steps, such as AdamW or Muon, and
-    N^(1/4) for vectors, embeddings and narrow matrices, which are not evened out. With SGD the two
-    are 1.5 N^(1/4) and 1. A single worker sends its update as it is. `Isotropic` says which
+    The gain is 1.5 N^(1/4). Vectors, embeddings and narrow matrices are not evened out, and have
+    their own; see `gains`. A single worker sends its update as it is. `Isotropic` says which
     matrices are narrow. Experts that are stacked in one tensor count as a matrix each.
 
     thinwire tries the optimizer on a small copy of the model. If its steps depend on where the
     weights are, as Prodigy's do, it gets the plain mean, and the log says so.
 
-    All gains rise while the learning rate is so low that the model moves in a straight line. Each
-    tensor's falls while it swings back and forth, as it does near its optimum. And a worker trains
-    ahead of the anchor, by a share of what it has not sent yet.
+    All gains rise as the learning rate decays, and while it is so low that the model moves in a
+    straight line. Each tensor's falls while it swings back and forth, as it does near its optimum.
+    And a worker trains ahead of the anchor, by a share of what it has not sent yet.
     The last two keep the rounds stable; see docs/algorithms.md. If a run diverges all the same, the
     log says so, and no further update is evened out or lengthened.
 
@@ -153,7 +155,7 @@ class Evened(Outer):
 
     Example:
         >>> Evened().gains(N=16, adaptive=True, turn=100)
-        (4.0, 2.0)
+        (3.0, 2.0)
 
     Source: IsoLoCo (arXiv 2607.03011).
     Differs: it evens out the mean, which would amplify the noise of compression, and tunes a rate.
@@ -173,17 +175,28 @@ class Evened(Outer):
             return False
         return is_stack(spans.shapes[t], convolution) or not _is_narrow(spans, t)
 
-    def gains(self, N: int, adaptive: bool, turn: int) -> tuple[float, float]:
+    def gains(
+        self, N: int, adaptive: bool, turn: int, is_non_iid: bool = False
+    ) -> tuple[float, float]:
         """Returns the factor on the updates of hidden matrices, and on all others.
 
         Args:
             N: workers.
             adaptive: whether the inner optimizer normalizes its steps.
             turn: how many rounds these tensors have had.
+            is_non_iid: whether the workers' data are known to differ.
         """
-        root, risen = float(N**0.25), min(1.0, (turn + 1) / RAMP)
-        hidden, others = (2 * root, root) if adaptive else (1.5 * root, 1.0)
-        return 1 + (hidden - 1) * risen, 1 + (others - 1) * risen
+        root = float(N**0.25)
+        hidden = 1.5 * root
+        if not adaptive:
+            others = 1.0
+        elif is_non_iid:
+            others = root
+        else:
+            # Adam divides by the noise of one worker's gradient, which is sqrt(N) times the mean's.
+            # The lookahead keeps a factor of up to 2 stable.
+            others = max(root, min(sqrt(N), 2.0))
+        return _risen(hidden, turn, LONG_RAMP if N > 2 else RAMP), _risen(others, turn, RAMP)
 
     def init(self, anchor: Tensor) -> OuterState:
         return {}
@@ -273,6 +286,10 @@ def hidden_in(
 ) -> tuple[bool, ...]:
     """Returns for each tensor whether it is evened out, given the numbers of convolutions."""
     return tuple(outer.is_hidden(spans, t, t in convolutions) for t in range(len(spans.names)))
+
+
+def _risen(gain: float, turn: int, rounds: int) -> float:
+    return 1 + (gain - 1) * min(1.0, (turn + 1) / rounds)
 
 
 def is_stack(shape: tuple[int, ...], convolution: bool) -> bool:

@@ -17,6 +17,10 @@ The brake still acts on each tensor, and these limits keep the boost from oversh
 - A learning rate that is low on purpose: in a warm-up, or once it has decayed.
 
 The constants were chosen on the suite's fine-tunings with four workers.
+
+A rate that has decayed gets a factor of its own, `Boost.for_decay`. Gains must be low enough for
+the peak rate, at which a round's delay makes the model overshoot. At a lower rate they would leave
+the end of a run too little progress.
 """
 
 from __future__ import annotations
@@ -42,6 +46,10 @@ LONGEST = 0.2
 HIGHEST = 8.0
 DECAYED = 0.6
 """Below this share of its peak, a learning rate lets the boost only fall."""
+DECAY_POWER = 0.35
+MAX_DECAY = 50.0
+"""Gains grow by this power of the factor by which the rate has decayed, counted up to the second
+number. The power is under 1, so a lower rate always means shorter moves."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,6 +88,18 @@ class Boost:
     def at(values: Values, factor: float = 1.0) -> Boost:
         """Returns the boost of an anchor whose earlier moves are not known."""
         return Boost(values, np.zeros_like(values), factor)
+
+    def for_decay(self, lr: float) -> float:
+        """Returns the factor on all gains in a round that ends with this learning rate.
+
+        Example:
+            >>> boost = Boost(np.zeros(1), np.zeros(1), lr=0.1, peak_lr=1.0)
+            >>> [round(boost.for_decay(lr), 2) for lr in (0.1, 0.0, 1.0)]
+            [2.24, 2.24, 1.0]
+        """
+        # The higher rate, since a schedule may drop or restart amid a round.
+        highest = max(lr, self.lr, self.peak_lr / MAX_DECAY)
+        return float((self.peak_lr / highest) ** DECAY_POWER) if highest < self.peak_lr else 1.0
 
     def after(
         self,

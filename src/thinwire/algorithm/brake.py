@@ -23,17 +23,17 @@ WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
 MARGINS = (0.035, 0.065, 0.085, 0.085)
 """Added to their cosines. Weight decay, and the noise of compression, undo old moves in a sound
 run, too."""
-NON_IID_MARGIN = 0.05
-"""Added, too, if the workers' data differ. Their opposite updates are sent in different rounds, and
-so undo each other without any overshoot."""
+MAX_SLACK = 0.1
+"""The most that is added for a small tensor. A round sends only a few of its entries, and workers'
+opposite ones in different rounds. They undo each other without any overshoot."""
 DOWN, UP = 3.0, 0.3
 """The RATE for a negative and for a positive cosine."""
 GENTLY = 0.05
 """Below a gain of 1, it falls at this share of the rate: after a single overshoot, a tensor must
 still be able to come back."""
+FIRM_DOWN = 5.0
 FIRMLY = 0.4
-"""Replaces `GENTLY` in a deep network with SGD and IID data, whose BatchNorm weights can oscillate
-even with a gain of 1. With Adam, and in a linear model, this quicker fall raises the loss."""
+"""These replace `DOWN` and `GENTLY` in a firm brake."""
 PULL = 0.1
 """Below a gain of 1, c gets this times -ln(gain) added: mere noise must not stop a tensor."""
 LOWEST = 0.01
@@ -71,12 +71,7 @@ class Brake:
         return Brake(np.ones(len(sample.counts)), values, earlier)
 
     def after(
-        self,
-        values: Values,
-        sample: Sample,
-        full: PerTensor,
-        is_non_iid: bool = False,
-        is_deep_sgd: bool = False,
+        self, values: Values, sample: Sample, full: PerTensor, is_firm: bool = False
     ) -> Brake:
         """Returns the brake after a round; a tensor that has not moved keeps its state.
 
@@ -84,8 +79,7 @@ class Brake:
             values: the sample of the new anchor.
             sample: its layout.
             full: each tensor's gain without the brake.
-            is_non_iid: whether the workers' data are known to differ.
-            is_deep_sgd: whether SGD trains a deep network.
+            is_firm: whether it acts sooner, and falls faster.
         """
         move = values - self.values
         norms = np.sqrt(sample.dots(move, move))
@@ -95,13 +89,14 @@ class Brake:
         cosines = sample.dots(self.earlier, move) / (lengths + TINY)
         # The cosine of n entries is uncertain by 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
-        if is_non_iid:
-            c += NON_IID_MARGIN
+        if not is_firm:
+            c += np.minimum(MAX_SLACK, 1 / np.sqrt(sample.counts))
         level = np.log(self.factors * full)
         c -= PULL * level.clip(max=0)
-        step = np.where(c < 0, DOWN, UP) * c * moved
+        down = FIRM_DOWN if is_firm else DOWN
+        step = np.where(c < 0, down, UP) * c * moved
         below_one = (step + level.clip(min=0)).clip(max=0)
-        share = FIRMLY if is_deep_sgd and not is_non_iid else GENTLY
+        share = FIRMLY if is_firm else GENTLY
         factors = self.factors * np.exp(step - (1 - share) * below_one)
         earlier, follows = self.earlier.copy(), sample.spread(moved.astype(np.float64))
         for age, weight in enumerate(WEIGHTS):

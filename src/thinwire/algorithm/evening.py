@@ -29,13 +29,16 @@ BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 BAND, BANDS = 128, 4
 """A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
 the work at the same loss; sixteen cost loss (bench/results/evening.md)."""
-NON_IID_LEAD = 1 / 3
+NON_IID_LEAD = 0.2
 """With non-IID data the lookahead is shorter by this factor: the other workers' residuals cancel
 most of this one's, so the global model never gets where that points."""
 MAX_LEAD = 0.8
 """What a worker does not train ahead by, it learns again during an overlapped round. With half, a
 model that reaches its optimum within one round swings around it for dozens. It costs some deep
 networks loss, so runtime/evened.py decides which runs get it."""
+EVENED_REACH = 1.4
+"""In those runs, an orthogonalized matrix looks ahead by so many times the length of its own steps.
+Only about two thirds of its update point where these steps went."""
 
 
 class LocalSteps(NamedTuple):
@@ -88,6 +91,8 @@ class Gain(NamedTuple):
         share = 1 / max(2.0, factor)
         if self.may_swing:
             share = max(share, MAX_LEAD / max(1.0, factor))
+            if self.evenness:
+                share = min(MAX_LEAD, EVENED_REACH / factor)
         if self.is_non_iid:
             # A boost shows that the mean keeps one direction, so the residuals have more in common.
             share *= min(1.0, NON_IID_LEAD * self.boost)

@@ -52,7 +52,7 @@ DRIFT = "drift"
 """The key in a worker's state."""
 KEPT, RATE = 0.97, 1.0
 LASTS = 0.998
-PLAIN_RATE = 0.1
+PLAIN_RATE = 0.14
 HIDDEN_RATE = 0.04
 """The rates of the rule by updates, for four workers and `MOMENTUM` steps. A hidden matrix has the
 larger outer step size, and so answers a shift more strongly."""

@@ -154,6 +154,10 @@ class Monitor:
         """The factor on all gains; above 1 while the learning rate is low."""
         return 1.0 if self._boost is None else self._boost.factor
 
+    def for_decay(self, lr: float) -> float:
+        """Returns a further factor on all gains; above 1 once the learning rate has decayed."""
+        return 1.0 if self._boost is None else self._boost.for_decay(lr)
+
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""
         if self._trend is None and self._start is None:
@@ -169,7 +173,7 @@ class Monitor:
         at: Address,
         lr: float,
         N: int,
-        is_deep_sgd: bool,
+        is_firm: bool,
     ) -> CommCoroutine[str]:
         """Follows a round's result; returns a warning if the run diverges, else "".
 
@@ -182,7 +186,7 @@ class Monitor:
             at: this rank's address there, in the finished round.
             lr: the learning rate when that round began.
             N: its workers.
-            is_deep_sgd: whether SGD trains a deep network.
+            is_firm: as `Brake.after` takes it.
         """
         turns, amid = divmod(at.round + 1, settings.fragments)
         checks, sample = not (amid or turns % EVERY), self._sample
@@ -198,7 +202,7 @@ class Monitor:
             self._aside = {name: self._aside[name] for name in frozen}
         if full is not None:
             brake = self._brake or Brake.at(self._trend.values, sample)
-            self._brake = brake.after(values, sample, full, self.data_differs, is_deep_sgd)
+            self._brake = brake.after(values, sample, full, is_firm)
             # With fragments, a round may begin while another still changes the factor on all.
             if settings.fragments == 1:
                 boost = self._boost or Boost.at(brake.values)
@@ -296,6 +300,8 @@ class Monitor:
         if len(self.factors) <= MOST_SENT:
             told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
             told |= {"factors": self.factors.tolist(), "boost": self.boost}
+            if self._boost is not None:
+                told |= {"lr": self._boost.lr, "peak_lr": self._boost.peak_lr}
         return {MONITOR: told}
 
     def catch_up(
@@ -310,7 +316,8 @@ class Monitor:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))
             self._brake = replace(Brake.at(values, self._sample), factors=np.array(told["factors"]))
-            self._boost = Boost.at(values, told.get("boost", 1.0))
+            boost = Boost.at(values, told.get("boost", 1.0))
+            self._boost = replace(boost, lr=told.get("lr", 0.0), peak_lr=told.get("peak_lr", 0.0))
 
 
 def _in_runs(places: NDArray[Any], values: Values) -> bytes:

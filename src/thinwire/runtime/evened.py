@@ -15,7 +15,7 @@ from thinwire.algorithm.evening import BATCH, Gain, LocalSteps, Team, Trained, e
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.sample import PerTensor
 from thinwire.base import flat, host, piecewise
-from thinwire.outer import RAMP, Evened, hidden_in, is_stack
+from thinwire.outer import LONG_RAMP, Evened, hidden_in, is_stack
 from thinwire.replica.site import Named, local, packed
 from thinwire.replica.whole import cells_in_site
 from thinwire.replica.worker import Worker
@@ -26,8 +26,15 @@ from thinwire.transport.run import run_coroutine
 R = TypeVar("R")
 
 
-def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None:
-    """Returns each tensor's gain in a round before the brake; None if updates go as they are."""
+def full_gains(worker: Worker, round: int, lr: float, turn: int = LONG_RAMP) -> PerTensor | None:
+    """Returns each tensor's gain before the brake; None if updates go as they are.
+
+    Args:
+        worker: this worker.
+        round: the round that sends the update.
+        lr: the learning rate at the end of its local steps.
+        turn: how many rounds the tensors have had.
+    """
     outer, diverged = worker.settings.outer, worker.monitor.diverged
     if not isinstance(outer, Evened) or worker.present < 2:
         return None
@@ -35,8 +42,9 @@ def full_gains(worker: Worker, round: int, turn: int = RAMP) -> PerTensor | None
     # Not sooner, since late rounds of the other fragments may have begun on some ranks.
     if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
-    usual = np.where(hidden_of(worker), *outer.gains(worker.present, inner.adaptive, turn))
-    return usual * _boost(worker)
+    monitor = worker.monitor
+    gains = outer.gains(worker.present, inner.adaptive, turn, monitor.data_differs)
+    return np.where(hidden_of(worker), *gains) * _boost(worker) * monitor.for_decay(lr)
 
 
 def _boost(worker: Worker) -> float:
@@ -53,10 +61,10 @@ def hidden_of(worker: Worker) -> tuple[bool, ...]:
     return hidden_in(outer, worker.whole_spans, worker.convolutions)
 
 
-def gains_of(worker: Worker, round: int) -> list[Gain] | None:
+def gains_of(worker: Worker, round: int, lr: float) -> list[Gain] | None:
     """Returns each tensor's gain in a round; None if updates go as they are."""
-    full = full_gains(worker, round)
-    risen = full_gains(worker, round, round // len(worker.parts))
+    full = full_gains(worker, round, lr)
+    risen = full_gains(worker, round, lr, round // len(worker.parts))
     if full is None or risen is None:
         return None
     braked = (full * worker.monitor.factors).tolist()
@@ -73,9 +81,13 @@ def _is_deep(worker: Worker) -> bool:
     return matrices > 1 and any(hidden_of(worker))
 
 
-def is_deep_sgd(worker: Worker) -> bool:
-    """Returns whether a worker trains a deep network with steps that are not normalized."""
-    return not worker.inner_watch.behaviour.adaptive and _is_deep(worker)
+def needs_firm_brake(worker: Worker) -> bool:
+    """Returns whether SGD trains a deep network on IID data.
+
+    Its BatchNorm weights can oscillate even with a gain of 1. Elsewhere a firm brake costs loss.
+    """
+    is_sgd = not worker.inner_watch.behaviour.adaptive
+    return is_sgd and _is_deep(worker) and not worker.monitor.data_differs
 
 
 def _may_swing(worker: Worker) -> bool:
@@ -100,7 +112,7 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
     numbers, named, lead = range(len(worker.named)), worker.named, worker.lead
     free = (t for part in worker.parts if part not in on_way for t in numbers[part.tensors])
     due = [t for t in free if id(named[t][1]) not in lead.shares]
-    if due and (gains := gains_of(worker, applied)):
+    if due and (gains := gains_of(worker, applied, worker.learning_rate())):
         residuals = worker.residuals()
         with worker.moving([named[t] for t in due]):
             for t in due:
@@ -108,14 +120,14 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
         worker.tracked.written()
 
 
-def plan_of(worker: Worker, round: int, steps: LocalSteps) -> int:
+def plan_of(worker: Worker, round: int, lr: float, steps: LocalSteps) -> int:
     """Returns a checksum of all that decides which matrices are evened out, and in which order."""
     # One rank may have moved its model to the host to save it, and would then divide otherwise.
     each = [
         (id(p) in steps.written, steps.decays.get(id(p), 0.0), p.device.type)
         for _, p in worker.named
     ]
-    return crc32(repr((gains_of(worker, round), each, worker.device.type)).encode())
+    return crc32(repr((gains_of(worker, round, lr), each, worker.device.type)).encode())
 
 
 def _team(worker: Worker, divided: bool) -> Team:
@@ -171,6 +183,7 @@ def _with_shards(worker: Worker, named: Named, trained: list[Trained], leads: bo
 def update_of(
     worker: Worker,
     round: int,
+    lr: float,
     tensors: slice,
     steps: LocalSteps,
     ends: Sequence[Tensor] = (),
@@ -182,13 +195,14 @@ def update_of(
     Args:
         worker: has taken its local steps.
         round: the round that sends the update.
+        lr: the learning rate when it began.
         tensors: which of the worker's tensors it covers.
         steps: what has happened to them.
         ends: the values of all tensors after these steps, if the model no longer holds them.
         leads: as `evened` takes it.
         divided: whether all ranks of this site make this call now, with the same `plan_of`.
     """
-    gains, lead = gains_of(worker, round), worker.lead
+    gains, lead = gains_of(worker, round, lr), worker.lead
     if gains is None and not lead.shares:
         return None
     anchors, residuals, trained = flat.pieces(worker.anchor, worker.params), worker.residuals(), []

@@ -57,7 +57,7 @@ from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.consistency import follow_changes
-from thinwire.runtime.evened import full_gains, hidden_of, is_deep_sgd, update_of
+from thinwire.runtime.evened import full_gains, hidden_of, needs_firm_brake, update_of
 from thinwire.runtime.late_copies import LateCopies
 from thinwire.runtime.site_meeting import SiteMeeting, report_of_site
 from thinwire.runtime.unlike import follow_updates
@@ -230,13 +230,16 @@ class Round:
         """Holds the site's meeting, which also decides how late the round is."""
         assert self.steps is not None
         self.left = yield from self.meeting.hold(
-            self.worker, self.number, self.steps, self.left, bool(self.large), self.moves_buffers
-        )
+            self.worker, self.number, self.lr, self.steps, self.left, bool(self.large),
+            self.moves_buffers,
+        )  # fmt: skip
 
     def _evened(self, tensors: slice, leads: bool = False) -> Tensor | None:
         assert self.steps is not None
         ends, divided = self.late.begun, self.meeting.end_division()
-        return update_of(self.worker, self.number, tensors, self.steps, ends, leads, divided)
+        return update_of(
+            self.worker, self.number, self.lr, tensors, self.steps, ends, leads, divided
+        )
 
     # What its runner and its group tell it.
 
@@ -478,7 +481,7 @@ class Round:
     def _watch(self, number: int) -> CommCoroutine[None]:
         """Updates the brake with the new anchor, and logs if the run diverges."""
         worker, at = self.worker, replace(self.worker.at_site, round=number)
-        settings, full = worker.settings, full_gains(worker, number)
+        settings, full = worker.settings, full_gains(worker, number, self.lr)
         found = yield from worker.monitor.after_round(
             worker.anchor,
             full,
@@ -488,7 +491,7 @@ class Round:
             at,
             self.lr,
             worker.present,
-            full is not None and is_deep_sgd(worker),
+            full is not None and needs_firm_brake(worker),
         )
         # On every machine, since its owner may see no other log.
         if found and worker.site.rank == 0:
