@@ -79,14 +79,13 @@ def measure(method: str, script: list[str], files: Path | None) -> stored.Row:
         found = [json.loads((folder / "found.json").read_text()) for folder in folders]
         assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
         seconds = max(each["saved"] for each in found) - min(each["began"] for each in found)
-        warnings = re.findall(r"^thinwire: .* \[([a-z-]+)\]$", log.read_text(), re.MULTILINE)
-        forecasts = re.findall(r"forecast.*? ([\d.]+) times as fast", log.read_text())
+        forecasts = jobs.forecasts_in(log.read_text())
         return {
             **({"forecast": float(forecasts[0])} if forecasts else {}),
             **{name: round(found[0][name], 4) for name in ("loss", "printed") if name in found[0]},
             "seconds": round(seconds, 1),
             "bytes": sum(lab.counters(lab.names[0])),
-            "warnings": sorted(set(warnings)),
+            "warnings": jobs.warnings_in(log.read_text()),
         }
 
 

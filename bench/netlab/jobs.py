@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 import subprocess
 import sys
 import time
@@ -86,6 +87,16 @@ def together() -> Iterator[list[subprocess.Popen[bytes]]]:
         yield running
     finally:
         end_processes(running, GRACE)
+
+
+def warnings_in(log: str) -> list[str]:
+    """Returns the names of the warnings in thinwire's log."""
+    return sorted(set(re.findall(r"^thinwire: .* \[([a-z-]+)\]$", log, re.MULTILINE)))
+
+
+def forecasts_in(log: str) -> list[float]:
+    """Returns the speed-ups that thinwire's log has forecast."""
+    return [float(each) for each in re.findall(r"forecast.*? ([\d.]+) times as fast", log)]
 
 
 def compile_kernels() -> None:

@@ -13,7 +13,6 @@ import atexit
 import hashlib
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -165,20 +164,22 @@ def trainer_command(home: str) -> list[str]:
 
 def slow_link(home: str, seconds: float, budget: float) -> list[str]:
     """Returns the table of the Trainer script, alone and on two machines with such a budget."""
+    import jobs
+
     from thinwire.base.units import format_size
 
     command = trainer_command(home)
     lines = ["| machines | seconds | time beside one | forecast | loss | bytes | warnings |"]
     alone = run(command, [seconds], home)
     two = run(command, [seconds] * 2, home, rate=budget * PYTHIA / seconds)
-    speedup = float(re.findall(r"forecast.*? ([\d.]+) times as fast", two["log"])[0])
-    warnings = set(re.findall(r"^thinwire: .* \[([a-z-]+)\]$", two["log"], re.MULTILINE))
+    speedup = jobs.forecasts_in(two["log"])[0]
+    warnings = jobs.warnings_in(two["log"])
     return [
         *lines,
         f"| 1, without thinwire | {alone['seconds']:.0f} | 1 | | {alone['loss']:.3f} | | |",
         f"| 2 | {two['seconds']:.0f} | {two['seconds'] / alone['seconds']:.2f} | "
         f"{1 / speedup:.2f} | {two['loss']:.3f} | {format_size(two['bytes'])} | "
-        f"{', '.join(sorted(warnings)) or 'none'} |",
+        f"{', '.join(warnings) or 'none'} |",
     ]
 
 

@@ -14,6 +14,7 @@ from tests.optimizers import noise
 from thinwire.algorithm.boost import HIGHEST, Boost
 from thinwire.algorithm.sample import Sample
 from thinwire.base.flat import Spans
+from thinwire.transport import Network
 
 SAMPLE, ONES = Sample.of(Spans.of(1000)), np.ones(1000, np.float32)
 
@@ -133,3 +134,37 @@ def test_after_an_overshoot_the_brake_and_the_boost_do_not_both_lower_the_gain()
     assert max(found)[0] > 2
     # A gain of 1 is the factor 0.35. Both together would take it far below.
     assert next(factor for boost, factor in found[found.index(max(found)) :] if boost == 1) > 0.35
+
+
+def factor_after(rates, now):
+    """Returns the factor for a decayed rate, after a round of 8 steps with each of these rates."""
+    workers = Workers(2)
+    for lr in rates:
+        for each in workers.workers:
+            each.param_groups[0]["lr"] = lr
+        workers.train(8)
+    return workers.workers[0].worker, workers.workers[0].worker.monitor.for_decay(now)
+
+
+@pytest.mark.parametrize(
+    ("rates", "now", "factor"),
+    [
+        ([1e-4, 1e-3], 1e-3, 1),
+        ([1e-3, 1e-4], 1e-4, 10**0.35),
+        ([1e-3, 1e-9], 0.0, 50**0.35),
+        ([1e-3], 1e-5, 1),
+        ([1e-3, 1e-5], 1e-3, 1),
+        ([0.0], 0.0, 1),
+    ],
+    ids=["warm-up", "decay", "the limit", "a drop amid a round", "a restart", "no rate"],
+)
+def test_gains_grow_as_the_rate_decays(rates, now, factor) -> None:
+    assert factor_after(rates, now)[1] == pytest.approx(factor)
+
+
+def test_a_worker_that_was_away_learns_how_far_the_rate_has_decayed() -> None:
+    worker, factor = factor_after([1e-3, 1e-4], 1e-4)
+    monitor = worker.monitor
+    told = monitor.to_json()
+    Network([monitor.catch_up(told, worker.anchor, worker.site, worker.at_site)]).run()
+    assert monitor.for_decay(1e-4) == factor > 1

@@ -118,7 +118,7 @@ def test_only_a_tensor_that_may_swing_has_the_long_lead(
         workers.append(tw.LocalSGD(model, optimizer, group=tw.Seat(rank, N), **tw.isoloco(1)))
     tw.LockStep(workers).step()
     monkeypatch.setattr(Monitor, "factors", np.full(2 * layers, 0.3))
-    assert max(gain.lead for gain in gains_of(workers[0].worker, 1)) == lead
+    assert max(gain.lead for gain in gains_of(workers[0].worker, 1, 0.1)) == lead
 
 
 def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
@@ -129,7 +129,7 @@ def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
     cluster.all.step()
     assert worker.residual.any()
     sizes = torch.tensor(worker.worker.spans.sizes)
-    leads = torch.tensor([gain.lead for gain in gains_of(worker.worker, worker.round)])
+    leads = torch.tensor([gain.lead for gain in gains_of(worker.worker, worker.round, 0.1)])
     assert leads.min() >= 0.5
     ahead = worker.anchor - worker.residual * leads.repeat_interleave(sizes)
     assert torch.equal(cluster.held()[0], ahead)
@@ -224,5 +224,5 @@ def test_only_a_deep_network_with_sgd_is_braked_firmly(widths, inner, expected) 
         for p in (p for model in models for p in model.parameters()):
             p.grad = torch.full_like(p, gradient)
         together.step()
-    of_bias = gains_of(workers[0].worker, 2)[1].factor
+    of_bias = gains_of(workers[0].worker, 2, 0.1)[1].factor
     assert of_bias < 0.5 if expected else 0.8 < of_bias < 1

@@ -217,5 +217,20 @@ def test_a_round_is_applied_before_the_next_one_begins_also_with_a_schedule() ->
 
 
 def test_non_iid_data_shortens_the_lookahead_unless_the_mean_keeps_its_direction() -> None:
-    assert Gain(2.0, is_non_iid=True).lead == pytest.approx(Gain(2.0).lead / 3)
-    assert Gain(8.0, boost=4.0, is_non_iid=True).lead == Gain(8.0, boost=4.0).lead
+    assert Gain(2.0, is_non_iid=True).lead == pytest.approx(Gain(2.0).lead / 5)
+    assert Gain(10.0, boost=5.0, is_non_iid=True).lead == Gain(10.0, boost=5.0).lead
+
+
+def test_an_orthogonalized_matrix_looks_further_ahead_if_it_may_swing() -> None:
+    assert Gain(2.0, evenness=1.0).lead == pytest.approx(0.7)
+    assert Gain(2.0).lead == Gain(2.0, evenness=1.0, may_swing=False).lead == 0.5
+    assert Gain(1.2, evenness=0.2).lead == 0.8
+
+
+@pytest.mark.parametrize(
+    ("N", "adaptive", "is_non_iid", "gain"),
+    [(2, True, False, 2**0.5), (4, True, False, 2), (9, True, False, 2), (81, True, False, 3),
+     (4, True, True, 2**0.5), (4, False, False, 1)],
+)  # fmt: skip
+def test_vectors_make_up_for_the_noise_that_adam_divides_by(N, adaptive, is_non_iid, gain) -> None:
+    assert tw.Evened().gains(N, adaptive, 100, is_non_iid)[1] == pytest.approx(gain)

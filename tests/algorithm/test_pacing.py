@@ -83,7 +83,7 @@ def test_rounds_grow_with_the_run_on_a_link_that_needs_it() -> None:
     assert slowdowns[-1] <= 1.05
 
 
-@pytest.mark.parametrize(("bits", "H"), [(1, 4), (0.1, 8), (0.02, 24), (0.009, 48)])
+@pytest.mark.parametrize(("bits", "H"), [(1, 4), (0.1, 4), (0.06, 8), (0.02, 24), (0.009, 48)])
 def test_rounds_fit_the_link_from_the_first_on(bits: float, H: int) -> None:
     budget = bandwidth(bits)
     stages, time = whole_run(budget, 3000)
@@ -150,7 +150,11 @@ def test_billed_bytes_are_not_spent_on_short_rounds() -> None:
 
 
 def test_a_stage_that_a_wrong_probe_has_starved_is_soon_replaced() -> None:
-    assert next_stage(Stage(1, 24, 24, 20), 3, bandwidth(0.2), Run(56, 3000)).H == 8
+    assert next_stage(Stage(1, 24, 24, 20), 3, bandwidth(0.2), Run(56, 3000)).H == 4
+
+
+def test_a_run_moves_to_shorter_rounds_once_its_updates_fit_them() -> None:
+    assert next_stage(Stage(1, 8, 8, 0), 100, bandwidth(0.075), Run(800, 3000)).H == 6
 
 
 def test_times_that_vary_by_a_tenth_change_nothing() -> None:

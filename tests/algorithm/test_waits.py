@@ -6,6 +6,7 @@ from thinwire.algorithm.waits import (
     Timing,
     Wait,
     WaitEstimate,
+    probe_is_done,
     probe_sizes,
     probed_per_byte,
 )
@@ -58,3 +59,8 @@ def test_a_probe_sees_neither_a_burst_nor_noise() -> None:
     shaped = [Timing(size, 0.1 + (size - 16_000) / 1e5) for size in (30_000, 120_000)]
     assert probed_per_byte(shaped) == pytest.approx(1e-5)
     assert probed_per_byte([Timing(30_000, 0.01), Timing(120_000, 0.04)]) == 0
+
+
+def test_a_probe_goes_on_after_a_small_transfer_that_was_delayed() -> None:
+    timings = [Timing(9_000, 0.45), Timing(36_000, 0.6), Timing(144_000, 2.1)]
+    assert [probe_is_done(timings[:n], trip=0.05) for n in (1, 2, 3)] == [False, False, True]

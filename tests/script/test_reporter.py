@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.script.joined.reporter import LossSum
+from thinwire.script.losses import LossSum
 from thinwire.script.loops import TotalStepsEstimator
 
 ARGS, CONFIG = SimpleNamespace(epochs=3), {"steps": 70}

@@ -30,7 +30,7 @@ PROBE_SHARE = 0.01
 """The bytes of the largest such transfer for each parameter. A probe moves under 1 % of a model."""
 PROBE_GROWTH = 4
 PROBE_SECONDS = 0.5
-"""A probe ends after a transfer whose bytes have taken so long."""
+"""A probe ends after a transfer that has taken so much longer than the one before it."""
 SLOW_START_TRIPS = 8
 """After so many round trips, TCP carries some megabytes in each."""
 MAX_SLOW_START = 2.0
@@ -91,10 +91,16 @@ def probed_per_byte(timings: Sequence[Timing]) -> float:
 
 
 def probe_is_done(timings: Sequence[Timing], trip: float, seconds: float = PROBE_SECONDS) -> bool:
-    """Returns whether the last transfer has taken so many seconds longer than a round trip."""
+    """Returns whether the last transfer has taken so many seconds longer than the one before it.
+
+    Its own time would not do: a lost packet delays a small transfer by as much.
+    """
+    if len(timings) < 2:
+        return False
+    before, last = timings[-2:]
     # On a long link, the first trips show how TCP opens its window, and not the bandwidth.
-    enough = trip + max(seconds, min(SLOW_START_TRIPS * trip, MAX_SLOW_START))
-    return len(timings) > 1 and timings[-1].seconds > enough
+    enough = max(seconds, min(SLOW_START_TRIPS * trip, MAX_SLOW_START))
+    return last.seconds - before.seconds > enough
 
 
 @dataclass(frozen=True)

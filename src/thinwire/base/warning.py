@@ -41,6 +41,7 @@ WarningName = Literal[
     "partial-resume",
     "per-rank-tensors",
     "plain-ddp",
+    "precise-regression",
     "preset-changed",
     "ranks-drift",
     "refused",

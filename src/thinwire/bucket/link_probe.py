@@ -20,7 +20,7 @@ def probe_link(
         prefix: for the names of its objects; no other process may have it.
         sizes: of the objects, ascending; at least two. On a slow link it leaves out the last ones.
         noise: returns so many random bytes, which no tunnel can compress.
-        seconds: it ends after a transfer whose bytes have taken so long.
+        seconds: it ends after a transfer that has taken so much longer than the one before it.
     """
     trips = []
     for _ in range(PINGS):

@@ -23,6 +23,9 @@ MIN_SECONDS = 60.0
 """A shorter run gets no forecast."""
 TOLERANCE = 1.1
 """A forecast is logged again if measured rounds change it by this factor."""
+FIRST_GAP = 4
+"""The rounds until a forecast is checked; each later gap is twice as long. The first rounds also
+connect, load kernels and wait for machines that start later, so one alone says little."""
 
 
 class Situation(NamedTuple):
@@ -57,7 +60,7 @@ class Forecaster:
         self._logged = 0.0
         self._has_warned = False
         self._next_round = 0
-        self._gap = 1
+        self._gap = FIRST_GAP
 
     def review(self, now: Situation, seconds_so_far: float) -> None:
         """Logs a forecast if there is none yet, or the last one was wrong."""

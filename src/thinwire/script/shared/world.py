@@ -28,6 +28,8 @@ from thinwire.script.checks.board import RankBoard
 from thinwire.script.checks.settings import SettingsCheck, settings_of
 from thinwire.script.follower import World
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
+from thinwire.script.losses import LossSum
+from thinwire.script.precision import LossFall
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.shared import takeover
 from thinwire.script.shared.state import StateInOptimizer, trainable_as_saved
@@ -130,6 +132,9 @@ class SharedWorld(World):
         self._missing_checkpoint: list[WrappedModel] = []
         # The optimizers that have had rounds in this process, perhaps under an earlier wrapper.
         self._had_rounds: WeakSet[Optimizer] = WeakSet()
+        # Of the first rank alone, once it has rounds with other workers.
+        self._fall: LossFall | None = None
+        self._losses = LossSum()
         self.before_forward = never_compiled(self._before_forward)
 
     def add(self, wrapper: Any, options: dict[str, Any], init_sync: bool) -> ReplacedModel:
@@ -275,8 +280,20 @@ class SharedWorld(World):
             rounds.runner.on_begin.append(guard.round_begins)
             if worker.site.rank == 0:
                 rounds.runner.on_wait.append(functools.partial(guard.post, optimizer_index))
+        if self._fall is None and worker.members.is_first and worker.has_others:
+            self._fall = LossFall()
         name = f"{first.peers.name}/{optimizer_index}"
         rounds.watch_wrapper(first.wrapper, name, worker.site.formed)
+
+    def backward_begins(self, losses: Any) -> None:
+        """Records the loss."""
+        if self._fall is not None and not self._fall.is_over:
+            self._fall.look_at(losses)
+            self._losses.add(losses)
+
+    def scaler_steps(self, scaler: Any) -> None:
+        """Removes the scale of a `GradScaler` from this step's loss."""
+        self._losses.unscale(scaler.scale)
 
     @contextmanager
     def ending(self) -> Iterator[None]:
@@ -287,6 +304,8 @@ class SharedWorld(World):
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Resumes from a loaded state, and ends the rounds of wrappers that were dropped."""
+        if self._fall is not None:
+            self._fall.step_ends(*self._losses.step_ends())
         saved = LOADED_STATES.pop(rounds.inner, None)
         if saved is not None and SCRIPT_STEPS_KEY not in saved:
             self.follower.evaluation.put_back()

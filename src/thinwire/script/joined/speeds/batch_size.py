@@ -8,6 +8,8 @@ SHORT_RUN = 2000
 """Steps. Shorter runs lose much by a larger batch; see bench/results/jobs.md."""
 TINY_RUN = 64
 """Steps. A shorter run has so few rounds that it loses much with any batch."""
+MIN_FACTOR = 1.2
+"""With a smaller `batch_factor`, the fastest machine trains nearly as it would alone."""
 
 
 def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
@@ -34,7 +36,7 @@ def advice_for(steps: int, factor: float, batch_size: int, accumulates: int) -> 
         batch_size: of this machine's loader.
         accumulates: its batches in a step.
     """
-    if steps >= SHORT_RUN or factor < 1.2:
+    if steps >= SHORT_RUN or factor < MIN_FACTOR:
         return ""
     fewer = round(accumulates / factor)
     smaller = max(1, round(batch_size / factor))
@@ -45,12 +47,20 @@ def advice_for(steps: int, factor: float, batch_size: int, accumulates: int) -> 
         change = f"use a batch size of {smaller} in place of {batch_size}"
     else:
         return ""
-    advice = (
+    return (
         f"this run has only {steps:,} steps, where one machine alone would take about "
         f"{round(steps * factor):,}, and so short a run learns less in fewer steps. Unless you "
         f"have divided the batch already, {change}, likewise on all machines, and keep the "
         "learning rate"
     )
-    if steps < TINY_RUN:
-        advice += f". With under {TINY_RUN} steps, one machine alone may reach a far lower loss"
-    return advice
+
+
+def warning_for(steps: int, factor: float) -> str:
+    """Returns the warning for a run that counts epochs, as `advice_for` takes it; "" for none."""
+    if steps >= TINY_RUN or factor < MIN_FACTOR:
+        return ""
+    return (
+        f"this run has only {steps} steps, which leaves too few rounds: it can end at twice the "
+        f"loss of one machine alone. Take {TINY_RUN} steps or more, by a smaller batch or more "
+        "epochs, or train on one machine"
+    )

@@ -17,7 +17,7 @@ from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.phases import open_driver
 from thinwire.script.joined.protocol import JoinProtocol
-from thinwire.script.joined.speeds.batch_size import advice_for, batch_factor
+from thinwire.script.joined.speeds.batch_size import advice_for, batch_factor, warning_for
 from thinwire.script.joined.speeds.review import Rebalancer
 from thinwire.script.joined.speeds.stragglers import Stragglers
 from thinwire.script.loops import counts_epochs
@@ -137,6 +137,8 @@ class StepCounter:
             factor = batch_factor(data.work().samples, self._steps)
             if advice := advice_for(steps, factor, role.batch_size, accumulates):
                 LOG.info("%s", advice)
+            if warning := warning_for(steps, factor):
+                log_warning("short-run", "%s", warning)
 
     def _follow_plan(self) -> None:
         data = self._data

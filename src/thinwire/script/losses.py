@@ -1,0 +1,77 @@
+"""Adds up the losses that a script passes to `backward()`, without waiting for a GPU."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.base.streams import has_streams, mark
+from thinwire.internals.torch import is_capturing
+from thinwire.replica.site import local
+
+READ_AT_ONCE = ("cpu", "mps")
+"""The devices that have no stream on which a loss could be copied in the background."""
+
+
+class LossSum:
+    """Adds up the losses of steps. A loss on a GPU is read only once its copy has arrived."""
+
+    def __init__(self) -> None:
+        self._sum = 0.0
+        self._steps = 0
+        # This step's loss, as it was given and without a scaler's factor.
+        self._given: Tensor | None = None
+        self._unscaled: Tensor | None = None
+        # A sum that is still on the GPU, and its number of steps.
+        self._held: tuple[Tensor, int] | None = None
+        # A sum that is being copied to the host, its number of steps, and the copy's event.
+        self._coming: tuple[Tensor, int, Any] | None = None
+
+    def add(self, losses: Any) -> None:
+        """Adds the argument of a backward pass. Only scalars count as losses."""
+        for loss in losses if isinstance(losses, (list, tuple)) else (losses,):
+            if not (isinstance(loss, Tensor) and loss.numel() == 1) or is_capturing():
+                continue
+            own = local(loss.detach())
+            if type(own) is not Tensor or own.numel() != 1 or not own.is_floating_point():
+                continue
+            if own.device.type in READ_AT_ONCE or has_streams(own.device):
+                # A copy, since a CUDA graph overwrites its outputs.
+                own = own.reshape(()).to(torch.float32, copy=True)
+                given = self._given
+                self._given = own if given is None or given.device != own.device else own + given
+
+    def unscale(self, scale: Callable[[Tensor], Tensor]) -> None:
+        """Divides this step's loss by the factor that `scale` multiplies with."""
+        if (given := self._given) is not None and not is_capturing():
+            self._unscaled = given / scale(torch.ones_like(given))
+            self._given = None
+
+    def step_ends(self) -> tuple[float, int]:
+        """Returns the sum of all finite losses that are known, and the number of their steps."""
+        loss = self._given if self._unscaled is None else self._unscaled
+        self._given = self._unscaled = None
+        if loss is not None and loss.device.type in READ_AT_ONCE:
+            self._count(float(loss), 1)
+        elif loss is not None and not is_capturing():
+            held, steps = self._held or (None, 0)
+            self._held = loss, 1
+            if held is not None and held.device == loss.device:
+                self._held = loss + held, steps + 1
+            if self._coming is not None and self._coming[2].query():
+                self._count(float(self._coming[0]), self._coming[1])
+                self._coming = None
+            if self._coming is None:
+                total, steps = self._held
+                self._held = None
+                self._coming = total.to("cpu", non_blocking=True), steps, mark(total.device)
+        return self._sum, self._steps
+
+    def _count(self, total: float, steps: int) -> None:
+        if math.isfinite(total):
+            self._sum += total
+            self._steps += steps

@@ -1,0 +1,77 @@
+"""Warns of a regression whose loss falls by orders of magnitude.
+
+Local steps leave some noise in the model. Usually the data's own noise hides it, but not in a
+noise-free regression; see the SIREN and the PINN of bench/results/jobs.md.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from thinwire.base.warning import log_warning
+
+FIRST_STEPS = 4
+"""The first loss is the mean of so many steps."""
+WINDOW = 32
+"""Each later loss is the mean of so many steps."""
+DEEP_FALL = 100.0
+CROSS_ENTROPIES = ("NllLoss", "LogSoftmax", "BinaryCrossEntropy")
+"""How autograd's names of these operations begin."""
+MAX_NODES = 32
+"""So many operations before a loss are searched for one."""
+
+
+class LossFall:
+    """Follows the training loss until it has fallen by `DEEP_FALL`.
+
+    Attributes:
+        is_over: whether it has warned, or never will.
+    """
+
+    def __init__(self) -> None:
+        self.is_over = False
+        self._first: float | None = None
+        self._sum = 0.0
+        self._steps = 0
+
+    def look_at(self, losses: Any) -> None:
+        """Takes the argument of a backward pass, to find out which kind of loss it is."""
+        if self._first is None and not self.is_over:
+            # A classifier's training loss falls that far by memorizing, which needs no precision.
+            self.is_over = _is_cross_entropy(losses)
+
+    def step_ends(self, total: float, steps: int) -> None:
+        """Warns at most once, given the sum of the losses of so many steps."""
+        count = steps - self._steps
+        if self.is_over or count < (FIRST_STEPS if self._first is None else WINDOW):
+            return
+        mean = (total - self._sum) / count
+        self._sum = total
+        self._steps = steps
+        if self._first is None:
+            self._first = mean
+        if mean <= 0:  # A loss of either sign is no distance from an optimum.
+            self.is_over = True
+        elif DEEP_FALL * mean <= self._first:
+            self.is_over = True
+            log_warning(
+                "precise-regression",
+                "the training loss has fallen from %.3g to %.3g. If its last digits matter, as in "
+                "a regression without noise, compare with one machine alone: local steps can end "
+                "at many times its loss", self._first, mean,
+            )  # fmt: skip
+
+
+def _is_cross_entropy(losses: Any) -> bool:
+    """Returns whether a cross-entropy is among the last operations before these losses."""
+    each = losses if isinstance(losses, (list, tuple)) else (losses,)
+    nodes = deque(getattr(loss, "grad_fn", None) for loss in each)
+    for _ in range(MAX_NODES):
+        node = nodes.popleft() if nodes else None
+        if node is None:
+            continue
+        if node.name().startswith(CROSS_ENTROPIES):
+            return True
+        nodes.extend(before for before, _ in node.next_functions if before is not None)
+    return False
