@@ -141,7 +141,7 @@ class Evened(Outer):
     thinwire tries the optimizer on a small copy of the model. If its steps depend on where the
     weights are, as Prodigy's do, it gets the plain mean, and the log says so.
 
-    All gains rise as the learning rate decays, and while it is so low that the model moves in a
+    Gains rise as the learning rate decays, and while it is so low that the model moves in a
     straight line. Each tensor's falls while it swings back and forth, as it does near its optimum.
     And a worker trains ahead of the anchor, by a share of what it has not sent yet.
     The last two keep the rounds stable; see docs/algorithms.md. If a run diverges all the same, the

@@ -14,7 +14,7 @@ from tests.optimizers import noise
 from thinwire.algorithm.boost import HIGHEST, Boost
 from thinwire.algorithm.sample import Sample
 from thinwire.base.flat import Spans
-from thinwire.transport import Network
+from thinwire.transport.network import Network
 
 SAMPLE, ONES = Sample.of(Spans.of(1000)), np.ones(1000, np.float32)
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from thinwire.script.losses import LossSum
 from thinwire.script.loops import TotalStepsEstimator
+from thinwire.script.losses import LossSum
 
 ARGS, CONFIG = SimpleNamespace(epochs=3), {"steps": 70}
 

@@ -90,7 +90,7 @@ class Boost:
         return Boost(values, np.zeros_like(values), factor)
 
     def for_decay(self, lr: float) -> float:
-        """Returns the factor on all gains in a round that ends with this learning rate.
+        """Returns the factor for a decayed learning rate, in a round that ends with `lr`.
 
         Example:
             >>> boost = Boost(np.zeros(1), np.zeros(1), lr=0.1, peak_lr=1.0)

@@ -155,7 +155,7 @@ class Monitor:
         return 1.0 if self._boost is None else self._boost.factor
 
     def for_decay(self, lr: float) -> float:
-        """Returns a further factor on all gains; above 1 once the learning rate has decayed."""
+        """Returns a further factor on gains; above 1 once the learning rate has decayed."""
         return 1.0 if self._boost is None else self._boost.for_decay(lr)
 
     def before_round(self, anchor: Tensor) -> None:

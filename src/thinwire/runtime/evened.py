@@ -43,8 +43,12 @@ def full_gains(worker: Worker, round: int, lr: float, turn: int = LONG_RAMP) -> 
     if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
     monitor = worker.monitor
-    gains = outer.gains(worker.present, inner.adaptive, turn, monitor.data_differs)
-    return np.where(hidden_of(worker), *gains) * _boost(worker) * monitor.for_decay(lr)
+    hidden, others = outer.gains(worker.present, inner.adaptive, turn, monitor.data_differs)
+    for_decay = monitor.for_decay(lr)
+    hidden *= for_decay
+    if not inner.adaptive:
+        others *= for_decay  # With Adam they are high already, and more costs LoRA loss.
+    return np.where(hidden_of(worker), hidden, others) * _boost(worker)
 
 
 def _boost(worker: Worker) -> float:
