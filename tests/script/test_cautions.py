@@ -1,11 +1,17 @@
 """A run warns if it is of a kind that ends far above one machine's loss."""
 
+import os
+import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
 
 import pytest
 import torch
 from torch.nn import functional
 
+from tests.ports import free_port
 from thinwire.script.joined.speeds.batch_size import warning_for
 from thinwire.script.precision import LossFall
 
@@ -56,3 +62,47 @@ def test_nor_is_a_classifier_that_memorizes_its_data(loss_of, caplog) -> None:
 )
 def test_a_run_of_a_few_rounds_is_told_that_one_machine_does_better(steps, factor, warns) -> None:
     assert bool(warning_for(steps, factor)) == warns
+
+
+SCRIPT = """
+import os
+import torch
+import torch.distributed as dist
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+torch.manual_seed(int(os.environ.get("RANK", 0)))
+rows = torch.randn(96 * 32, 4)
+if "RANK" in os.environ:
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+for x in torch.utils.data.DataLoader(rows, 32, shuffle=True):
+    optimizer.zero_grad()
+    torch.nn.functional.mse_loss(model(x), x.sum(1, keepdim=True)).backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.network
+@pytest.mark.parametrize(
+    ("mode", "names"),
+    [("join", ["precise-regression", "short-run"]), ("DDP", ["precise-regression"])],
+)
+def test_the_command_gives_these_warnings(mode, names, tmp_path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    run = [sys.executable, "-m", "thinwire_cli", "run"]
+    commands = [[*run, "--join", "run", "--machine", f"{n}/2", sys.executable] for n in range(2)]
+    if mode == "DDP":
+        torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
+        master = ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+        commands = [[*run, "--ranks-per-worker", "1", *torchrun, *master]]
+    environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path), "GLOO_SOCKET_IFNAME": "lo"}
+
+    def log_of(command):
+        given = {"cwd": tmp_path, "env": environment, "capture_output": True, "text": True}
+        return subprocess.run([*command, "train.py"], timeout=300, check=True, **given).stderr
+
+    with ThreadPoolExecutor() as pool:
+        log, *_ = pool.map(log_of, commands)
+    assert sorted(re.findall(r" \[(precise-regression|short-run)\]$", log, re.MULTILINE)) == names
