@@ -245,7 +245,7 @@ the run's own log, and bytes are those of the first machine's interface, in one 
 {slow}
 
 That first forecast rests on a probe of one direction at a time. With both directions full, TCP Reno
-carries only about five sixths of the link's rate. The log corrects its forecast after four rounds.
+carries only about five sixths of the link's rate. A forecast allows only for a tenth.
 
 ## The commands
 

@@ -26,7 +26,7 @@ JOBS = {
     "vqvae": "VQ-VAE",
     "diffusion": "diffusion, with an EMA",
     "gan": "GAN*",
-    "contrastive": "contrastive",
+    "contrastive": "contrastive*",
     "lstm": "LSTM*",
     "stairs": "CNN with BatchNorm, step decay*",
     "onecycle": "CNN with BatchNorm, one cycle*",
@@ -36,7 +36,7 @@ NON_IID = {
     "mnist": "MNIST, Adam*",
     "mnist-sgd": "MNIST, SGD*",
     "cifar": "CIFAR-10, Adam*",
-    "code": "Python's packages, Adam",
+    "code": "Python's packages, Adam*",
 }
 Rows = Sequence[stored.Row]
 
@@ -117,8 +117,8 @@ def page(rows: Rows) -> list[str]:
         "A cell is a ratio of held-out losses: the geometric mean of three seeds, with the lowest "
         "and the highest. A cell without a range has one seed. Jobs with a star served to tune the "
         f"method, mostly with other seeds. Warnings in these runs: {', '.join(warned) or 'none'}. "
-        "The real command also [names runs of a few dozen steps, and a loss that falls a "
-        "hundredfold](../../docs/join.md#the-batch-size).",
+        "The real command [warns of runs of under 64 steps, and of precise regressions]"
+        "(../../docs/join.md#jobs-that-stay-behind), as [its own runs](#by-the-real-command) show.",
         "## The batch size",
         "With a quarter of the batch, each machine takes as many steps as one alone. With the "
         "script's own batch it takes a quarter of them. DDP has the same batch as thinwire. "
@@ -133,9 +133,9 @@ def page(rows: Rows) -> list[str]:
             ],
             [[title.replace("*", r"\*"), *_of_batch(rows, job)] for job, title in JOBS.items()],
         ),
-        "Three seeds can miss a rare failure. The LSTM must first leave a plateau. With a quarter "
-        "of the batch and the seeds 7 to 11, two runs of five ended near that plateau, at 13 and "
-        "47 times one machine's loss.",
+        "Three seeds are few for the experts and the LSTM, whose losses vary severalfold with the "
+        "seed, also on one machine. The ratios of the experts and of the two CNNs are so near 1.10 "
+        "that other seeds can put them on either side of it.",
         "## Non-IID data",
         "[Small classifiers](../suite/non_iid_jobs.py) with a quarter of the batch, over one "
         "machine that has all data. Each machine has two to four classes, or draws its shares of "
@@ -158,6 +158,7 @@ def page(rows: Rows) -> list[str]:
         "The loss without a heuristic, over the loss with all, for one seed. The jobs above have "
         "the script's batch, and the non-IID ones a quarter. [The suite's tasks](suite.md) have "
         "four workers, and overlapped rounds of 8 steps. The boost increases the outer step size, "
-        "and the brake reduces it.",
+        "and the brake reduces it. The lines of the suite's tasks and of `long` were measured "
+        "with other constants for the outer step size; their rows name the commit.",
         stored.table(["job", *(f"no {each}" for each in HEURISTICS)], _ablations(rows)),
     ]

@@ -58,9 +58,9 @@ def runs() -> Iterator[Run]:
     for job in ("mnist/class", "cifar/class", "code/dirichlet"):
         yield Run(job, 64)
         yield from (Run(job, 16, four, mode=mode) for mode in ("join", "DDP"))
-    # These end far above DDP's loss with at least one choice of the batch, and must say so.
-    for job, batch in (("siren", 64), ("pinn", 32), ("short-32", 64), ("short-100", 64)):
-        yield from (Run(job, batch), Run(job, batch, four), Run(job, batch // 4, four))
+    # These end far above DDP's loss at the same batch, and must say so.
+    for job, batch in (("pinn", 8), ("pinn", 32), ("short-32", 16), ("short-100", 64)):
+        yield Run(job, batch, four)
 
 
 def prefix_of(run: Run, machine: int, port: int) -> list[str]:

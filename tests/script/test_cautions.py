@@ -77,7 +77,8 @@ if "RANK" in os.environ:
     dist.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
-for x in torch.utils.data.DataLoader(rows, 32, shuffle=True):
+loader = torch.utils.data.DataLoader(rows, 32, shuffle=True)
+for x in loader:
     optimizer.zero_grad()
     torch.nn.functional.mse_loss(model(x), x.sum(1, keepdim=True)).backward()
     optimizer.step()
