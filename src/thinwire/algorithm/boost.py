@@ -48,8 +48,8 @@ DECAYED = 0.6
 """Below this share of its peak, a learning rate lets the boost only fall."""
 DECAY_POWER = 0.35
 MAX_DECAY = 50.0
-"""Gains grow by this power of the factor by which the rate has decayed, counted up to the second
-number. The power is under 1, so a lower rate always means shorter moves."""
+"""Gains are multiplied by min(peak rate / rate, MAX_DECAY) ** DECAY_POWER. The power is under 1, so
+a lower rate always means shorter moves."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -24,8 +24,8 @@ MARGINS = (0.035, 0.065, 0.085, 0.085)
 """Added to their cosines. Weight decay, and the noise of compression, undo old moves in a sound
 run, too."""
 MAX_SLACK = 0.1
-"""The most that is added for a small tensor. A round sends only a few of its entries, and workers'
-opposite ones in different rounds. They undo each other without any overshoot."""
+"""The most that is added for a small tensor. A round sends only a few of its entries, so opposite
+updates of two workers arrive in different rounds, and undo each other without any overshoot."""
 DOWN, UP = 3.0, 0.3
 """The RATE for a negative and for a positive cosine."""
 GENTLY = 0.05

@@ -47,7 +47,7 @@ def full_gains(worker: Worker, round: int, lr: float, turn: int = LONG_RAMP) -> 
     for_decay = monitor.for_decay(lr)
     hidden *= for_decay
     if not inner.adaptive:
-        others *= for_decay  # With Adam they are high already, and more costs LoRA loss.
+        others *= for_decay  # With Adam they are high already; more raises LoRA's loss.
     return np.where(hidden_of(worker), hidden, others) * _boost(worker)
 
 
