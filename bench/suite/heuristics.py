@@ -61,7 +61,7 @@ def observed(off: str = "") -> Iterator[Observed]:
         patch.object(drift.Drift, "begin", corrected),
         patch.object(evening.Gain, "lead", 0.0 if off == "lookahead" else evening.Gain.lead),
         patch.object(unlike, "LASTING", unreachable or unlike.LASTING),
-        patch.object(drift, "LASTING", unreachable or drift.LASTING),
+        patch.object(unlike, "IN_SEGMENT", unreachable or unlike.IN_SEGMENT),
         patch.object(logging.getLogger("thinwire"), "handlers", [seen]),
     ):
         yield seen

@@ -55,7 +55,7 @@ def runs() -> Iterator[Run]:
     yield from (Run("gnn", batch, (1, 0.5)) for batch in (16, 11))
     yield Run("gnn", 8, accumulation=2)
     yield from (Run("gnn", 8, (1, 1), accumulation) for accumulation in (2, 1))
-    for job in ("mnist/class", "cifar/class", "code/dirichlet"):
+    for job in ("mnist/class", "mnist/dirichlet", "cifar/class", "code/dirichlet"):
         yield Run(job, 64)
         yield from (Run(job, 16, four, mode=mode) for mode in ("join", "DDP"))
     # These end far above DDP's loss at the same batch, and must say so.

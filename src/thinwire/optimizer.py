@@ -579,9 +579,7 @@ class LocalSGD(torch.optim.Optimizer):
     def _after_inner_step(self) -> None:
         self.traffic.after_step()
         worker, round = self.worker, self.runner.applied
-        worker.inner_watch.step_ended(
-            worker.named, round, worker.members, worker.settings, worker.corrects_drift
-        )
+        worker.inner_watch.step_ended(worker.named, round, worker.members, worker.settings)
         if self.traffic.heavy:
             # Ranks that average their gradients have identical updates from different batches.
             self.runner.group.skip_first_checksum()
@@ -589,7 +587,7 @@ class LocalSGD(torch.optim.Optimizer):
     def _inner_step(self, closure: Closure | None) -> Any:
         scale, found = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)
         # A fused optimizer leaves out a step on the device, so the host need not wait to know.
-        fused = found is not None and takes_scaling(self.inner) and not self.worker.corrects_drift
+        fused = found is not None and takes_scaling(self.inner) and not self.worker.drift.has_begun
         if fused:
             vars(self.inner).update(grad_scale=scale, found_inf=found)
         elif found is not None and bool(found):

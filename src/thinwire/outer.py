@@ -175,27 +175,19 @@ class Evened(Outer):
             return False
         return is_stack(spans.shapes[t], convolution) or not _is_narrow(spans, t)
 
-    def gains(
-        self, N: int, adaptive: bool, turn: int, is_non_iid: bool = False
-    ) -> tuple[float, float]:
+    def gains(self, N: int, adaptive: bool, turn: int) -> tuple[float, float]:
         """Returns the factor on the updates of hidden matrices, and on all others.
 
         Args:
             N: workers.
             adaptive: whether the inner optimizer normalizes its steps.
             turn: how many rounds these tensors have had.
-            is_non_iid: whether the workers' data are known to differ.
         """
         root = float(N**0.25)
         hidden = 1.5 * root
-        if not adaptive:
-            others = 1.0
-        elif is_non_iid:
-            others = root
-        else:
-            # Adam divides by the noise of one worker's gradient, which is sqrt(N) times the mean's.
-            # The lookahead keeps a factor of up to 2 stable.
-            others = max(root, min(sqrt(N), 2.0))
+        # Adam divides by the noise of one worker's gradient, which is sqrt(N) times the mean's.
+        # The lookahead keeps a factor of up to 2 stable.
+        others = max(root, min(sqrt(N), 2.0)) if adaptive else 1.0
         return _risen(hidden, turn, LONG_RAMP if N > 2 else RAMP), _risen(others, turn, RAMP)
 
     def init(self, anchor: Tensor) -> OuterState:

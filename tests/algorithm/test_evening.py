@@ -228,9 +228,8 @@ def test_an_orthogonalized_matrix_looks_further_ahead_if_it_may_swing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("N", "adaptive", "is_non_iid", "gain"),
-    [(2, True, False, 2**0.5), (4, True, False, 2), (9, True, False, 2), (81, True, False, 3),
-     (4, True, True, 2**0.5), (4, False, False, 1)],
-)  # fmt: skip
-def test_vectors_make_up_for_the_noise_that_adam_divides_by(N, adaptive, is_non_iid, gain) -> None:
-    assert tw.Evened().gains(N, adaptive, 100, is_non_iid)[1] == pytest.approx(gain)
+    ("N", "adaptive", "gain"),
+    [(2, True, 2**0.5), (4, True, 2), (9, True, 2), (81, True, 3), (4, False, 1)],
+)
+def test_vectors_make_up_for_the_noise_that_adam_divides_by(N, adaptive, gain) -> None:
+    assert tw.Evened().gains(N, adaptive, 100)[1] == pytest.approx(gain)

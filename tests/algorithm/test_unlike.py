@@ -10,8 +10,9 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.optimizers import classifier, noise
-from thinwire.algorithm.unlike import FIRST, REST, Comparison
+from tests.optimizers import Signs, classifier, noise
+from thinwire.algorithm.unlike import FIRST, REST, Agreement, Comparison, Skew
+from thinwire.replica.probe import probe
 
 
 def loss_on(model, seed, labels):
@@ -20,14 +21,14 @@ def loss_on(model, seed, labels):
 
 
 class Pair:
-    """Two workers with Adam, or more; `by_class` gives each half of them five classes."""
+    """Two workers with Adam, or more; of their 30 rows, `by_class` are of their half's classes."""
 
-    def __init__(self, by_class=True, N=2, **settings) -> None:
+    def __init__(self, by_class=30, N=2, inner=torch.optim.Adam, lr=0.01, **settings) -> None:
         self.by_class, self.step = by_class, 0
         self.models = [classifier() for _ in range(N)]
         self.workers = [
             tw.LocalSGD(
-                model, torch.optim.Adam(model.parameters(), 0.01), group=tw.Seat(rank, N),
+                model, inner(model.parameters(), lr), group=tw.Seat(rank, N),
                 **tw.isoloco(8) | settings,
             )
             for rank, model in enumerate(self.models)
@@ -39,7 +40,7 @@ class Pair:
             for rank, model in enumerate(self.models):
                 model.zero_grad()
                 labels = torch.arange(30) % 10
-                labels = labels % 5 + 5 * (rank % 2) if self.by_class else labels
+                labels[: self.by_class] = labels[: self.by_class] % 5 + 5 * (rank % 2)
                 loss_on(model, 100 + 8 * self.step + rank, labels).backward()
             self.all.step()
             self.step += 1
@@ -60,8 +61,17 @@ class Pair:
         return [each.worker.drift.has_begun for each in self.workers]
 
     @property
+    def skews(self):
+        return {each.worker.monitor.skew for each in self.workers}
+
+    @property
     def sent(self):
         return self.workers[0].stats.link
+
+
+def mildly_skewed(gathers) -> Pair:
+    """Six workers that learn slowly, so that the boost acts."""
+    return Pair(22, 6, lr=0.001, **{"exchange": tw.Gather()} if gathers else {})
 
 
 def never_compares(monkeypatch) -> None:
@@ -81,24 +91,24 @@ def test_workers_with_other_classes_learn_all_without_more_bytes(monkeypatch, ca
 
 
 def test_with_like_data_the_comparison_changes_no_bit_and_no_byte(monkeypatch) -> None:
-    compared = Pair(by_class=False).train(48)
+    compared = Pair(by_class=0).train(48)
     assert compared.workers[0].worker.monitor.comparison.phase == REST
     never_compares(monkeypatch)
-    plain = Pair(by_class=False).train(48)
+    plain = Pair(by_class=0).train(48)
     assert compared.corrects == [False, False]
     assert torch.equal(compared.workers[0].worker.anchor, plain.workers[0].worker.anchor)
     assert compared.sent == plain.sent
 
 
-@pytest.mark.in_ci("2-0-*", "5-4-43")
+@pytest.mark.in_ci("2-0-*", "5-4-101")
 @pytest.mark.slow
-@pytest.mark.parametrize("stop", [27, 43, 61])
+@pytest.mark.parametrize("stop", [27, 43, 61, 101])
 @pytest.mark.parametrize(("N", "late"), [(2, 0), (2, 4), (5, 0), (5, 4)])
 def test_a_resume_is_bit_identical_before_and_after_the_correction_begins(N, late, stop) -> None:
     first = Pair(N=N, late=late).train(stop)
     second = Pair(N=N, late=late).load(first)
     for each in (first, second):
-        assert each.train(80 - stop).corrects == [True] * N
+        assert each.train(120 - stop).corrects == [True] * N
         assert each.workers[0].worker.sends_gradients == (N > 4)
     assert torch.equal(first.workers[0].worker.anchor, second.workers[-1].worker.anchor)
 
@@ -140,13 +150,15 @@ def test_noise_does_not_last_however_few_the_entries() -> None:
     for entries in [4, 32, 4096] * 50:
         state = Comparison()
         for _ in range(3):
-            state = state.after(draws.integers(-1, 2, (2, entries), dtype=np.int8), steps=16)
+            signs = draws.integers(-1, 2, (2, entries), dtype=np.int8)
+            state = state.after(signs, 16, np.ones(entries, int))
         assert (state.phase, state.found) == (REST, False)
 
 
 def test_the_comparison_begins_anew_when_a_worker_comes() -> None:
     two, three = np.ones((2, 9), np.int8), np.ones((3, 9), np.int8)
-    state = Comparison().after(two, 16).after(None, 16).after(three, 16)
+    ones = np.ones(9, int)
+    state = Comparison().after(two, 16, ones).after(None, 16, ones).after(three, 16, ones)
     assert (state.phase, state.steps, state.first.size) == (FIRST, 0, 0)
 
 
@@ -157,7 +169,7 @@ def test_a_worker_that_was_away_gets_the_comparison_and_the_verdict() -> None:
         told = worker.monitor.to_json()
         assert not list(away.monitor.catch_up(told, worker.anchor, away.site, away.at_site))
         assert away.monitor.to_json() == told
-    assert away.monitor.data_differs
+    assert away.monitor.skew is Skew.STRONG
 
 
 @pytest.mark.parametrize(
@@ -167,5 +179,93 @@ def test_a_worker_that_was_away_gets_the_comparison_and_the_verdict() -> None:
 def test_one_segment_needs_more_evidence_than_whole_updates(cosine, is_whole, found) -> None:
     first = np.array([[1] * 4000, [-1] * 4000], np.int8)
     second = first * np.where(np.arange(4000) < 2000 * (1 + cosine), 1, -1).astype(np.int8)
-    state = Comparison().after(first, 16).after(None, 16).after(second, 16, is_whole)
+    ones = np.ones(4000, int)
+    state = Comparison().after(first, 16, ones).after(None, 16, ones)
+    state = state.after(second, 16, ones, is_whole)
     assert state.found == found
+
+
+@pytest.mark.parametrize(
+    ("percents", "is_like_adam", "skew"),
+    [
+        ((10,), True, Skew.STRONG),
+        ((20, 25), True, Skew.STRONG),
+        ((20, 35), True, Skew.MILD),
+        ((5,), False, Skew.STRONG),
+        ((10, 20), False, Skew.MILD),
+    ],
+)
+def test_only_a_clear_conflict_is_judged_by_one_comparison(percents, is_like_adam, skew) -> None:
+    state, verdicts = Comparison(), []
+    for percent in percents:
+        verdict, state = state.concluded(Agreement(percent, 100), is_like_adam)
+        verdicts.append(verdict)
+    assert verdicts == [Skew.NONE] * (len(percents) - 1) + [skew]
+
+
+def test_the_agreements_of_segments_add_up_to_that_of_the_whole() -> None:
+    first, second = np.random.default_rng(0).integers(-3, 4, (2, 5, 60), dtype=np.int8)
+    weights = np.repeat([1, 1000], 30)
+    segments = [slice(0, 25), slice(25, 60)]
+    each = [Agreement.of(first[:, s], second[:, s], weights[s]) for s in segments]
+    assert tuple(np.sum(each, 0)) == Agreement.of(first, second, weights)
+    equal = Agreement.of(first[[0] * 5], first[[0] * 5], weights)
+    assert equal.shared == equal.own
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gathers", [True, False])
+def test_a_mild_skew_costs_no_loss_and_no_second_update(gathers, monkeypatch, caplog) -> None:
+    with caplog.at_level(logging.INFO, "thinwire"):
+        compared = mildly_skewed(gathers).train(160)
+    assert compared.skews == {Skew.MILD}
+    assert caplog.text.count("data differs mildly") == 1
+    assert compared.corrects == [gathers] * 6
+    assert not compared.workers[0].worker.sends_gradients
+    never_compares(monkeypatch)
+    assert compared.loss() <= mildly_skewed(gathers).train(160).loss()
+
+
+@pytest.mark.slow
+def test_a_second_update_lowers_the_loss_at_a_low_learning_rate(monkeypatch) -> None:
+    corrected = Pair(N=6, lr=0.001).train(160)
+    assert corrected.workers[0].worker.sends_gradients
+    never_compares(monkeypatch)
+    assert corrected.loss() < 0.8 * Pair(N=6, lr=0.001).train(160).loss()
+
+
+@pytest.mark.in_ci("True-93", "False-40")
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", [40, 61, 93])
+@pytest.mark.parametrize("gathers", [True, False])
+def test_a_resume_is_bit_identical_while_the_comparison_is_repeated(gathers, stop) -> None:
+    first = mildly_skewed(gathers).train(stop)
+    second = mildly_skewed(gathers).load(first)
+    for each in (first, second):
+        assert each.train(112 - stop).skews == {Skew.MILD}
+    assert torch.equal(first.workers[0].worker.anchor, second.workers[-1].worker.anchor)
+
+
+@pytest.mark.slow
+def test_steps_by_signs_get_only_the_slight_correction_and_a_warning(monkeypatch, caplog) -> None:
+    corrected = Pair(N=4, inner=Signs).train(160)
+    assert corrected.skews == {Skew.MILD}
+    assert caplog.text.count("cannot correct fully with Signs") == 1
+    never_compares(monkeypatch)
+    assert corrected.loss() < Pair(N=4, inner=Signs).train(160).loss()
+
+
+def test_a_state_that_only_says_that_the_data_differ_keeps_the_full_correction() -> None:
+    worker = Pair().train(56).workers[0]
+    state = copy.deepcopy(worker.state_dict())
+    del state["monitor"]["skew"]
+    worker.load_state_dict(state)
+    assert (worker.worker.monitor.skew, worker.worker.drift.has_begun) == (Skew.STRONG, True)
+    del state["monitor"]["data_differs"]
+    worker.load_state_dict(state)
+    assert not worker.worker.drift.has_begun
+
+
+@pytest.mark.parametrize("kind", [Signs, torch.optim.Adam, torch.optim.SGD, torch.optim.RMSprop])
+def test_only_steps_by_signs_are_taken_for_such(kind) -> None:
+    assert probe(kind(classifier().parameters(), 0.01)).takes_signs == (kind is Signs)

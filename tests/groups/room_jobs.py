@@ -20,7 +20,6 @@ from tests.groups.ways import Me
 from tests.script import join_jobs
 from thinwire.base import host, piecewise
 from thinwire.replica import devices
-from thinwire.replica.drift import ASKS, Known
 from thinwire.replica.worker import Worker
 from thinwire.runtime import placement
 from thinwire.script.libraries.torch import follower
@@ -109,8 +108,7 @@ def trains(
         own = Script(fake, me.rank)
         optimizer = tw.LocalSGD(own.model, own.inner, **me.placed(**me.method() | settings))
         if drifts:
-            Worker.corrects_drift = Worker.sends_gradients = True
-            optimizer.worker.drift._known = Known(ASKS)
+            Worker.sends_gradients = True
         if resumes:
             for each, state in zip((own.model, optimizer), torch.load(file), strict=True):
                 each.load_state_dict(state)

@@ -30,7 +30,7 @@ BAND, BANDS = 128, 4
 """A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
 the work at the same loss; sixteen cost loss (bench/results/evening.md)."""
 NON_IID_LEAD = 0.2
-"""With non-IID data the lookahead is shorter by this factor: the other workers' residuals cancel
+"""With strongly non-IID data the lookahead is shorter by this factor: the others' residuals cancel
 most of this one's, so the global model never gets where that points."""
 MAX_LEAD = 0.8
 """What a worker does not train ahead by, it learns again during an overlapped round. With half, a
@@ -60,7 +60,7 @@ class Gain(NamedTuple):
         factor: by which it lengthens it.
         evenness: how far it evens it out, from 0 to 1.
         boost: the part of the factor that makes up for a low learning rate.
-        is_non_iid: whether this worker's updates say little of the mean, since its data differs.
+        is_non_iid: whether this worker's updates say little of the mean: the skew is strong.
         may_swing: whether the tensor is likely to swing around its optimum; see `MAX_LEAD`.
     """
 

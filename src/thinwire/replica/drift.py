@@ -13,11 +13,10 @@ time, and the shifts would no longer cancel: their sum then pushes the model awa
 
 The first rule sends no byte, and so works over a bucket. It acts only once compression has let an
 update through, which is too slow for many workers. The second sends a second update to all other
-workers. A process group takes it if it does not gather, or if steps stay long once a worker has
-learned its own data, as those of Muon, Lion and LARS do.
+workers. A process group takes it if it does not gather.
 
-Neither begins before the data are seen to differ: by algorithm/unlike.py, or for such steps by a
-sample of the gradients.
+Neither begins before algorithm/unlike.py has found that the data differ. If the skew is mild, the
+first rule gets a low rate, and the second does not begin.
 
 Source: SCAFFOLD (arXiv 1910.06378). Differs: the shifts move by compressed differences, and fade.
 """
@@ -25,7 +24,7 @@ Source: SCAFFOLD (arXiv 1910.06378). Differs: the shifts move by compressed diff
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar
 
 import torch
@@ -42,33 +41,36 @@ from thinwire.exchange.context import RoundContext
 from thinwire.exchange.outcome import Outcome
 from thinwire.exchange.updates import Codec
 from thinwire.replica.site import Named, Site, all_in_site, local
-from thinwire.replica.writes import spread
 from thinwire.transport.base import CommCoroutine, Recv, Send
 from thinwire.wire.frame import DRIFT_PART, Address, Kind, seal, unseal
-from thinwire.wire.reader import as_tensor
 
 R = TypeVar("R")
 DRIFT = "drift"
 """The key in a worker's state."""
-KEPT, RATE = 0.97, 1.0
+KEPT, RATE = 0.99, 0.25
+"""A sparse message of gradients is noisy, so it takes several rounds to move a shift far."""
 LASTS = 0.998
-PLAIN_RATE = 0.14
-HIDDEN_RATE = 0.04
-"""The rates of the rule by updates, for four workers and `MOMENTUM` steps. A hidden matrix has the
-larger outer step size, and so answers a shift more strongly."""
-IF_ADAPTIVE = 1.5
-"""The factor on both with an optimizer such as Adam. With SGD it costs loss."""
+MILD = 0.07
+"""The factor on the rates if the data differ only mildly. Shifts also add up the noise of the
+updates, and at the full rate that costs such a run more than its drift does."""
 NORM_RATE = 0.01
 """The rate at which the average norms follow those of each round."""
 MOMENTUM = 6
 """A shift needs about so many steps to show in an update, so shorter rounds get a lower rate."""
-SAMPLE, TENSORS = 256, 16
-"""A sample has so many entries, of at most so many tensors."""
-LOOKS, EVERY = 4, 32
-"""Samples are sent in the first `LOOKS` of `EVERY` rounds."""
-LASTING = 0.3
-"""A difference lasts if its signs correlate this much from round to round, twice in a row."""
-ASKS = -1
+
+
+def rates_for(hidden: Sequence[bool], is_adaptive: bool, is_mild: bool) -> list[float]:
+    """Returns each tensor's rate in the rule by updates, for four workers and `MOMENTUM` steps.
+
+    Args:
+        hidden: whether each tensor is a hidden matrix. That has the larger outer step size, and so
+            answers a shift more strongly.
+        is_adaptive: whether the inner optimizer normalizes its steps, as Adam does.
+        is_mild: whether the workers' updates largely agree.
+    """
+    of_hidden, of_others = (0.06, 0.21) if is_adaptive else (0.015, 0.085)
+    factor = MILD if is_mild else 1.0
+    return [factor * (of_hidden if is_hidden else of_others) for is_hidden in hidden]
 
 
 @dataclass(frozen=True, eq=False)
@@ -76,16 +78,14 @@ class Known:
     """What the rounds so far have shown.
 
     Args:
-        count: rounds since the shifts began; 0 before, and `ASKS` if this rank calls for them.
+        count: rounds since the shifts began; 0 before.
         shifts: float32, for each tensor as this rank holds it.
-        signs: of this worker's sample minus the mean of all, in the last rounds.
         norms: (2, tensors), the average norms of this rank's mean gradient and of the mean update;
             empty before the rule by updates has measured any.
     """
 
     count: int = 0
     shifts: list[Tensor] = field(default_factory=list)
-    signs: list[Tensor] = field(default_factory=list)
     norms: list[Tensor] = field(default_factory=list)
 
 
@@ -140,21 +140,14 @@ class Drift:
 
         `scale` is the factor of a `GradScaler` that is still in the gradients.
         """
-        if scale is not None and not self.has_begun:
+        if not self.has_begun:
             return
         grads = [
             None if p.grad is None or p.grad.is_sparse else local(p.grad) for p in self._params
         ]
         if self._sum is None:
-            size = sum(t.numel() for t in self._pieces()) if self._known.shifts else SAMPLE
-            self._sum = host.zeros(size, self._device)
+            self._sum = host.zeros(sum(t.numel() for t in self._pieces()), self._device)
         self._steps += 1
-        if not self._known.shifts:
-            chosen = grads[:: -(-len(grads) // TENSORS) | 1]  # Odd, or it might take only biases.
-            for total, grad in zip(self._sum.tensor_split(len(chosen)), chosen, strict=True):
-                if grad is not None and grad.numel():
-                    total[: grad.numel()] += _sample(grad, len(total)).to(total.device)
-            return
         sums = flat.pieces(self._sum, self._pieces())
         for p, grad, shift, total in zip(
             self._params, grads, self._known.shifts, sums, strict=True
@@ -183,20 +176,18 @@ class Drift:
         self,
         outcome: Outcome,
         lengths: Sequence[Tensor],
-        hidden: Sequence[bool],
+        rates: Sequence[float],
         steps: int,
         at: Address,
-        is_adaptive: bool,
     ) -> CommCoroutine[None]:
         """Computes the next shifts by the updates of a round that has gathered them.
 
         Args:
             outcome: what the round has received.
             lengths: what `gradient_lengths` returned when it began.
-            hidden: whether each tensor is a hidden matrix.
+            rates: what `rates_for` returns.
             steps: its local steps.
             at: this rank's address in its site.
-            is_adaptive: whether the inner optimizer normalizes its steps.
         """
         if outcome.results[0].sent is None:
             return  # This worker's update does not count in this round.
@@ -223,47 +214,34 @@ class Drift:
             fewer = 4 / len(outcome.results[0].updates)
             factors *= max(fewer, fewer**0.5)
             differences = flat.pieces(sent.sub_(mean), own)
-            for rows, move, factor, is_hidden in zip(
-                own, differences, factors, hidden, strict=True
-            ):
-                rate = share * (HIDDEN_RATE if is_hidden else PLAIN_RATE)
-                if is_adaptive:
-                    rate *= IF_ADAPTIVE
-                rows.add_(move.mul_(rate * factor).nan_to_num_(0.0, 0.0, 0.0).to(rows.device))
+            for rows, move, factor, rate in zip(own, differences, factors, rates, strict=True):
+                move.mul_(share * rate * factor).nan_to_num_(0.0, 0.0, 0.0)
+                rows.add_(move.to(rows.device))
         yield from self._site.broadcast_in_site(self._params, at, shifts)
         self._coming = Known(known.count + 1, shifts, norms=norms)
 
-    def frame(self, ctx: RoundContext, asks: bool = False) -> bytes:
-        """Returns what this rank sends with a round, and begins the next round's sum.
-
-        With `asks`, the data are known to differ, so shifts begin if this rank has none.
-        """
+    def frame(self, ctx: RoundContext) -> bytes:
+        """Returns what this rank sends with a round, and begins the next round's sum."""
         total, steps, self._sum, self._steps = self._sum, self._steps, None, 0
         kind, body = Kind.HELLO, list[Bytes]()
-        if total is not None:
+        if total is not None and self.has_begun:
             mean = total.div_(steps).nan_to_num_(0.0, 0.0, 0.0)
-            if self._known.shifts:
-                made = Codec(ctx, 1).encode(Pending(mean.to(ctx.device)))
-                kind, body = (kind, body) if isinstance(made, int) else (Kind.UPDATE, made[0])
-            elif ctx.turn % EVERY < LOOKS:
-                body = [host.bytes_of(host.to_cpu(mean).to(torch.bfloat16).view(torch.uint8))]
-        count = (self._known.count or ASKS * asks).to_bytes(4, "little", signed=True)
+            made = Codec(ctx, 1).encode(Pending(mean.to(ctx.device)))
+            kind, body = (kind, body) if isinstance(made, int) else (Kind.UPDATE, made[0])
+        count = self._known.count.to_bytes(4, "little", signed=True)
         return seal(kind, ctx.address(ctx.rank, DRIFT_PART), count, *body)
 
-    def take(self, frames: Sequence[Bytes], ctx: RoundContext, at: Address) -> CommCoroutine[bool]:
-        """Computes the next shifts from the frames of all workers; returns whether they begin."""
+    def take(self, frames: Sequence[Bytes], ctx: RoundContext, at: Address) -> CommCoroutine[None]:
+        """Computes the next shifts from the frames of all workers."""
         bodies = [_body(frame, rank, ctx) for rank, frame in enumerate(frames)]
         counts = {int.from_bytes(body[:4], "little", signed=True) for body in bodies}
         infos = yield from all_in_site({"counts": sorted(counts)}, self._site, at)
         counts, known = {count for info in infos for count in info["counts"]}, self._known
-        sent = {rank: body[4:] for rank, body in enumerate(bodies) if len(body) > 4}
-        if counts == {0}:
-            self._coming = _compared(known.signs, sent, ctx.rank)
-            return False
-        if len(counts) > 1 or ASKS in counts:
+        if len(counts) > 1 or not self.has_begun:
             # Also if some rank has lost its shift in a resume: the others no longer sum to zero.
             self.begin()
-            return ASKS in counts
+            return
+        sent = {rank: body[4:] for rank, body in enumerate(bodies) if len(body) > 4}
         change, shifts = ctx.zeros(), [KEPT * shift for shift in known.shifts]
         for rank, body in sent.items():
             reader = ctx.reader(body, rank)
@@ -274,7 +252,6 @@ class Drift:
             rows.add_(more.to(rows.device))
         yield from self._site.broadcast_in_site(self._params, at, shifts)
         self._coming = Known(known.count + 1, shifts)
-        return False
 
     def apply(self) -> None:
         """Lets local steps use what a round has computed, which may have run beside them."""
@@ -285,30 +262,32 @@ class Drift:
     def state_dict(self, kept: Callable[[Tensor], Tensor], place: Sequence[int]) -> dict[str, Any]:
         """Returns the entry of a worker's state, if there is anything to keep."""
         both = list(dict.fromkeys((self._known, self._coming)))
-        if self._sum is None and not any(known.count or known.signs for known in both):
+        if self._sum is None and not any(known.count for known in both):
             return {}
         total = [] if self._sum is None else [kept(self._sum)]
         known = [dict(vars(each)) for each in both]  # Their tensors are never overwritten.
         return {DRIFT: {"place": list(place), "known": known, "sum": total, "steps": self._steps}}
 
     def load_state_dict(self, saved: Mapping[str, Any], place: Sequence[int]) -> None:
-        """Takes what this very rank has saved; else the workers compare their gradients anew."""
+        """Takes what this very rank has saved; else the shifts begin anew."""
         own = saved.get(DRIFT, {})
         if own.get("place") != list(place):
             own = {"known": [{}], "sum": [], "steps": 0}
-        both = [self._at_home(Known(**each)) for each in own["known"]]
+        names = [each.name for each in fields(Known)]  # A stored state may have more.
+        stored = [{name: each[name] for name in names if name in each} for each in own["known"]]
+        both = [self._at_home(Known(**each)) for each in stored]
         self._known, self._coming, self._steps = both[0], both[-1], own["steps"]
         self._sum = own["sum"][0].to(self._device, copy=True) if own["sum"] else None
 
     def _at_home(self, known: Known) -> Known:
         pairs = zip(known.shifts, self._params, strict=False)
         shifts = [shift.to(self._home(p)) for shift, p in pairs]
-        return replace(known, shifts=shifts, signs=list(map(host.to_cpu, known.signs)))
+        return replace(known, shifts=shifts)
 
     @property
     def _device(self) -> torch.device:
-        """Where the sum is. That of a sample stays on the card, so that no step waits."""
-        return self._home(self._params[0]) if self._known.shifts else self._params[0].device
+        """Where the sum is."""
+        return self._home(self._params[0])
 
     def _home(self, p: Tensor) -> torch.device:
         return host.CPU if self.on_host else p.device
@@ -322,7 +301,7 @@ def drift_beside(
 ) -> CommCoroutine[tuple[R, list[Bytes]]]:
     """Runs an exchange; returns its result, and each worker's `Drift.frame` in rank order."""
     others = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
-    most = max_update_bytes(ctx) + 2 * SAMPLE + 4
+    most = max_update_bytes(ctx) + 4
     sends, recvs = tuple(Send(r, own, most) for r in others), tuple(Recv(r, most) for r in others)
     result, came = yield from frames_beside(exchange, sends, recvs)
     frames: dict[int, Bytes] = {ctx.rank: own, **dict(zip(others, came, strict=True))}
@@ -341,21 +320,3 @@ def _body(frame: Bytes, rank: int, ctx: RoundContext) -> memoryview:
 def _averaged(averages: list[Tensor], latest: list[Tensor], rate: float) -> list[Tensor]:
     pairs = zip(averages or latest, latest, strict=True)
     return [average.to(new.device).lerp(new, rate) for average, new in pairs]
-
-
-def _sample(grad: Tensor, entries: int) -> Tensor:
-    return spread(grad, entries) if grad.numel() > entries else grad.flatten()
-
-
-def _compared(signs: list[Tensor], sent: Mapping[int, memoryview], rank: int) -> Known:
-    """Returns what is known after a round in which workers have sent these samples."""
-    if rank not in sent:
-        return Known()
-    samples = {r: as_tensor(body).clone().view(torch.bfloat16).float() for r, body in sent.items()}
-    signs = [*signs[-2:], (samples[rank] - torch.stack([*samples.values()]).mean(0)).sign()]
-    pairs = [signs[1] * other for other in signs[::2]] if len(signs) == 3 else []
-    # Among few entries, many signs agree by chance.
-    lasts = [
-        both.sum() > max(LASTING * (n := float(both.abs().sum())), 3 * n**0.5) for both in pairs
-    ]
-    return Known(ASKS) if lasts and all(lasts) else Known(signs=signs)

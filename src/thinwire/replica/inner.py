@@ -152,9 +152,7 @@ class InnerWatch:
         if self._undoing is not None:
             self._undoing.step_begins(named)
 
-    def step_ended(
-        self, named: Named, round: int, members: Membership, settings: Settings, corrected: bool
-    ) -> None:
+    def step_ended(self, named: Named, round: int, members: Membership, settings: Settings) -> None:
         """Counts a local step's weight decay, and checks that the optimizer works with rounds.
 
         Args:
@@ -162,7 +160,6 @@ class InnerWatch:
             round: the number of rounds whose result is in the model.
             members: the worker's group.
             settings: the worker's settings.
-            corrected: whether the worker corrects its gradients for drift.
 
         Raises:
             ConfigError: the optimizer's steps undo the rounds.
@@ -173,7 +170,7 @@ class InnerWatch:
             self.count_decay()
         if members.is_first and not self._has_warned:
             self._has_warned = True
-            self._warn_of_behaviour(evens, corrected)
+            self._warn_of_behaviour(evens, settings.fragments > 1)
         if self._has_undone(named, round):
             raise ConfigError(
                 f"rank {members.together.rank}, round {round}: the step of "
@@ -183,7 +180,7 @@ class InnerWatch:
                 "floating-point tensors of the parameters' shapes"
             )
 
-    def _warn_of_behaviour(self, evens: bool, corrected: bool) -> None:
+    def _warn_of_behaviour(self, evens: bool, has_fragments: bool) -> None:
         seen, name = self.behaviour, type(self._inner).__name__
         if seen.undoes:
             log_warning(
@@ -197,12 +194,12 @@ class InnerWatch:
                 "%s gets the plain mean, since %s: no update is orthogonalized or scaled, and "
                 "the loss may fall more slowly than with DDP", name, seen.doubt,
             )  # fmt: skip
-        if seen.persists and evens and not corrected:
+        if seen.persists and evens and has_fragments:
             log_warning(
                 "unlike-data",
                 "the steps of %s stay long once a worker has learned its data, so shuffle the "
-                "data across workers. Only a process group without a bound fully corrects for "
-                "workers that have other classes", name,
+                "data across workers. With fragments, non-IID data is neither detected nor "
+                "corrected", name,
             )  # fmt: skip
 
     def _has_undone(self, named: Named, round: int) -> bool:

@@ -23,7 +23,7 @@ from thinwire.algorithm.boost import Boost
 from thinwire.algorithm.brake import Brake
 from thinwire.algorithm.divergence import EVERY, Trend
 from thinwire.algorithm.sample import PerTensor, Sample, Values
-from thinwire.algorithm.unlike import Comparison, Signs
+from thinwire.algorithm.unlike import Agreement, Comparison, Signs, Skew, weights_of
 from thinwire.base import host
 from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.schedules import H_at
@@ -53,13 +53,14 @@ class Monitor:
     Attributes:
         diverged: the round in which the run was first found to diverge; None if it never was.
         comparison: how far this worker has come in comparing the workers' updates.
-        data_differs: whether all workers know that their data differ.
+        skew: how far all workers know their data to differ.
     """
 
     def __init__(self) -> None:
         self._spans = Spans((), ())
         self.diverged: int | None = None
-        self._quiet_until, self.data_differs = 0, False
+        self._quiet_until = 0
+        self.skew = Skew.NONE
         self.forget()
 
     def forget(self) -> None:
@@ -88,21 +89,27 @@ class Monitor:
 
     def compare(self, signs: Signs | None, steps: int, is_whole: bool) -> None:
         """Continues the `comparison` with a round's updates."""
-        self.comparison = self.comparison.after(signs, steps, is_whole)
+        self.comparison = self.comparison.after(signs, steps, weights_of(self._sample), is_whole)
 
-    def note_unlike_data(self, differs: bool = True) -> None:
-        """Sets what all workers know of their data, and begins any further comparison anew."""
-        self.data_differs, self.comparison = differs, Comparison()
+    def conclude_comparison(self, agreement: Agreement, is_like_adam: bool) -> None:
+        """Sets the `skew` by the agreement of the whole updates, or repeats the comparison."""
+        self.skew, self.comparison = self.comparison.concluded(agreement, is_like_adam)
+
+    def set_skew(self, skew: Skew) -> None:
+        """Sets the `skew`, and begins any further comparison anew."""
+        self.skew = skew
+        self.comparison = Comparison()
 
     def _of_data(self) -> dict[str, Any]:
         """Returns what it knows of the workers' data, as plain data; nothing before it compares."""
-        if self.data_differs:
-            return {"data_differs": True}
-        began = self.comparison.phase or self.comparison.steps
+        if self.skew is not Skew.NONE:
+            return {"data_differs": True, "skew": self.skew.value}
+        began = self.comparison.phase or self.comparison.steps or self.comparison.is_repeat
         return {"comparison": self.comparison.to_json()} if began else {}
 
     def _take_data(self, saved: Mapping[str, Any]) -> None:
-        self.data_differs = saved.get("data_differs", False)
+        # A stored state may say only that the data differ.
+        self.skew = Skew(saved.get("skew", "strong")) if saved.get("data_differs") else Skew.NONE
         self.comparison = Comparison.from_json(saved.get("comparison"))
 
     def _names(self) -> Iterator[str]:
@@ -285,11 +292,11 @@ class Monitor:
         seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
         own: dict[str, Any] = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
         own |= {"boost": self._boost and [self._boost.factor, self._boost.moves]}
-        own |= {"compared": crc32(repr(self._of_data()).encode()), "differs": self.data_differs}
+        own |= {"compared": crc32(repr(self._of_data()).encode()), "skew": self.skew.value}
         infos = yield from all_in_site(own, site, at)
         if any(info != infos[0] for info in infos):
             self.forget()
-            self.data_differs = any(info["differs"] for info in infos)
+            self.skew = max((Skew(info["skew"]) for info in infos), key=list(Skew).index)
             self.diverged = next((i["diverged"] for i in infos if i["diverged"] is not None), None)
 
     def to_json(self) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
     with longer gradients          are its steps as long as before?          adaptive
     with gradients that vanish     do its steps go on?                       persists
+    with noisy gradients           do all entries move equally far?          takes_signs
     with weight decay              does a step take lr x weight_decay?       decays
     with little decay, in 16 bits  does rounding take it all back?           rounds_decay
     with its own weights moved     does the model follow them?               moves
@@ -56,6 +57,7 @@ class Behaviour:
         undoes: whether its steps undo a move of the model all the same; None if it is not known.
         trails: whether the model follows weights that run ahead, as in schedule-free methods.
         persists: whether its steps stay long when the gradients have become small.
+        takes_signs: whether it moves each entry by the learning rate, as Lion does.
         rounds_decay: those of `decays` that it rounds to the model's 16 bits before the rest of a
             step, as torch's AdamW does unless it is fused. A small decay then changes no weight.
     """
@@ -69,6 +71,7 @@ class Behaviour:
     trails: bool = False
     persists: bool = False
     rounds_decay: frozenset[Kind] = frozenset()
+    takes_signs: bool = False
 
 
 def kinds_of(inner: torch.optim.Optimizer) -> Iterator[Kind]:
@@ -188,7 +191,9 @@ class _Trials:
         adaptive = bool((longer[-1] - longer[HALF]).norm() < 2 * usual.norm())
         # SGD's decay is a part of its gradient, and has the same gain as the rest.
         decays = self._decays(plain, decayed) if adaptive else frozenset()
-        return Behaviour("", adaptive, decays, moves, names)
+        lengths = (plain[-1] - plain[-2]).abs()
+        takes_signs = len(lengths) > 1 and bool(lengths.min() > 0.99 * lengths.max())
+        return Behaviour("", adaptive, decays, moves, names, takes_signs=takes_signs)
 
     def persists(self) -> bool:
         """Returns whether some steps are still long after many small gradients."""

@@ -20,6 +20,7 @@ from thinwire.algorithm.fragments import (
 )
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
+from thinwire.algorithm.unlike import Skew
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
 from thinwire.base.flat import ALL, Spans
@@ -511,16 +512,8 @@ class Worker:
     @property
     def sends_gradients(self) -> bool:
         """Whether each round has a frame for `Drift`; all workers give the same answer."""
-        if not (self.is_synchronous and self.may_correct):
-            return False
-        differs = self.monitor.data_differs
-        return self.inner_watch.behaviour.persists or (differs and not self.gathers)
-
-    @property
-    def corrects_drift(self) -> bool:
-        """Whether it reads its gradients before each step, to correct or to compare them."""
-        compares = self.is_synchronous and self.may_correct
-        return self.drift.has_begun or (compares and self.inner_watch.behaviour.persists)
+        may_send = self.is_synchronous and self.may_correct and not self.gathers
+        return may_send and self.monitor.skew is Skew.STRONG
 
     @property
     def announces_unlike_data(self) -> bool:
@@ -548,8 +541,7 @@ class Worker:
         return corrected
 
     def _correct(self, scale: Tensor | None) -> None:
-        if self.corrects_drift:
-            self.drift.correct(scale)
+        self.drift.correct(scale)
         advance_momentum(self.inner, self.present)
 
     # The state of its rounds.

@@ -14,6 +14,7 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 
 from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.unlike import Agreement
 from thinwire.base import flat, piecewise
 from thinwire.base.flat import Spans
 from thinwire.base.warning import warn_once
@@ -36,7 +37,7 @@ from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, all_in_site, fail_together
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change, compare_changes
-from thinwire.runtime.unlike import note_unlike_data
+from thinwire.runtime.unlike import conclude_comparison
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import WATCH_PART, Address
 
@@ -227,7 +228,9 @@ def follow_changes(
     numbers = [t for t, (_, p) in enumerate(old) if id(p) in large]
     verdict = yield from worker.fail_together(_compare_changes(worker, change, numbers))
     if verdict.get("unlike"):
-        note_unlike_data(worker, worker.round)
+        conclude_comparison(worker, Agreement(*verdict.get("agreement", ())), worker.round)
+        if verdict["unchanged"]:
+            return False, set()  # The monitor keeps what it knows of the anchor's moves.
     exact = [old[t] for t in verdict.get("large", ())]
     # A write is no move of the anchor that the brake should follow.
     worker.monitor.lay_out(worker.spans)
@@ -258,6 +261,8 @@ def _compare_changes(worker: Worker, change: Change, large: list[int]) -> CommCo
     own = change.to_json(old) | {"lenient": lenient and change.names == worker.spans.names}
     own |= {"large": large} if large else {}
     own |= {"unlike": True} if worker.announces_unlike_data else {}
+    own |= {"unchanged": worker.change is None and not large}
+    own |= {"agreement": list(worker.monitor.comparison.agreement)}
     verdict = yield from decide(own, compare_changes, at, N, HELLO_BOUND)
     if verdict["error"] is not None:
         raise ConfigError(verdict["error"])

@@ -14,6 +14,7 @@ from torch import Tensor
 from thinwire.algorithm.evening import BATCH, Gain, LocalSteps, Team, Trained, evened
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.sample import PerTensor
+from thinwire.algorithm.unlike import Skew
 from thinwire.base import flat, host, piecewise
 from thinwire.outer import LONG_RAMP, Evened, hidden_in, is_stack
 from thinwire.replica.site import Named, local, packed
@@ -42,19 +43,12 @@ def full_gains(worker: Worker, round: int, lr: float, turn: int = LONG_RAMP) -> 
     # Not sooner, since late rounds of the other fragments may have begun on some ranks.
     if inner.doubt or (diverged is not None and round >= diverged + len(worker.parts)):
         return np.ones(len(worker.named))
-    monitor = worker.monitor
-    hidden, others = outer.gains(worker.present, inner.adaptive, turn, monitor.data_differs)
-    for_decay = monitor.for_decay(lr)
+    hidden, others = outer.gains(worker.present, inner.adaptive, turn)
+    for_decay = worker.monitor.for_decay(lr)
     hidden *= for_decay
     if not inner.adaptive:
         others *= for_decay  # With Adam they are high already; more raises LoRA's loss.
-    return np.where(hidden_of(worker), hidden, others) * _boost(worker)
-
-
-def _boost(worker: Worker) -> float:
-    # Shifts by gradients move many workers' mean in a straight line, too, at any learning rate.
-    shifts = worker.monitor.data_differs and not worker.gathers
-    return 1.0 if shifts else worker.monitor.boost
+    return np.where(hidden_of(worker), hidden, others) * worker.monitor.boost
 
 
 def hidden_of(worker: Worker) -> tuple[bool, ...]:
@@ -72,10 +66,11 @@ def gains_of(worker: Worker, round: int, lr: float) -> list[Gain] | None:
     if full is None or risen is None:
         return None
     braked = (full * worker.monitor.factors).tolist()
-    boosted = partial(Gain.of, boost=_boost(worker))
+    boosted = partial(Gain.of, boost=worker.monitor.boost)
     gains = map(boosted, braked, risen.tolist(), hidden_of(worker))
+    conflicts = worker.drift.has_begun and worker.monitor.skew is not Skew.MILD
     # Of two workers, each one's residual is half of the mean, and a shorter lookahead costs loss.
-    is_non_iid = worker.drift.has_begun and worker.present > 2 and worker.gathers
+    is_non_iid = conflicts and worker.present > 2
     may_swing = _may_swing(worker)
     return [gain._replace(is_non_iid=is_non_iid, may_swing=may_swing) for gain in gains]
 
@@ -86,12 +81,12 @@ def _is_deep(worker: Worker) -> bool:
 
 
 def needs_firm_brake(worker: Worker) -> bool:
-    """Returns whether SGD trains a deep network on IID data.
+    """Returns whether SGD trains a deep network, unless the data are strongly non-IID.
 
     Its BatchNorm weights can oscillate even with a gain of 1. Elsewhere a firm brake costs loss.
     """
     is_sgd = not worker.inner_watch.behaviour.adaptive
-    return is_sgd and _is_deep(worker) and not worker.monitor.data_differs
+    return is_sgd and _is_deep(worker) and worker.monitor.skew is not Skew.STRONG
 
 
 def _may_swing(worker: Worker) -> bool:

@@ -60,9 +60,9 @@ def choose_placement(worker: Worker) -> CommCoroutine[None]:
     common = (p for p in fits if all(PLANS.index(p) in info["fits"] for info in infos))
     plan = next(common, fits[-1])
     taken, drift = needs(worker, plan).at_peak, _drift_bytes(worker)
-    # Most runs never correct, so room is reserved only for those that compare gradients.
+    # Most runs never correct, so room is reserved only for those that have begun to.
     drift_fits = taken + drift <= free.at_peak
-    on_host, drift = bool(drift) and not drift_fits, drift * worker.corrects_drift
+    on_host, drift = bool(drift) and not drift_fits, drift * worker.drift.has_begun
     taken += drift * drift_fits
     wanted = max(needs(worker, allowed[0]))
     budget.reserve(taken, max(0, free.at_peak - taken), plan.overlaps)
@@ -102,7 +102,7 @@ def needs(worker: Worker, plan: Plan) -> Bytes:
     by_tiles = _works_in_place(worker) and not isinstance(settings.exchange, Server)
     round = part * (frames if by_tiles else 42)
     round += 2 * part if evens else 4 * min(part, BATCH["cuda"])
-    round += d * (5 * worker.corrects_drift + 12 * (settings.ledger is not None))
+    round += d * (5 * worker.drift.has_begun + 12 * (settings.ledger is not None))
     # A bucket's site receives a stored state beside its own; `Isotropic` takes whole vectors there.
     round += (12 if settings.outer.shapes else 4) * d * (worker.site.size > 1 and not fixed)
     evening = _evening_bytes(worker)
@@ -167,7 +167,7 @@ def _drift_bytes(worker: Worker) -> int:
     """Returns what `Drift` may come to need: the old shifts, the new ones, a sum, two updates."""
     entries = sum(local(p).numel() for _, p in worker.named)
     return (
-        8 * entries + (4 if worker.corrects_drift else 12) * worker.spans.d
+        8 * entries + (4 if worker.drift.has_begun else 12) * worker.spans.d
     ) * worker.may_correct
 
 
@@ -178,6 +178,6 @@ def _described(worker: Worker, plan: Plan) -> str:
     parts = [f"{what} on {'the GPU' if plan.on_card else 'the host, where rounds are slower'}"]
     if worker.settings.overlaps:
         parts.append("rounds may overlap" if plan.overlaps else "no round overlaps")
-    if worker.drift.on_host and worker.corrects_drift:
+    if worker.drift.on_host and worker.drift.has_begun:
         parts.append("a correction for different data would go through the host in each step")
     return "; ".join(parts)

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from thinwire.algorithm.stats import Stats
+from thinwire.algorithm.unlike import Skew
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import Info
@@ -209,7 +210,7 @@ class RunResumer:
             yield from broadcast_inner_in_site(worker)
         keep_what_fits(worker)
         worker.drift.load_state_dict({}, ())
-        worker.monitor.note_unlike_data(differs=False)
+        worker.monitor.set_skew(Skew.NONE)
         if not worker.settings.in_step:
             runner.count_from(0, runner.position)
             runner.set_local_steps(0)

@@ -199,7 +199,7 @@ class Round:
         if isinstance(worker.settings.outer, Evened):
             round.steps = LocalSteps(worker.inner_watch.take_decays(named), written)
         if round.part is worker.parts[-1] and worker.sends_gradients:
-            round.drift = worker.drift.frame(round._whole_ctx(), worker.monitor.data_differs)
+            round.drift = worker.drift.frame(round._whole_ctx())
         elif worker.drift.has_begun and round.part is worker.parts[-1]:
             round.lengths = worker.drift.gradient_lengths()
         if isinstance(shared := worker.shared, Statistics):
@@ -469,14 +469,7 @@ class Round:
 
     def _take_drifts(self, frames: Sequence[Bytes]) -> CommCoroutine[None]:
         worker, at = self.worker, replace(self.worker.at_site, round=self.number)
-        begins = yield from worker.drift.take(frames, self._whole_ctx(), at)
-        if begins and worker.members.is_first and not worker.monitor.data_differs:
-            LOG.info(
-                "round %d: the workers' data differs, and with %s they would pull against each "
-                "other. From now on each corrects its gradients, and sends a second update to all "
-                "others. To save these bytes, shuffle the data across workers",
-                self.number, type(worker.inner).__name__,
-            )  # fmt: skip
+        yield from worker.drift.take(frames, self._whole_ctx(), at)
 
     def _watch(self, number: int) -> CommCoroutine[None]:
         """Updates the brake with the new anchor, and logs if the run diverges."""

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.unlike import Skew
 from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
@@ -191,7 +192,9 @@ def load(worker: Worker, group: Group, saved: dict[str, Any]) -> Loaded:
     )
     worker.inner_watch.decayed = {id(p): share for (_, p), share in decayed}
     worker.writes.edits.load_state_dict(saved, worker.named)
-    worker.drift.load_state_dict(saved, _ranks_of(worker))
+    # Without a known skew no round would move stored shifts, and they would bias all later steps.
+    has_shifts = worker.monitor.skew is not Skew.NONE
+    worker.drift.load_state_dict(saved if has_shifts else {}, _ranks_of(worker))
     worker.forget_change()
     if together and (written := saved.get("written")):
         start = _at_home(written["start"], worker.device)

@@ -2,8 +2,9 @@
 
 It compares the updates that it has received. If each worker has received all, they all come to the
 same verdict, and correct their gradients by these updates. Else a worker knows only a segment, and
-tells the others what it has found in its next round; then they send their gradients. With a
-bound, or among many workers that come and go, the log only says what they have found.
+tells the others what it has found in its next round; if the skew is strong, they then send their
+gradients. With a bound, or among many workers that come and go, the log only says what they have
+found.
 """
 
 from __future__ import annotations
@@ -14,11 +15,19 @@ import numpy as np
 from torch import Tensor
 
 from thinwire.algorithm.sample import Sample
-from thinwire.algorithm.unlike import Signs, signs_from_json, signs_in, signs_to_json
+from thinwire.algorithm.unlike import (
+    Agreement,
+    Signs,
+    Skew,
+    signs_from_json,
+    signs_in,
+    signs_to_json,
+)
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.exchange.outcome import Outcome
+from thinwire.replica.drift import rates_for
 from thinwire.replica.site import all_in_site
 from thinwire.replica.worker import Worker
 from thinwire.runtime.evened import hidden_of
@@ -40,42 +49,59 @@ def follow_updates(
     monitor, gathers, ctx = worker.monitor, worker.gathers, outcome.ctx
     steps, has_all = H_at(ctx.H, ctx.turn), len(outcome.results) == 1
     corrects = worker.may_correct and (has_all or worker.is_synchronous)
-    if not monitor.data_differs:
+    if monitor.skew is Skew.NONE:
         signs = None
         if monitor.comparison.needs_signs:
             signs = yield from _of_site(worker, signs_in(outcome, Sample.of(worker.spans)), at)
         monitor.compare(signs, steps, has_all)
         if monitor.comparison.found and not corrects:
-            _warn_of_unlike_data(worker, at.round)
+            monitor.set_skew(Skew.STRONG)
+            limit = "in this group, with so many workers" if worker.may_correct else "with a bound"
+            _warn_of_unlike_data(worker, at.round, limit)
         elif monitor.comparison.found and gathers:
-            note_unlike_data(worker, at.round)
-    if monitor.data_differs and gathers and corrects:
+            conclude_comparison(worker, monitor.comparison.agreement, at.round)
+    if monitor.skew is not Skew.NONE and gathers and corrects:
         is_adaptive = worker.inner_watch.behaviour.adaptive
-        yield from worker.drift.follow(outcome, lengths, hidden_of(worker), steps, at, is_adaptive)
+        rates = rates_for(hidden_of(worker), is_adaptive, monitor.skew is Skew.MILD)
+        yield from worker.drift.follow(outcome, lengths, rates, steps, at)
 
 
-def note_unlike_data(worker: Worker, round: int) -> None:
-    """Notes that all workers know that their data differ, and logs what follows."""
-    worker.monitor.note_unlike_data()
-    if not worker.gathers:
+def conclude_comparison(worker: Worker, agreement: Agreement, round: int) -> None:
+    """Acts on a difference that some worker has found; all call it with the same `agreement`."""
+    monitor = worker.monitor
+    inner = worker.inner_watch.behaviour
+    monitor.conclude_comparison(agreement, inner.adaptive and not inner.takes_signs)
+    if monitor.skew is Skew.STRONG and inner.takes_signs and worker.present > 2:
+        # Where a gradient is small, any error of its shift becomes a full step. Only those of two
+        # workers are opposite, and cancel.
+        monitor.set_skew(Skew.MILD)
+        _warn_of_unlike_data(worker, round, f"fully with {type(worker.inner).__name__}")
+        return
+    if monitor.skew is Skew.STRONG and not worker.gathers:
         worker.drift.begin()
-    if worker.members.is_first:
-        LOG.info(
-            "round %d: the workers' data differs, so from now on each corrects its gradients%s. "
-            "The loss may still stay behind that of mixed data: if you can, shuffle the data "
-            "across workers, or lower H",
-            round, "" if worker.gathers else ", and sends a second update to all others",
-        )  # fmt: skip
+    if monitor.skew is not Skew.NONE and worker.members.is_first:
+        LOG.info("round %d: the workers' data differs%s", round, _consequence(worker))
 
 
-def _warn_of_unlike_data(worker: Worker, round: int) -> None:
-    worker.monitor.note_unlike_data()
+def _consequence(worker: Worker) -> str:
+    """Returns the rest of the sentence that tells of the skew."""
+    if worker.monitor.skew is Skew.MILD:
+        action = "each corrects its gradients slightly" if worker.gathers else "none is corrected"
+        return f" mildly: their updates largely agree, so {action}"
+    traffic = "" if worker.gathers else ", and sends a second update to all others"
+    return (
+        f", so from now on each corrects its gradients{traffic}. The loss may still stay behind "
+        "that of mixed data: if you can, shuffle the data across workers, or lower H"
+    )
+
+
+def _warn_of_unlike_data(worker: Worker, round: int, limit: str) -> None:
     if worker.members.is_first:
         log_warning(
             "unlike-data",
             "round %d: the workers' data differs, which thinwire cannot correct %s. The loss may "
             "stay far behind that of mixed data: shuffle the data across workers, or lower H",
-            round, "in this group, with so many workers" if worker.may_correct else "with a bound",
+            round, limit,
         )  # fmt: skip
 
 

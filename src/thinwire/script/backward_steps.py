@@ -138,6 +138,7 @@ def _behaviour_of(members: Sequence[Optimizer]) -> Behaviour:
     return replace(
         max(seen, key=lambda each: (each.undoes is not False, bool(each.doubt), each.persists)),
         adaptive=all(each.adaptive for each in seen),
+        takes_signs=any(each.takes_signs for each in seen),
         decays=frozenset(decays),
         rounds_decay=frozenset(rounds_decay),
         moves={place: moves for each in seen for place, moves in each.moves.items()},

@@ -247,7 +247,10 @@ def compare_changes(infos: list[Info]) -> Info:
     same_tensors = all(info.get("tensors") == root["tensors"] for info in infos)
     large = sorted({t for info in infos for t in info.get("large", ())})
     more: Info = {"large": large} if large else {}
-    more |= {"unlike": True} if any(info.get("unlike") for info in infos) else {}
+    if any(info.get("unlike") for info in infos):
+        segments = [info.get("agreement", (0, 0)) for info in infos]
+        more |= {"unlike": True, "agreement": [sum(each) for each in zip(*segments, strict=True)]}
+        more |= {"unchanged": all(info.get("unchanged") for info in infos)}
     if error is not None and same_tensors and all(info.get("lenient") for info in infos):
         return {"error": None, "apart": False, "differ": True, **more}
     return {"error": error, "apart": len({str(info.get("left")) for info in infos}) > 1, **more}

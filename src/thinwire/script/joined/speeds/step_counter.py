@@ -9,6 +9,7 @@ from dataclasses import replace
 from fractions import Fraction
 from threading import current_thread, main_thread
 
+from thinwire.algorithm.unlike import Skew
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
@@ -207,7 +208,7 @@ class StepCounter:
         data = self._data
         worker = self._rounds.worker
         speed = self.speed
-        if not (speed and worker.monitor.data_differs):
+        if not speed or worker.monitor.skew is Skew.NONE:
             return samples
         power = 1 if data.sharded_loaders else -1
         speeds = [Fraction(own, max(self._steps)) for own in self._steps]
