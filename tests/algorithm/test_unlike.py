@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -198,7 +199,7 @@ def test_one_segment_needs_more_evidence_than_whole_updates(cosine, is_whole, fo
 def test_only_a_clear_conflict_is_judged_by_one_comparison(percents, is_like_adam, skew) -> None:
     state, verdicts = Comparison(), []
     for percent in percents:
-        verdict, state = state.concluded(Agreement(percent, 100), is_like_adam)
+        verdict, state = replace(state, agreement=Agreement(percent, 100)).concluded(is_like_adam)
         verdicts.append(verdict)
     assert verdicts == [Skew.NONE] * (len(percents) - 1) + [skew]
 
@@ -269,3 +270,13 @@ def test_a_state_that_only_says_that_the_data_differ_keeps_the_full_correction()
 @pytest.mark.parametrize("kind", [Signs, torch.optim.Adam, torch.optim.SGD, torch.optim.RMSprop])
 def test_only_steps_by_signs_are_taken_for_such(kind) -> None:
     assert probe(kind(classifier().parameters(), 0.01)).takes_signs == (kind is Signs)
+
+
+@pytest.mark.slow
+def test_a_worker_that_has_lost_its_comparison_comes_to_the_verdict_of_all() -> None:
+    workers = mildly_skewed(gathers=False).train(64)
+    monitor = workers.workers[2].worker.monitor
+    assert monitor.comparison.is_repeat
+    monitor.comparison = Comparison()
+    assert len(workers.train(32).skews) == 1
+    assert Skew.NONE not in workers.skews

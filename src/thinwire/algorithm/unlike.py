@@ -15,8 +15,8 @@ without a correction. What harms is that the workers' updates cancel. With S, T 
 
     agreement = mean of <S_i, T_j> over different workers i, j  /  mean of <S_i, T_i>
 
-It is 1 with like data, whatever their noise, and under 0 if the mean goes nowhere. While it is high
-the difference is mild, and so is the correction, if there is any; see replica/drift.py.
+It is near 1 with like data, whatever their noise, and under 0 if the mean goes nowhere. While it is
+high the skew is mild, and so is the correction, if there is any; see replica/drift.py.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ IN_SEGMENT = 0.3
 """The least cosine for a worker that has only its segment of the updates. One segment decides for
 all, and the highest of 16 reaches 0.24 with like data in the suite, and 0.39 or more by class."""
 CONFLICT = 0.3
-"""Below this agreement, the difference is not mild. In the suite, jobs that diverge without the
+"""Below this agreement, the skew is strong. In the suite, jobs that diverge without the
 correction have up to 0.25, and those that it would make worse have 0.3 to 0.7."""
 CLEAR_CONFLICT = 0.15
 """The same for the first comparison that finds a difference. An optimizer's first steps blur the
@@ -108,7 +108,7 @@ class Comparison:
         >>> signs, state = np.array([[1] * 64, [-1] * 64], np.int8), Comparison()
         >>> [(state := state.after(signs, 16, np.ones(64, int))).found for _ in range(3)]
         [False, False, True]
-        >>> state.concluded(state.agreement, is_like_adam=True)[0]
+        >>> state.concluded(is_like_adam=True)[0]
         <Skew.STRONG: 'strong'>
     """
 
@@ -152,15 +152,16 @@ class Comparison:
             return Comparison(REST, found=found, is_repeat=self.is_repeat, agreement=agreement)
         return replace(self, phase=(self.phase + 1) % len(STEPS), steps=0, first=first)
 
-    def concluded(self, agreement: Agreement, is_like_adam: bool) -> tuple[Skew, Comparison]:
+    def concluded(self, is_like_adam: bool) -> tuple[Skew, Comparison]:
         """Returns the verdict and the next comparison, once some worker has found a difference.
 
+        Its `agreement` must be that of the whole updates.
+
         Args:
-            agreement: that of the whole updates.
             is_like_adam: whether the inner optimizer normalizes its steps, but not to signs.
         """
         least = CONFLICT if self.is_repeat else CLEAR_CONFLICT
-        if not agreement.exceeds(least if is_like_adam else UNLIKE_ADAM * least):
+        if not self.agreement.exceeds(least if is_like_adam else UNLIKE_ADAM * least):
             return Skew.STRONG, Comparison()
         if self.is_repeat:
             return Skew.MILD, Comparison()

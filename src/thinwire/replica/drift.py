@@ -237,7 +237,7 @@ class Drift:
         counts = {int.from_bytes(body[:4], "little", signed=True) for body in bodies}
         infos = yield from all_in_site({"counts": sorted(counts)}, self._site, at)
         counts, known = {count for info in infos for count in info["counts"]}, self._known
-        if len(counts) > 1 or not self.has_begun:
+        if len(counts) > 1 or 0 in counts:
             # Also if some rank has lost its shift in a resume: the others no longer sum to zero.
             self.begin()
             return

@@ -23,7 +23,7 @@ from thinwire.algorithm.boost import Boost
 from thinwire.algorithm.brake import Brake
 from thinwire.algorithm.divergence import EVERY, Trend
 from thinwire.algorithm.sample import PerTensor, Sample, Values
-from thinwire.algorithm.unlike import Agreement, Comparison, Signs, Skew, weights_of
+from thinwire.algorithm.unlike import Comparison, Signs, Skew, weights_of
 from thinwire.base import host
 from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.schedules import H_at
@@ -91,9 +91,9 @@ class Monitor:
         """Continues the `comparison` with a round's updates."""
         self.comparison = self.comparison.after(signs, steps, weights_of(self._sample), is_whole)
 
-    def conclude_comparison(self, agreement: Agreement, is_like_adam: bool) -> None:
-        """Sets the `skew` by the agreement of the whole updates, or repeats the comparison."""
-        self.skew, self.comparison = self.comparison.concluded(agreement, is_like_adam)
+    def conclude_comparison(self, is_like_adam: bool) -> None:
+        """Sets the `skew` by the comparison, or repeats that."""
+        self.skew, self.comparison = self.comparison.concluded(is_like_adam)
 
     def set_skew(self, skew: Skew) -> None:
         """Sets the `skew`, and begins any further comparison anew."""

@@ -14,7 +14,7 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 
 from thinwire.algorithm.one_round import RoundState
-from thinwire.algorithm.unlike import Agreement
+from thinwire.algorithm.unlike import Agreement, Comparison
 from thinwire.base import flat, piecewise
 from thinwire.base.flat import Spans
 from thinwire.base.warning import warn_once
@@ -228,7 +228,11 @@ def follow_changes(
     numbers = [t for t, (_, p) in enumerate(old) if id(p) in large]
     verdict = yield from worker.fail_together(_compare_changes(worker, change, numbers))
     if verdict.get("unlike"):
-        conclude_comparison(worker, Agreement(*verdict.get("agreement", ())), worker.round)
+        # A worker without a segment has compared nothing, and must come to the same verdict.
+        worker.monitor.comparison = Comparison(
+            is_repeat=verdict["is_repeat"], agreement=Agreement(*verdict["agreement"])
+        )
+        conclude_comparison(worker, worker.round)
         if verdict["unchanged"]:
             return False, set()  # The monitor keeps what it knows of the anchor's moves.
     exact = [old[t] for t in verdict.get("large", ())]
@@ -262,7 +266,8 @@ def _compare_changes(worker: Worker, change: Change, large: list[int]) -> CommCo
     own |= {"large": large} if large else {}
     own |= {"unlike": True} if worker.announces_unlike_data else {}
     own |= {"unchanged": worker.change is None and not large}
-    own |= {"agreement": list(worker.monitor.comparison.agreement)}
+    comparison = worker.monitor.comparison
+    own |= {"agreement": list(comparison.agreement), "is_repeat": comparison.is_repeat}
     verdict = yield from decide(own, compare_changes, at, N, HELLO_BOUND)
     if verdict["error"] is not None:
         raise ConfigError(verdict["error"])

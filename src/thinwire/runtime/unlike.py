@@ -16,7 +16,6 @@ from torch import Tensor
 
 from thinwire.algorithm.sample import Sample
 from thinwire.algorithm.unlike import (
-    Agreement,
     Signs,
     Skew,
     signs_from_json,
@@ -59,18 +58,18 @@ def follow_updates(
             limit = "in this group, with so many workers" if worker.may_correct else "with a bound"
             _warn_of_unlike_data(worker, at.round, limit)
         elif monitor.comparison.found and gathers:
-            conclude_comparison(worker, monitor.comparison.agreement, at.round)
+            conclude_comparison(worker, at.round)
     if monitor.skew is not Skew.NONE and gathers and corrects:
         is_adaptive = worker.inner_watch.behaviour.adaptive
         rates = rates_for(hidden_of(worker), is_adaptive, monitor.skew is Skew.MILD)
         yield from worker.drift.follow(outcome, lengths, rates, steps, at)
 
 
-def conclude_comparison(worker: Worker, agreement: Agreement, round: int) -> None:
-    """Acts on a difference that some worker has found; all call it with the same `agreement`."""
+def conclude_comparison(worker: Worker, round: int) -> None:
+    """Acts on a difference that some worker has found; all call it with the same comparison."""
     monitor = worker.monitor
     inner = worker.inner_watch.behaviour
-    monitor.conclude_comparison(agreement, inner.adaptive and not inner.takes_signs)
+    monitor.conclude_comparison(inner.adaptive and not inner.takes_signs)
     if monitor.skew is Skew.STRONG and inner.takes_signs and worker.present > 2:
         # Where a gradient is small, any error of its shift becomes a full step. Only those of two
         # workers are opposite, and cancel.
