@@ -32,7 +32,7 @@ def random_moves(n):
     return list(np.random.default_rng(0).standard_normal((n, 1000), np.float32))
 
 
-@pytest.mark.parametrize(("N", "most"), [(2, 2 * 2**0.75), (4, 2 * 4**0.75), (256, HIGHEST)])
+@pytest.mark.parametrize(("N", "most"), [(2, 1.5 * 3**0.75), (4, 1.5 * 4**0.75), (256, HIGHEST)])
 def test_moves_in_a_straight_line_raise_it_to_a_limit(N, most) -> None:
     assert factors([ONES] * 4, N=N) == [1, most, most, most]
 

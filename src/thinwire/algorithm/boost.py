@@ -10,7 +10,8 @@ reach the optimum, they would so learn much less. Their moves show it: each cont
 At a rate that fits, c falls below STRAIGHT within a few moves, and the boost stays at exactly 1.
 The brake still acts on each tensor, and these limits keep the boost from overshooting:
 
-- 2 N^(3/4), which makes up for the missing steps.
+- 1.5 N^(3/4), which makes up for the missing steps; with a third more, SGD can diverge. Two workers
+  get the limit of three, since their own leaves a run at a very low rate behind.
 - Moves of a fifth of the weights' size, which training from scratch has without a boost. That holds
   for the hidden matrices alone, too. A SIREN's are tiny beside its other weights, and a few long,
   orthogonalized moves fill them with noise that it never unlearns.
@@ -73,7 +74,7 @@ class Boost:
         ...     travels = travels.after((100 + n) * ones, sample, steps=8, lr=0.1, N=4)
         ...     swings = swings.after((100 + n % 2) * ones, sample, steps=8, lr=0.1, N=4)
         >>> round(travels.factor, 2), swings.factor
-        (5.66, 1.0)
+        (4.24, 1.0)
     """
 
     values: Values
@@ -136,7 +137,7 @@ class Boost:
                 rises = min(1.0, rises)
             size = _size_in_moves(sample.dots(values, values), squares, hidden)
             factor *= min(rises * math.exp(DOWN * min(0.0, c - BENT)), LONGEST * size)
-        factor = max(1.0, min(factor, 2 * N**0.75, HIGHEST))
+        factor = max(1.0, min(factor, 1.5 * max(N, 3) ** 0.75, HIGHEST))
         earlier = self.earlier + np.float32(FOLLOWS) * (move - self.earlier)
         return Boost(values, earlier, factor, self.moves + 1, 0, lr, max(lr, self.peak_lr))
 
