@@ -10,8 +10,8 @@ reach the optimum, they would so learn much less. Their moves show it: each cont
 At a rate that fits, c falls below STRAIGHT within a few moves, and the boost stays at exactly 1.
 The brake still acts on each tensor, and these limits keep the boost from overshooting:
 
-- 1.5 N^(3/4), which makes up for the missing steps; with a third more, SGD can diverge. Two workers
-  get the limit of three, since their own leaves a run at a very low rate behind.
+- 1.5 N^(3/4), which makes up for the missing steps; with a third more, SGD can diverge. N counts as
+  at least 3, or two workers would learn too slowly at a very low rate.
 - Moves of a fifth of the weights' size, which training from scratch has without a boost. That holds
   for the hidden matrices alone, too. A SIREN's are tiny beside its other weights, and a few long,
   orthogonalized moves fill them with noise that it never unlearns.
