@@ -50,6 +50,7 @@ from thinwire.runtime.resumer import RunResumer
 from thinwire.runtime.runner import RoundRunner
 from thinwire.runtime.saver import StateSaver
 from thinwire.runtime.state_dict import marked
+from thinwire.runtime.step_cycle import StepCycle
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import WorkCoroutine, inline
 
@@ -212,7 +213,7 @@ class LocalSGD(torch.optim.Optimizer):
     # would skip the call on one rank alone, and the ranks' rounds would no longer match.
     _step_supports_amp_scaling = True
     _frozen_groups = False
-    _steps_inner = False
+    _program_steps_inner = False
     _warned_of_inner = False
     _warns_of_scores = _names_machines = True
     _to_lose_less = "To keep it, load the state into LocalSGD, not into the optimizer inside it"
@@ -271,7 +272,8 @@ class LocalSGD(torch.optim.Optimizer):
         self.resumer = RunResumer(self.runner, self.saver)
         self.traffic = ProgramTraffic(self.worker, joined.global_ranks)
         self._modes = Modes(optimizer, self.worker)
-        self._agreed = AgreedModel(self.runner, model_or_params, self._modes)
+        self.cycle = StepCycle()
+        self._agreed = AgreedModel(self.runner, model_or_params, self._modes, self.cycle)
         if self._warns_of_scores:
             self._agreed.watch_scores()
         self._show_inner()
@@ -296,8 +298,9 @@ class LocalSGD(torch.optim.Optimizer):
         hook = self.inner.register_load_state_dict_post_hook(partial(_adopt_anew, ref(self)))
         finalize(self, hook.remove)
         _NEWEST[self.inner] = ref(self)
-        hook = self.inner.register_step_post_hook(partial(_stepped, ref(self)))
-        finalize(self, hook.remove)
+        if not self._program_steps_inner:
+            hook = self.inner.register_step_post_hook(partial(_stepped, ref(self)))
+            finalize(self, hook.remove)
         if len(self.runner.group.global_ranks) > 1:
             # Whenever the state is read: a program may import that module only to save.
             self.inner.register_state_dict_pre_hook(lambda _: save_duplicates_of_one_rank())
@@ -383,7 +386,7 @@ class LocalSGD(torch.optim.Optimizer):
             TransportError: the same, if it is not known which rank, as in a collective sum.
         """
         if only_makes_state(self.inner):
-            return self._inner_step(closure)
+            return self.inner.step() if closure is None else self.inner.step(closure)
         self._begin_step("step()")
         loss = self._local_step(closure)
         self.runner.local_step_done()
@@ -397,7 +400,7 @@ class LocalSGD(torch.optim.Optimizer):
         After the last step call `finish`, which also keeps weights that the program has loaded. To
         evaluate or save the model during training you need no round: see `agreed_model`.
         """
-        self._agreed.block.check_hidden("sync()")
+        self.cycle.check_own_weights("sync()")
         self.runner.group.before_step(self.worker)
         with self._modes.training():
             self.resumer.compare_start()
@@ -450,7 +453,7 @@ class LocalSGD(torch.optim.Optimizer):
         Raises:
             ConfigError: some ranks have put other weights into the model, and others have not.
         """
-        self._agreed.block.check_hidden("finish()")
+        self.cycle.check_own_weights("finish()")
         with self._modes.training():
             written = self._agreed.loads.ends_written() or written
             self.resumer.compare_start()
@@ -563,7 +566,7 @@ class LocalSGD(torch.optim.Optimizer):
         return flat.difference(anchor, self.worker.params)
 
     def _begin_step(self, call: str) -> None:
-        self._agreed.block.check_hidden(call)
+        self.cycle.check_own_weights(call)
         self.runner.group.before_step(self.worker)
         self.runner.notice_changes(self.resumer.compare_start)
         self.resumer.compare_start()
@@ -597,13 +600,17 @@ class LocalSGD(torch.optim.Optimizer):
             unscale(self.inner, scale)
         if not only_makes_state(self.inner):
             closure = self.worker.with_correction(closure)
-        self._steps_inner = True
+        self.cycle.optimizer_begins()
         try:
-            return self.inner.step() if closure is None else self.inner.step(closure)
+            loss = self.inner.step() if closure is None else self.inner.step(closure)
+        except BaseException:
+            self.cycle.abandon()
+            raise
         finally:
-            self._steps_inner = False
             for name in ("grad_scale", "found_inf") if fused else ():
                 delattr(self.inner, name)
+        self.cycle.optimizer_ends()
+        return loss
 
     def _adopt_inner(self) -> None:
         # A learning-rate scheduler changes the groups that it finds on this object.
@@ -611,7 +618,7 @@ class LocalSGD(torch.optim.Optimizer):
         self.state = self.inner.state
 
 
-PLUMBING = {"steps", "steps_beside", "join", "settings", "delta", "saver", "resumer"}
+PLUMBING = {"steps", "steps_beside", "join", "settings", "delta", "saver", "resumer", "cycle"}
 """For thinwire's own code and programs of older versions; left out of tab completion."""
 
 
@@ -688,7 +695,7 @@ def trained_with_rounds() -> set[int]:
 
 def _stepped(shown: ref[LocalSGD], inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
     optimizer = shown()
-    if optimizer is None or optimizer._steps_inner or only_makes_state(optimizer.inner):
+    if optimizer is None or optimizer.cycle.is_stepping or only_makes_state(optimizer.inner):
         return
     # The next round sends what such steps learned; that is not a change by the program.
     optimizer.worker.tracked.learned()

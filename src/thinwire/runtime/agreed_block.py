@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from thinwire.base import flat, host, piecewise
-from thinwire.errors import ConfigError
 from thinwire.replica.writes import Samples, SinceStep
 from thinwire.runtime.consistency import agreed_by_all
 from thinwire.runtime.modes import Modes
 from thinwire.runtime.runner import RoundRunner
+from thinwire.runtime.step_cycle import StepCycle, Weights
 
 
 @dataclass
@@ -45,13 +45,14 @@ class Block:
     """Swaps the agreed model into the parameters, and this worker's own back.
 
     Attributes:
-        depth: how many blocks are open.
         aside: this worker's own tensors; None while the parameters hold them.
     """
 
-    def __init__(self, runner: RoundRunner, model: SinceStep, modes: Modes) -> None:
+    def __init__(
+        self, runner: RoundRunner, model: SinceStep, modes: Modes, cycle: StepCycle
+    ) -> None:
         self._runner, self._worker, self._model, self._modes = runner, runner.worker, model, modes
-        self.depth = 0
+        self._cycle = cycle
         self.aside: Aside | None = None
         self._uses_host_memory = False
         self._views: list[ref[Tensor]] = []
@@ -87,26 +88,23 @@ class Block:
                 for a program that does not know of the block.
         """
         worker = self._worker
-        if self.depth == 0:
+        if not self.is_open:
             worker.writes.check_frozen(worker.settings, worker.round, agreed=not worker.ahead)
             self._show(mean, self._programs_own() if as_saved else set())
-        self.depth += 1
+        self._cycle.swap_begins()
         try:
             yield
         finally:
-            self.depth -= 1
-            if self.depth == 0:
+            self._cycle.swap_ends()
+            if not self.is_open:
                 self._hide(unseen=as_saved)
                 if worker.members.fixed:
                     worker.writes.check_frozen(worker.settings, worker.round, agreed=True)
 
-    def check_hidden(self, call: str) -> None:
-        """Raises a ConfigError if training is about to continue inside `agreed_model()`."""
-        if self.depth:
-            raise ConfigError(
-                f"{call} was called inside agreed_model(), where the model holds what all workers "
-                "agree on, without this one's local steps since: leave the `with` block first"
-            )
+    @property
+    def is_open(self) -> bool:
+        """Whether the program is inside such a block."""
+        return self._cycle.weights is Weights.GLOBAL
 
     def _show(self, mean: bool, kept: set[int]) -> None:
         runner, worker = self._runner, self._worker

@@ -8,7 +8,7 @@ exported without another round. The model of a worker among others is in one of 
     -------  ------------------------  -------------  ----------------  -------------------------
     agreed   a round on time, sync()   agreed         the parameters    not worker.ahead
     ahead    a local step              own steps      agreed copies     worker.ahead
-    shown    agreed_model(), if ahead  agreed         copies of these   block.aside
+    shown    agreed_model(), if ahead  agreed         copies of these   cycle.weights
     written  a write by the program    the program's  the parameters    model.written()
     swapped  a load after a read       the program's  the parameters    an `Own` without `inner`
     resumed  loading the own state     as when saved  as when saved     an `Own` with `inner`
@@ -48,6 +48,7 @@ from thinwire.runtime.agreed_reads import Reads
 from thinwire.runtime.modes import Modes
 from thinwire.runtime.runner import RoundRunner
 from thinwire.runtime.state_hooks import AfterLoadHook, BeforeLoadHook, StateHook
+from thinwire.runtime.step_cycle import StepCycle
 
 OWN_SCORE = (
     "the model is evaluated between two rounds: each rank scores its own local steps, whereas "
@@ -68,12 +69,13 @@ class AgreedModel:
         runner: the worker's runner.
         given: what `LocalSGD` was given; `state_dict` of its modules returns agreed tensors.
         modes: the train and eval modes of the inner optimizer.
+        cycle: the state of its step.
     """
 
-    def __init__(self, runner: RoundRunner, given: Given, modes: Modes) -> None:
+    def __init__(self, runner: RoundRunner, given: Given, modes: Modes, cycle: StepCycle) -> None:
         self._worker, self._hooked = runner.worker, False
         self.model = SinceStep(runner.worker, given if isinstance(given, nn.Module) else None)
-        self.block = Block(runner, self.model, modes)
+        self.block = Block(runner, self.model, modes, cycle)
         self.reads = Reads(runner, self.model, self.block)
         self.loads = Loads(runner, self.model, self.block, self.reads)
         if self.model.module is not None:
@@ -130,7 +132,7 @@ class AgreedModel:
             finalize(self, watching.stop)
 
     def _scored(self) -> None:
-        own = self._worker.ahead and not (self.block.depth or self._worker.reads_own)
+        own = self._worker.ahead and not (self.block.is_open or self._worker.reads_own)
         due = own and self._worker.members.is_first and OWN_SCORE not in self.model.warned
         if due and not self.model.holds_other_weights():
             self.model.warn("local-score", OWN_SCORE)

@@ -102,9 +102,7 @@ class Reads:
     def in_states(self) -> bool:
         """Whether `state_dict` of the module now returns agreed tensors in place of its own."""
         worker = self._worker
-        return (
-            not worker.reads_own and worker.has_others and bool(self._block.depth or worker.ahead)
-        )
+        return not worker.reads_own and worker.has_others and (self._block.is_open or worker.ahead)
 
     @property
     def differs_in_states(self) -> bool:

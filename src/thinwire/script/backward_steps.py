@@ -55,22 +55,24 @@ class BackwardSteps(Optimizer):
     """Stands for several optimizers. Its step lasts from the first of theirs to the pass's end.
 
     The first of them saves and loads the state of the rounds.
-
-    Attributes:
-        is_stepping: whether one of them has stepped in the present backward pass.
     """
 
     def __init__(self, members: Sequence[Optimizer]) -> None:
         super().__init__([{"params": params_of(each)} for each in members], {})
         # A closure hides them, since rounds search the attributes of an optimizer for others.
         self._members: Callable[[], Sequence[Optimizer]] = lambda: members
-        self.is_stepping = False
         self._has_stale_gradients = False
         self._last_rounds: Callable[[], object] = lambda: None
         self.stands_for = _behaviour_of(members)
         self.follow_members()
         members[0].register_state_dict_pre_hook(self._before_state)
         members[0].register_state_dict_post_hook(self._with_state)
+
+    @property
+    def is_stepping(self) -> bool:
+        """Whether one of them has stepped in the present backward pass."""
+        rounds = rounds_of(self)
+        return rounds is not None and rounds.cycle.is_stepping
 
     def follow_members(self) -> None:
         """Takes their groups and their state, which a checkpoint may have replaced."""
@@ -96,8 +98,7 @@ class BackwardSteps(Optimizer):
     def member_steps(self, member: Optimizer) -> None:
         """Begins the local step, unless another member has done so."""
         rounds = rounds_of(self)
-        if isinstance(rounds, ScriptRounds) and not self.is_stepping:
-            self.is_stepping = True
+        if isinstance(rounds, ScriptRounds) and not rounds.is_stepping:
             is_first_step = rounds is not self._last_rounds()
             self._last_rounds = ref(rounds)
             self._has_stale_gradients = is_first_step and rounds.state_keeper.has_other_weights
@@ -111,9 +112,7 @@ class BackwardSteps(Optimizer):
     def backward_ended(self) -> None:
         """Ends the local step, and runs a round if one is due."""
         rounds = rounds_of(self)
-        has_stepped = self.is_stepping
-        self.is_stepping = False
-        if has_stepped and isinstance(rounds, ScriptRounds):
+        if isinstance(rounds, ScriptRounds) and rounds.is_stepping:
             self.follow_members()
             if all(p.grad is None for p in params_of(self)):
                 rounds.worker.inner_watch.count_decay(of_all=True)  # The hooks have freed them.

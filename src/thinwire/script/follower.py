@@ -46,10 +46,12 @@ from thinwire.script.loops import Place, current_place
 from thinwire.script.manual_steps import STEPS_COPIES_ERROR, ManualStepFinder, ManualSteps
 from thinwire.script.models import is_container
 from thinwire.script.rounds import ScriptRounds, StateKeeper
+from thinwire.script.without_rounds import CHECK_INTERVAL, Reason, WithoutRounds, rounds_on
 from thinwire.script.wrapped import WrappedModel
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.hooked import innermost
 from thinwire.trainers.site_join import OPEN_BLOCKS
+from thinwire.trainers.stepping import StepCall, is_in_step
 
 
 class World(ABC):
@@ -119,8 +121,7 @@ class ScriptFollower:
         self.is_ending = False
         self._has_thread_exit_hook = False
         self._pid = os.getpid()
-        # Optimizers that get no rounds, each with its number of parameter groups at that decision.
-        self._without_rounds: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        self._without_rounds = WithoutRounds()
         self._replaced: WeakSet[Optimizer] = WeakSet()
         self._finder = ManualStepFinder()
         self._manual: list[ManualSteps] = []
@@ -133,8 +134,31 @@ class ScriptFollower:
 
     # Optimizers.
 
+    def step_is_called(self, optimizer: Optimizer) -> None:
+        """Runs in torch's hook, before each step of any optimizer."""
+        call = StepCall.of_hook()
+        for rounds in self.rounds:
+            rounds.cycle.notice_exception(call)
+        if not self.ignores_steps and self._without_rounds.loses_steps(optimizer, self.rounds):
+            self._recover(optimizer)
+        self.step_begins(optimizer)
+
+    def _recover(self, optimizer: Optimizer) -> None:
+        """Gives rounds to an optimizer whose steps no others count, against the first guess."""
+        older = rounds_on(optimizer, self.rounds)
+        if any(is_in_step(old.inner) for old in older):
+            return  # It takes many steps in one of the other's, as a proximal method does.
+        self._give_rounds(optimizer, older)
+        if rounds_of(optimizer) is not None:
+            log_warning(
+                "no-rounds",
+                "%s seemed to be a part of another optimizer, but no round has counted its last %d "
+                "steps. It has rounds of its own from now on",
+                type(optimizer).__name__, CHECK_INTERVAL,
+            )  # fmt: skip
+
     def step_begins(self, optimizer: Optimizer) -> None:
-        """Runs before each step of any optimizer."""
+        """Runs before each step of any optimizer, also one that a `GradScaler` then skips."""
         forget_exit()
         if (shared := self._sharing_rounds_with(optimizer)) is not None:
             if not shared.is_stepping:
@@ -144,9 +168,8 @@ class ScriptFollower:
         self.ensure_rounds(optimizer)
         if optimizer in self._without_rounds:
             self._finder.other_optimizer_stepped = True
-            LOADED_STATES.pop(
-                optimizer, None
-            )  # It trains without rounds, and must not save their state.
+            # It trains without rounds, and must not save their state.
+            LOADED_STATES.pop(optimizer, None)
 
     def _sharing_rounds_with(self, optimizer: Optimizer) -> BackwardSteps | None:
         """Returns what stands for an optimizer that steps in a backward pass, as others do."""
@@ -179,8 +202,7 @@ class ScriptFollower:
         if (shared := self._sharing_rounds_with(optimizer)) is not None:
             shared.follow_members()
             optimizer = shared
-        is_excluded = self._without_rounds.get(optimizer) == len(optimizer.param_groups)
-        is_new = rounds_of(optimizer) is None and not is_excluded
+        is_new = rounds_of(optimizer) is None and not self._without_rounds.is_decided(optimizer)
         if is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
             self._first_step(optimizer)
         while isinstance(rounds := rounds_of(optimizer), ScriptRounds):
@@ -190,25 +212,29 @@ class ScriptFollower:
             gc.collect()  # The old rounds hold copies of the model, and are in a reference cycle.
 
     def _first_step(self, optimizer: Optimizer) -> None:
-        """Decides whether a new optimizer gets rounds, and ends those of any that it replaces."""
+        """Decides whether a new optimizer gets rounds."""
         params = params_of(optimizer)
         if optimizer not in LOADED_STATES and not any(
             p.requires_grad or p.grad is not None for p in params
         ):
             return  # Its layers are frozen, and may train later.
-        param_ids = set(map(id, params))
-        older = [r for r in self.rounds if any(id(p) in param_ids for _, p in r.worker.named)]
+        older = rounds_on(optimizer, self.rounds)
         # One optimizer may step another, as ZeroRedundancyOptimizer does. And the optimizers inside
         # a container get their own rounds when the container steps them.
-        is_nested = any(old.is_stepping for old in older) or is_container(optimizer)
-        if is_nested:
-            self._without_rounds[optimizer] = len(optimizer.param_groups)
-            return
+        if any(old.is_stepping for old in older) or is_container(optimizer):
+            self._without_rounds.add(optimizer, Reason.DELEGATED, self.rounds)
+        else:
+            self._give_rounds(optimizer, older)
+
+    def _give_rounds(self, optimizer: Optimizer, older: list[ScriptRounds]) -> None:
+        """Starts an optimizer's rounds if it trains a model, and ends those that they replace."""
+        self._without_rounds.discard(optimizer)
         models = self.world.models_of(optimizer)
         if not models:
             # Wrapped parameters that are frozen now may train later.
+            param_ids = set(map(id, params_of(optimizer)))
             if not any(each.params() & param_ids for each in self.wrapped):
-                self._without_rounds[optimizer] = len(optimizer.param_groups)
+                self._without_rounds.add(optimizer, Reason.NOT_SHARED, self.rounds)
             return
         self.evaluation.put_back()
         for block in OPEN_BLOCKS:
@@ -302,6 +328,13 @@ class ScriptFollower:
             else:
                 self._manual.remove(manual)
 
+    def backward_failed(self) -> None:
+        """Abandons what a backward pass has begun before it raised."""
+        for rounds in self.rounds:
+            self.evaluation.drop_graph(rounds)
+            if isinstance(rounds.inner, BackwardSteps) and rounds.is_stepping:
+                rounds.cycle.abandon()
+
     def end_manual_steps(self) -> None:
         """Counts the manual weight updates that the script has made since its last backward."""
         for manual in self._manual if os.getpid() == self._pid else ():
@@ -325,7 +358,7 @@ class ScriptFollower:
                 self._first_collectives.setdefault(group, FirstCollectives(name))
         wrapped.peers = wrapped.peers._replace(name=name, guard=guard)
         self.wrapped.append(wrapped)
-        self._without_rounds.clear()
+        self._without_rounds = WithoutRounds()
         self._finder = ManualStepFinder()
 
     def wrapped_of(self, optimizer: Optimizer) -> list[WrappedModel]:

@@ -6,7 +6,7 @@ It imports only the standard library, since `thinwire run` uses it in every proc
 from __future__ import annotations
 
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 ROUNDS_STATE_KEY = "thinwire"
 """The key of an optimizer's `state_dict` that holds the state of its rounds."""
@@ -18,3 +18,5 @@ STEPS_IN_BACKWARD_KEY = "steps_in_backward"
 """Marks the state of rounds that several optimizers share; see backward_steps.py."""
 MADE_AT: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 """The `Place` at which the script has created each optimizer."""
+WAS_LOADED: WeakSet[Any] = WeakSet()
+"""The optimizers into which the script has loaded any state."""

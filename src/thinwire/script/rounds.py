@@ -33,6 +33,7 @@ class StateKeeper(ABC):
         run_has_ended: whether the run's model is final, so that further steps must not change it.
         has_other_weights: whether the global model has replaced different weights of the script.
         has_closing_rounds: whether a round may run ahead of its time; see closing/.
+        shares_guesses: whether rounds tell all workers if one of them sees no epochs.
         steps_of_epoch: those of this rank's present epoch; 0 if they are not known.
         read_after_epoch: the position at the end of the last epoch after which the script has read
             its model; 0 if there is none.
@@ -43,6 +44,7 @@ class StateKeeper(ABC):
     run_has_ended = False
     has_other_weights = False
     has_closing_rounds = True
+    shares_guesses = False
     steps_of_epoch = 0
     read_after_epoch = 0
 
@@ -162,6 +164,11 @@ class ScriptRounds(HookedRounds):
         return self.evaluation.has_scored(self) or self._agreed.model.holds_other_weights()
 
     @property
+    def has_epochs(self) -> bool:
+        """False if this rank guesses that the script's passes are those over one rollout."""
+        return not self.evaluation.rollouts.have_trained
+
+    @property
     def is_in_own_process(self) -> bool:
         """False in a forked child, such as a loader's worker."""
         return self.worker.unsent.process == os.getpid()
@@ -247,7 +254,7 @@ class ScriptRounds(HookedRounds):
         self.skips.forward_begins(getattr(self._wrapper(), "require_backward_grad_sync", True))
 
     def _catch_up_with_site(self) -> None:
-        if self._site_steps is None or self.is_stepping or self._in_outer or is_capturing():
+        if self._site_steps is None or self.is_stepping or is_capturing():
             return
         # Inside a `join()` block the ranks already notify each other of every step.
         if self._wrapper() is not None and block_of(self) is None:

@@ -8,7 +8,8 @@ Between two steps each call of a trained module shows what the program is doing:
 
 A pass that makes training data, such as a rollout, is no evaluation in any mode; see rollouts.py.
 The agreed weights stay until training continues, so an export after an evaluation reads them, too.
-A model's weights are never swapped between its forward pass and its backward pass.
+A model's weights are never swapped between its forward pass and its backward pass, nor during its
+optimizer's step, which includes the closure.
 """
 
 from __future__ import annotations
@@ -118,6 +119,10 @@ class Evaluation:
         """Returns whether a forward pass of what these rounds train waits for its backward pass."""
         return rounds in self._all and self._all[rounds].in_graph
 
+    def drop_graph(self, rounds: HookedRounds) -> None:
+        """Records that the last forward pass will get no backward pass."""
+        self._all[rounds].graph_is_gone()
+
     def has_scored(self, rounds: HookedRounds) -> bool:
         """Returns whether the program has evaluated what these rounds train since the last step."""
         return rounds in self._all and self._all[rounds].scored
@@ -127,7 +132,7 @@ class Evaluation:
         self.catch_up()
         for trained in self._owners(module):
             # Unwatched, as in a trainer's step, no training pass would put the weights back.
-            if trained.watching and not (trained.in_graph or id(module) in trained.in_eval_mode):
+            if trained.watching and trained.may_swap and id(module) not in trained.in_eval_mode:
                 trained.evaluation_begins()
                 trained.show(again=True)
 
@@ -141,7 +146,9 @@ class Evaluation:
         return module.training or in_graph or in_eval
 
     def catch_up(self) -> None:
-        """Calls the functions in `before_look`."""
+        """Ends the steps that have raised, and calls the functions in `before_look`."""
+        for rounds in self._all:
+            rounds.cycle.notice_exception()
         for call in tuple(self.before_look):
             call()
 
@@ -164,7 +171,7 @@ class Evaluation:
         with untraced():
             if inputs is not None:
                 may = not (with_grad or any(trained.in_graph for trained in owners))
-                self._makes_data = may and self.rollouts.makes_data(inputs, module.training)
+                self._makes_data = may and self.rollouts.makes_data(module, inputs)
             for trained in owners:
                 trained.look(module, self._makes_data)
 
@@ -173,8 +180,7 @@ class Evaluation:
         for each in self._all.values():
             # A frozen model gets no gradient that would tell of its own backward pass.
             if each is trained or (each.in_graph and each.frozen):
-                each.in_graph = False
-                each.watch()
+                each.graph_is_gone()
 
 
 class _Trained:
@@ -210,9 +216,23 @@ class _Trained:
         # step are not known.
         self._passes, self._earlier = inf, deque([inf], maxlen=2)
         self.undo = ExitStack()
-        for calls, call in ((rounds.before_step, self._steps), (rounds.after_step, self.watch)):
+        for calls, call in (
+            (rounds.before_step, self._steps),
+            (rounds.after_step, self.watch),
+            (rounds.cycle.on_abandoned, self.graph_is_gone),
+        ):
             calls.append(call)
             self.undo.callback(calls.remove, call)
+
+    @property
+    def may_swap(self) -> bool:
+        """Whether neither autograd nor the optimizer needs this rank's own weights."""
+        return not (self._rounds.is_stepping or self.in_graph)
+
+    def graph_is_gone(self) -> None:
+        """Notes that no forward pass waits for its backward pass any more."""
+        self.in_graph = False
+        self.watch()
 
     def watch(self) -> None:
         """Starts to watch the calls of all parts."""
@@ -249,7 +269,7 @@ class _Trained:
             if self._rollouts.feeding is None and not self.scored:
                 self._rounds.note_own_score()
             return
-        if self.in_graph or (unsure and self._passes <= min(self._earlier)):
+        if not self.may_swap or (unsure and self._passes <= min(self._earlier)):
             if not self.scored:
                 self.put_back()
                 self._rounds.note_own_score()

@@ -17,9 +17,10 @@ from thinwire.internals.torch import has_overflowed, never_compiled, set_handles
 from thinwire.optimizer import LocalSGD, only_makes_state, unscale
 from thinwire.replica.parameters import Given
 from thinwire.runtime.modes import Modes
+from thinwire.runtime.step_cycle import StepState
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.skips import SkippedSteps
-from thinwire.trainers.stepping import is_in_step, wrappers_around
+from thinwire.trainers.stepping import StepCall, wrappers_around
 
 HALF_HOOKS = ("fp16_compress_hook", "bf16_compress_hook")
 """DDP's communication hooks that send gradients in 16 bits."""
@@ -37,13 +38,12 @@ class HookedRounds(LocalSGD):
         on_score: those that are called when an evaluation begins, once between two steps.
         on_rollout: those that are called before a forward pass that makes training data.
         skips: counts backward passes, to find steps that the program has left out.
-        is_stepping: whether the inner optimizer is in its step.
-        is_idle: whether this rank counts steps that only other ranks take.
         on_detach: undoes all hooks and patches.
         worth: the local steps that the last step counts; above 1 on a slower machine.
     """
 
     worth = 1
+    _program_steps_inner = True
 
     def __init__(self, given: Given, optimizer: torch.optim.Optimizer, **settings: Any) -> None:
         super().__init__(given, optimizer, **settings)
@@ -56,10 +56,8 @@ class HookedRounds(LocalSGD):
         self.on_score: list[Callable[[], None]] = []
         self.on_rollout: list[Callable[[], None]] = []
         self.skips, self.on_detach = SkippedSteps(), ExitStack()
-        self._steps_inner = self._first_step = True
-        self._makes_state = self.is_stepping = self.is_idle = False
-        # Running calls of `super().step()`; whether a wrapper is in its step, and has stepped.
-        self._nested, self._in_outer, self._stepped_inside = 0, False, False
+        self._first_step = True
+        self.cycle.on_abandoned.append(self._restore_gradients)
         self._around: list[ref[Any]] = []
         self._left_out: list[tuple[Tensor, Tensor]] = []
         # The hooks keep this object alive: if the program drops it, rounds continue.
@@ -71,6 +69,16 @@ class HookedRounds(LocalSGD):
         # ranks' rounds would be out of step. So it must call each step, and pass on what it found.
         self._scales_itself = set_handles_scaling(optimizer, True)
         self.on_detach.callback(set_handles_scaling, optimizer, self._scales_itself)
+
+    @property
+    def is_stepping(self) -> bool:
+        """Whether the inner optimizer, or a wrapper around it, is in its step."""
+        return self.cycle.is_stepping
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this rank counts steps that only other ranks take."""
+        return self.cycle.state is StepState.IDLE
 
     def remove_at_detach(self, *hooks: Any) -> None:
         """Makes `detach` call `remove()` of each of these handles."""
@@ -84,13 +92,14 @@ class HookedRounds(LocalSGD):
         """
         for call in self.before_step:
             call()
-        begun, self.is_idle = self.runner.begun, True
+        begun = self.runner.begun
+        self.cycle.idling_begins()
         try:
             while self.runner.begun == begun and steps > 0:
                 self.runner.local_step_done(counts := worth(), is_idle=True)
                 steps -= counts
         finally:
-            self.is_idle = False
+            self.cycle.idling_ends()
         self._agreed.stepped()
 
     def follow_step(self, receive: Callable[[], None]) -> None:
@@ -145,16 +154,22 @@ class HookedRounds(LocalSGD):
         self.runner.group.release()
 
     def _before_step(self, inner: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
-        # torch runs the hooks again in `super().step()`. But the last step may also have failed.
-        self._nested = self._nested + 1 if self.is_stepping and is_in_step(inner) else 0
-        if self._nested:
+        call = StepCall.of_hook()
+        self.cycle.notice_exception(call)
+        return self._optimizer_begins(call, args, kwargs)
+
+    def _optimizer_begins(self, call: StepCall | None, args: Any, kwargs: Any) -> Any:
+        """Returns the arguments of the inner optimizer's step; None leaves them as they are."""
+        inner = self.inner
+        state = self.cycle.state
+        if state is StepState.IN_OPTIMIZER:
+            self.cycle.optimizer_begins(call)
             return None
-        self._makes_state = only_makes_state(self.inner)
-        if self._makes_state:
+        if only_makes_state(inner):
             return None
-        if not self._in_outer:
+        if state is StepState.BETWEEN:
             self._begin_local_step()
-        self.is_stepping = True
+        self.cycle.optimizer_begins(call)
         if not self._scales_itself:
             self._unscale(inner, kwargs.pop("grad_scaler", None))
         # The first argument is the optimizer itself.
@@ -169,7 +184,7 @@ class HookedRounds(LocalSGD):
 
     def manual_step_begins(self) -> None:
         """Notes that the program is about to update the weights without calling `step()`."""
-        self._before_step(self.inner, (self.inner,), {})
+        self._optimizer_begins(None, (self.inner,), {})
 
     def manual_step_ends(self) -> None:
         """Counts that update as a local step."""
@@ -200,11 +215,7 @@ class HookedRounds(LocalSGD):
             unscale(inner, scale)
 
     def _after_step(self, inner: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
-        if self._nested:
-            self._nested -= 1
-            return
-        self.is_stepping, self._stepped_inside = False, not self._makes_state
-        if self._stepped_inside and not self._in_outer:
+        if self.cycle.optimizer_ends():
             found = self._follow_wrappers()
             self._end_local_step()
             # The rest of the wrapper's step is still to come, and is no write by the program.
@@ -229,20 +240,23 @@ class HookedRounds(LocalSGD):
 
     def _outer_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._begin_local_step()
-        self._in_outer, self._stepped_inside = True, False
+        self.cycle.wrapper_begins()
         try:
             loss = step(*args, **kwargs)
         finally:
-            self._in_outer = False
-        if self._stepped_inside:
+            has_stepped = self.cycle.wrapper_ends()
+        if has_stepped:
             self._end_local_step()
         return loss
 
-    def _end_local_step(self) -> None:
-        self._after_inner_step()
+    def _restore_gradients(self) -> None:
         while self._left_out:
             p, grad = self._left_out.pop()
             p.grad = grad
+
+    def _end_local_step(self) -> None:
+        self._after_inner_step()
+        self._restore_gradients()
         self._first_step = False
         for call in self.after_inner_step:
             call()

@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.internals.torch import is_transformed
 
@@ -80,9 +80,10 @@ class Rollouts:
         """Whether the program still trains on a rollout from before its first step."""
         return {line.step for line in self._lines.values() if line.feeds} == {0}
 
-    def makes_data(self, inputs: Any, train_mode: bool) -> bool:
+    def makes_data(self, module: nn.Module, inputs: Any) -> bool:
         """Returns whether a call without gradients, with these arguments, makes training data."""
-        line = self._lines.setdefault(tuple(callers(sys._getframe(1))), _Line())
+        # One line may validate the model of each fold, on inputs that are new only to the line.
+        line = self._lines.setdefault((id(module), *callers(sys._getframe(1))), _Line())
         if line not in self._open:
             self._open.append(line)
             line.turns += 1
@@ -96,7 +97,7 @@ class Rollouts:
             line.rows += len(hashes)
         # A line that has followed a rollout each time is a part of it, such as the next token.
         follows = self.feeding is not None and self.feeding.turns == line.turns
-        makes = (line.feeds or follows or line.steps >= IN_A_ROW) and (line.new or train_mode)
+        makes = (line.feeds or follows or line.steps >= IN_A_ROW) and (line.new or module.training)
         self.have_trained |= makes
         if makes and line.feeds:
             self.feeding = line

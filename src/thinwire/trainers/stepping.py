@@ -2,17 +2,57 @@
 
 from __future__ import annotations
 
-from typing import Any
+import sys
+import threading
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
 
 import torch
 
 from thinwire.internals.torch import steppers
 
 PLUGGED_IN = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
+_FILE_OF_HOOKS = torch.optim.Optimizer.profile_hook_step.__code__.co_filename
+
+
+class StepCall(NamedTuple):
+    """A call of an optimizer's `step`, by the frame in which torch runs the hooks.
+
+    It does not hold that frame: after an out-of-memory error, that would keep the batch alive.
+    """
+
+    thread: int
+    frame_id: int
+    code: CodeType
+
+    @staticmethod
+    def of_hook() -> StepCall | None:
+        """Returns the call whose hook is running; None if torch has not called that hook."""
+        frame: FrameType | None = sys._getframe(1)
+        found = None
+        while frame is not None:
+            if frame.f_code.co_filename == _FILE_OF_HOOKS:
+                # In compiled code, a chain of frames continues the first one.
+                found = frame
+            elif found is not None:
+                break
+            frame = frame.f_back
+        return found and StepCall(threading.get_ident(), id(found), found.f_code)
+
+    def is_running(self) -> bool:
+        """Returns whether it has neither returned nor raised."""
+        frame: FrameType | None = sys._getframe(1)
+        if threading.get_ident() != self.thread:
+            return True  # Only its own thread may end a step.
+        while frame is not None:
+            if id(frame) == self.frame_id and frame.f_code is self.code:
+                return True
+            frame = frame.f_back
+        return False
 
 
 def is_in_step(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns whether this optimizer's `step` is running, as when it calls `super().step()`."""
+    """Returns whether this optimizer's own method `step` is running."""
     return any(each is optimizer for each in steppers())
 
 

@@ -145,7 +145,12 @@ class Closer:
         return loops[-1] if loops else None
 
     def _exhausted(self, count: BatchCount) -> None:
-        if self._epoch.exhausted(count) and self._is_between_steps():
+        if not self._epoch.exhausted(count):
+            return
+        if not self._epoch.reads_ahead:
+            # The script may have given up its last batch after the forward pass.
+            self._rounds.evaluation.drop_graph(self._rounds)
+        if self._is_between_steps():
             self._close_if_due(must_look=False, in_step=False)
             if self._ended.epoch and self._rounds.worker.ahead:
                 self._watch.start()
@@ -180,10 +185,15 @@ class Closer:
         rounds = self._rounds
         if self._vote is not None and self._vote.failures >= MAX_FAILED_VOTES:
             return False
-        if rounds.evaluation.rollouts.have_trained or not self._keeper.has_closing_rounds:
-            return False  # A policy's passes over one rollout are no epochs.
-        steps = self._keeper.steps_of_common_epoch(self._epoch.steps or self._plan.steps_of_epoch)
-        return deserves_round(rounds.runner, steps)
+        keeper = self._keeper
+        steps = keeper.steps_of_common_epoch(self._epoch.steps or self._plan.steps_of_epoch)
+        if not (keeper.has_closing_rounds and deserves_round(rounds.runner, steps)):
+            return False
+        if rounds.has_epochs or keeper.shares_guesses:
+            return True
+        if self._vote is not None:
+            self._vote.veto()
+        return False
 
     def _close(self, in_step: bool) -> bool:
         """Runs a closing round, if one is needed and all ranks agree; returns whether it has."""

@@ -96,6 +96,11 @@ class EpochProgress:
         return max(0, self._count.total - self._trained), self._count.total
 
     @property
+    def reads_ahead(self) -> bool:
+        """False if the script is known to fetch a batch only when it is done with the last one."""
+        return self._prefetched != 0
+
+    @property
     def has_loader(self) -> bool:
         """Whether a loader has fed a step."""
         return self._count is not None

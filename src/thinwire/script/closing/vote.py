@@ -70,6 +70,13 @@ class Vote:
         self.failures += 1
         return False
 
+    def veto(self) -> None:
+        """Decides against a round at this step, so that no rank waits for this one's vote."""
+        self.failures += 1
+        with suppress(RuntimeError):
+            if is_known(self._peers.group):
+                store_of(self._peers.group).set(f"{self._key}/veto", "")
+
     def _wait_for_decision(self, key: str) -> None:
         group, name, guard = self._peers
         runner = self._runner
@@ -80,6 +87,8 @@ class Vote:
         while not store.check([key]):
             waited = time.monotonic() - start
             if waited > POLL_INTERVAL:
+                if store.check([f"{key}/veto"]):
+                    return
                 trains_on = guard is not None and guard.is_awaited(self._optimizer, runner.begun)
                 if waited > timeout or trains_on or store.check([f"thinwire/end/{name}"]):
                     return

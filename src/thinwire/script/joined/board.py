@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import cached_property
 
-from thinwire.bucket.calls import Create, Get, Remove, StoreCoroutine
+from thinwire.bucket.calls import Create, Get, Remove, StoreCoroutine, get
 from thinwire.bucket.driver import Driver
 from thinwire.errors import ThinwireError
 from thinwire.script.checks.board import Noticeboard
@@ -69,7 +69,8 @@ def _name(topic: str, machine: int) -> str:
 
 
 def _replace(name: str, data: bytes) -> StoreCoroutine[None]:
-    if not (yield Create(name, data)):
+    # Between the two calls a reader finds nothing, so a text that is there already must stay.
+    if not (yield Create(name, data)) and (yield from get(name)) != data:
         yield Remove((name,))
         yield Create(name, data)
 

@@ -82,6 +82,7 @@ class StateInStore(StateKeeper):
     """
 
     has_phases = True
+    shares_guesses = True
     changes_phase = False
 
     def __init__(
@@ -116,6 +117,7 @@ class StateInStore(StateKeeper):
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
         rounds.on_training_pass.append(self._on_training_pass)
         rounds.runner.on_begin.append(self._write_metadata)
+        rounds.cycle.on_abandoned.append(self._restore_rates)
         rounds.runner.on_applied.append(lambda _: self._apply_run_state())
         unsent = rounds.worker.unsent
         unsent.lacks = partial(_lacked_unless_behind, weakref.ref(self), unsent.lacks)
@@ -216,6 +218,7 @@ class StateInStore(StateKeeper):
         return [*mark, self.steps_of_epoch] if is_known else []
 
     def steps_of_common_epoch(self, own: int) -> int:
+        # Whether it `has_epochs` is each machine's guess, and counts once a round has shared it.
         if not (self._shares_epochs and self.step_counter.speed and self._epoch_mark()):
             return 0
         return self._rounds.runner.position - self._epoch_began_at
@@ -330,7 +333,7 @@ class StateInStore(StateKeeper):
             ],
             seconds=float(f"{pacer.quick_step_seconds:.3g}"),
             block=self._block_state(),
-            epoch=self._epoch_mark(),
+            epoch=self._epoch_mark() if rounds.has_epochs else [],
             saved=self.read_after_epoch,
         )
         metadata = self.checks.fill_metadata(metadata)
@@ -421,11 +424,14 @@ class StateInStore(StateKeeper):
                 self._own_rates.append((group, own))
                 group["lr"] = torch.full_like(own, rate) if isinstance(own, Tensor) else rate
 
-    def step_ends(self) -> None:
+    def _restore_rates(self) -> None:
         """Restores the optimizer's own rates, from which a scheduler may compute the next ones."""
         while self._own_rates:
             group, own = self._own_rates.pop()
             group["lr"] = own
+
+    def step_ends(self) -> None:
+        self._restore_rates()
         for call in (*self.on_step, self.checks.step_ends):
             call()
         rounds = self._rounds

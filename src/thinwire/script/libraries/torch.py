@@ -29,7 +29,7 @@ from thinwire.internals.torch import (
     watch_loaders,
 )
 from thinwire.script.closing.epochs import FETCHES, BatchCount
-from thinwire.script.loads import LOADED_STATES, MADE_AT, ROUNDS_STATE_KEY
+from thinwire.script.loads import LOADED_STATES, MADE_AT, ROUNDS_STATE_KEY, WAS_LOADED
 from thinwire.script.loops import current_place
 from thinwire.script.shared import takeover
 
@@ -87,7 +87,8 @@ def follower() -> ScriptFollower:
         count_batches(BatchCount, FETCHES.fetch)
     step_begins = never_compiled(instance.step_begins)
     scaler_steps = never_compiled(instance.world.scaler_steps)
-    register_optimizer_step_pre_hook(lambda optimizer, *_: step_begins(optimizer))
+    step_is_called = never_compiled(instance.step_is_called)
+    register_optimizer_step_pre_hook(lambda optimizer, *_: step_is_called(optimizer))
 
     # A scaler skips a first step that overflows, perhaps on one rank only. The hook misses that.
     @patch(torch.amp.GradScaler, "step")  # type: ignore[attr-defined, unused-ignore]
@@ -132,6 +133,7 @@ def keep_loaded_states() -> None:
     @patch(Optimizer, "load_state_dict")
     def load_state_dict(load: Call, self: Any, state_dict: Any) -> Any:
         result = load(self, state_dict)
+        WAS_LOADED.add(self)
         rounds_state = state_dict.get(ROUNDS_STATE_KEY)
         if isinstance(rounds_state, dict):
             LOADED_STATES[self] = rounds_state
@@ -179,7 +181,11 @@ def _watch_backward() -> None:
         if not (is_join_mode or follower.cache_info().currsize):
             return run(tensors, *args, **kwargs)
         _uncompiled()(follower().backward_begins, tensors)
-        result = run(tensors, *args, **kwargs)
+        try:
+            result = run(tensors, *args, **kwargs)
+        except BaseException:
+            _uncompiled()(follower().backward_failed)
+            raise
         _uncompiled()(follower().backward_ended)
         return result
 
