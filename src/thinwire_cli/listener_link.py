@@ -36,7 +36,9 @@ def examine_listener(place: str, key: Path | None, json: Path | None) -> None:
             f"{place} does not answer: {store.explain(error)}. Start `thinwire run --listen` "
             "there first, and check that a firewall lets this machine reach its port"
         ) from None
-    link = driver.drive(probe_link(f"{folder}/probe", SIZES, os.urandom, SECONDS))
+    link = driver.drive(
+        probe_link(f"{folder}/probe", SIZES, os.urandom, driver.store.connections, SECONDS)
+    )
     store.remove([f"{folder}/"])
     # As a provider states it, and as `thinwire plan` takes it: with the headers of packets.
     up, down = (8 * (1 + HEADERS) / each if each else None for each in (link.up, link.down))

@@ -187,7 +187,7 @@ class Stats:
     def on_link(self) -> list[int]:
         """Returns `crossed` of all ranks together that share this one's link."""
         if self.link_meter is not None:
-            return [*self.link_meter.since_last_report(), self.crossed()[-1]]
+            return [*self.link_meter.claim(), self.crossed()[-1]]
         return [a + b for a, b in zip(self.crossed(), self._others, strict=True)]
 
     @property

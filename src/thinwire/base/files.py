@@ -371,3 +371,8 @@ def _umask() -> int:
     mask = os.umask(0)
     os.umask(mask)
     return mask
+
+
+def is_full(error: BaseException) -> bool:
+    """Returns whether an error, or the one that its text quotes, is of a full disk or quota."""
+    return any(os.strerror(number) in str(error) for number in (errno.ENOSPC, errno.EDQUOT))

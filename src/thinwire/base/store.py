@@ -59,6 +59,10 @@ class Store(ABC):
     restarts = False
     changes: threading.Event | None = None
 
+    def connections(self) -> int:
+        """Returns how often it has connected; 0 if it cannot tell."""
+        return 0
+
     @abstractmethod
     def create(self, name: str, data: bytes) -> bool:
         """Makes an object; returns False, and changes nothing, if there is one of that name."""
@@ -257,6 +261,9 @@ class EncryptedStore(Store):
 
     def explain(self, error: BaseException) -> str:
         return self._store.explain(error)
+
+    def connections(self) -> int:
+        return self._store.connections()
 
     def _place(self, name: str) -> bytes:
         bound = self._run and not name.startswith(self._unbound)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import math
+import threading
 from collections.abc import Callable, Iterable
 from threading import Lock
 
@@ -112,22 +114,30 @@ class LinkMeter:
 
     def __init__(self, read: Callable[[], tuple[int, int]]) -> None:
         self._read = read
-        self._reported = (0, 0)
+        self._own = (0, 0)
+        # What any training has claimed; all meters of one link share this list.
+        self._claimed = [0, 0]
+        self._lock = threading.RLock()
+
+    def for_training(self) -> LinkMeter:
+        """Returns the meter of a further training on this link."""
+        meter = copy.copy(self)
+        meter._own = (0, 0)
+        return meter
 
     def total(self) -> tuple[int, int]:
         """Returns all bytes sent and received."""
         return self._read()
 
-    def since_last_report(self) -> tuple[int, int]:
-        """Returns the bytes sent and received that no training has reported at its end."""
-        sent, received = self._read()
-        return sent - self._reported[0], received - self._reported[1]
-
-    def report(self) -> tuple[int, int]:
-        """Like `since_last_report`, for a training that has ended."""
-        sent, received = self.since_last_report()
-        self._reported = (self._reported[0] + sent, self._reported[1] + received)
-        return sent, received
+    def claim(self) -> tuple[int, int]:
+        """Takes the bytes that no training has claimed, and returns all of this training's."""
+        with self._lock:
+            sent, received = self._read()
+            own_sent = self._own[0] + sent - self._claimed[0]
+            own_received = self._own[1] + received - self._claimed[1]
+            self._own = (own_sent, own_received)
+            self._claimed[:] = sent, received
+            return self._own
 
 
 class CountedStore(Store):

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from thinwire.base.files import is_full
 from thinwire.base.host import Bytes
 from thinwire.base.store import Store
 from thinwire.base.warning import log_warning
@@ -47,6 +48,8 @@ class DiskCache:
                     self.store, error,
                 )  # fmt: skip
             self._is_off = True
+            if is_full(error):
+                self.clear()  # The script's own checkpoints need the room.
 
     def get(self, name: str) -> bytes | None:
         """Returns an object; None if it is missing or unreadable."""

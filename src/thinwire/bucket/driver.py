@@ -10,6 +10,7 @@ from threading import Event, main_thread
 from typing import Any, Protocol, TypeVar
 
 from thinwire.base.backoff import doubling
+from thinwire.base.command import command_options
 from thinwire.base.store import Store, lasts
 from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
@@ -296,9 +297,11 @@ class Driver:
                     "list there; `thinwire doctor` with its URL tries each"
                 )
             if now - began >= self.timeout:
+                is_join_mode = self._launcher is not None or "join" in command_options()
+                other_way = "" if is_join_mode else ", or give Bucket more patience="
                 raise TransportError(
                     f"{self.store} has failed for {now - began:.0f} s to {what}: {why}. Start this "
-                    "worker again when the store is back, or give Bucket more patience="
+                    f"worker again when the store is back{other_way}"
                 )
             if warned_at is None or now - warned_at > REMINDER_INTERVAL:
                 warned_at = now

@@ -46,6 +46,8 @@ class RoundMetadata:
         unread: the epoch and the position from which another plan could hold; empty if it cannot.
         epoch: numbers that are equal on machines whose epochs end together; empty if unknown.
         saved: the position of the last epoch's end after which its script has read its model.
+        probe: a `Probe` of its dataset, in the first round after that has begun to train.
+        digests: those of its first training batches that no earlier round has carried.
     """
 
     samples: int = 0
@@ -68,6 +70,8 @@ class RoundMetadata:
     unread: list[int] = field(default_factory=list)
     epoch: list[int] = field(default_factory=list)
     saved: int = 0
+    probe: list[list[float] | None] = field(default_factory=list)
+    digests: list[int] = field(default_factory=list)
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""

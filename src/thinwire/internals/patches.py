@@ -49,7 +49,7 @@ PATCHES = {
             "script.libraries.torch:keep_loaded_states script.shared.state:_without_inner",
         ),
         Patch(
-            "`torch.save`; under `thinwire run` also safetensors' `save_file`, and the saves of "
+            "`torch.save`; under `thinwire run` also the saves of safetensors, "
             "Keras and `torch.distributed.checkpoint`",
             "write the global model, and let machines compare their files",
             "script.libraries.torch:watch_saves script.libraries.torch:watch_torch_save",

@@ -56,6 +56,7 @@ class PortStore(Store):
         self._lock = threading.Lock()
         self._lanes = 1
         self._is_narrow = False
+        self._connections = 0
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
@@ -102,6 +103,9 @@ class PortStore(Store):
     def explain(self, error: BaseException) -> str:
         return str(error) if isinstance(error, OSError) else super().explain(error)
 
+    def connections(self) -> int:
+        return self._connections
+
     def _at(self, name: str) -> str:
         return checked_name(self._address.folder + name)
 
@@ -124,6 +128,7 @@ class PortStore(Store):
                     raise
                 # A listener that returns with the wrong key must not end the other machines.
                 raise ConnectionError(str(error)) from None
+            self._connections += 1
             if self._closer is not None:
                 self._closer.detach()
             self._closer = weakref.finalize(self, self._connection.close)

@@ -233,8 +233,6 @@ class Summary:
             ddp = 2 * (machines - 1) / machines * stats.fewer * stats.uplink
             saving = f". DDP among the machines would have sent {format_size(round(ddp))} each way"
             text = stats.traffic + saving * (ddp > 0 and not stats.unknown)
-            if stats.link_meter is not None:
-                stats.link_meter.report()
         LOG.info("%s %s after %s", self.what, "ended" if error is None else "was cut short", text)
         if self.stages is not None:
             detail("to repeat this run bit for bit, give this as H: %s", self.stages.text)

@@ -6,6 +6,7 @@ noise-free regression; see the SIREN and the PINN of bench/results/jobs.md.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from typing import Any
 
@@ -16,8 +17,8 @@ FIRST_STEPS = 4
 WINDOW = 32
 """Each later loss is the mean of so many steps."""
 DEEP_FALL = 100.0
-CROSS_ENTROPIES = ("NllLoss", "LogSoftmax", "BinaryCrossEntropy")
-"""How autograd's names of these operations begin."""
+CROSS_ENTROPY = re.compile(r"NllLoss|LogSoftmax|Cross_?Entropy|Fused(Linear|Loss)", re.IGNORECASE)
+"""Matches autograd's names of these operations, also of kernels that fuse them with a layer."""
 MAX_NODES = 32
 """So many operations before a loss are searched for one."""
 
@@ -71,7 +72,7 @@ def _is_cross_entropy(losses: Any) -> bool:
         node = nodes.popleft() if nodes else None
         if node is None:
             continue
-        if node.name().startswith(CROSS_ENTROPIES):
+        if CROSS_ENTROPY.search(node.name()):
             return True
         nodes.extend(before for before, _ in node.next_functions if before is not None)
     return False

@@ -31,6 +31,7 @@ def in_safetensors(module: Any) -> None:
     from thinwire.script.libraries.torch import watch_saves
 
     watch_saves(module, "save_file", "tensors", "filename")
+    watch_saves(module, "save", "tensors", "filename")  # It returns bytes, and has no file.
 
 
 def in_keras(module: Any) -> None:

@@ -116,5 +116,7 @@ class FrozenWatch:
 
 
 def _sample(t: Tensor) -> Tensor:
+    if t.element_size() == 1:
+        t = t.view(torch.uint8)  # Older versions of torch cannot concatenate float8 on a GPU.
     each = SAMPLE if t.dim() < 2 else int(SAMPLE**0.5)
     return t[tuple(slice(None, None, max(1, n // each)) for n in t.shape)].reshape(-1)

@@ -35,7 +35,9 @@ from thinwire.script.checks.weights import (
     addresses_of,
     checksums_of,
     is_plain,
+    on_host,
     sample_of,
+    sketch_of,
     tensors_in,
 )
 from thinwire.script.closing.closer import Closer, methods_called_by_script
@@ -101,9 +103,11 @@ class SaveCheck:
         """Takes the run's number of steps."""
         self._last_step = step
 
-    def record(self, labels: list[str], checksums: frozenset[int]) -> Saved:
+    def record(
+        self, labels: list[str], checksums: frozenset[int], sketch: tuple[float, ...] = ()
+    ) -> Saved:
         """Records a save. Without checksums, it is taken to hold the newest global model."""
-        saved = Saved(self._global_step, self._global_step, 0)
+        saved = Saved(self._global_step, self._global_step, 0, sketch)
         if checksums:
             steps = (step for known, step in reversed(self._known) if known <= checksums)
             checksum = zlib.crc32(repr(sorted(checksums)).encode()) | 1
@@ -141,7 +145,7 @@ class SaveCheck:
                         stack.enter_context(model.being_saved())
             yield
             is_whole = all(map(is_plain, weights)) and not is_distributed
-            self._file_is_written(file, checksums_of(map(sample_of, weights if is_whole else ())))
+            self._file_is_written(file, on_host(map(sample_of, weights if is_whole else ())))
 
     def _writing_ends(self) -> None:
         self._is_writing = False
@@ -153,12 +157,13 @@ class SaveCheck:
         weights = [t for t in tensors_in(value) if t.shape in self._shapes and t.numel() > 1]
         return weights if 2 * sum(t.numel() for t in weights) > min(self._sizes) else []
 
-    def _file_is_written(self, file: Any, checksums: frozenset[int]) -> None:
+    def _file_is_written(self, file: Any, samples: list[Tensor]) -> None:
+        checksums = checksums_of(samples)
         path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", "")
         labels = verdict.labels_of(str(path))
         if self._models:
             self._global_step = self._models[-1].global_step
-        saved = self.record([LAST_FILE, *labels], checksums)
+        saved = self.record([LAST_FILE, *labels], checksums, sketch_of(samples))
         is_global = not checksums or any(checksums == known for known, _ in self._known)
         if not is_global and current_thread() is main_thread():
             self._check_early(labels[-1] if labels else LAST_FILE, saved)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import PurePath
 from typing import NamedTuple
 
@@ -18,7 +19,8 @@ OTHER_STEP = (
 )
 OTHER_WEIGHTS = (
     "A moving average or a copy that reads parameters() during training follows the {noun}'s own "
-    "steps. Let it read state_dict(), which returns the global model"
+    "steps, and each of them is a valid model: take any one. In a script of your own, an average "
+    "of state_dict() is the same everywhere"
 )
 
 
@@ -29,11 +31,13 @@ class Saved(NamedTuple):
         step: that of the round whose model it is; `UNKNOWN` for other weights, such as an average.
         written_at: the step of the last round before it was saved.
         checksum: of its weights; 0 if they are sharded.
+        sketch: its `sketch_of`; empty if it has none.
     """
 
     step: int
     written_at: int
     checksum: int
+    sketch: tuple[float, ...] = ()
 
 
 Saves = Mapping[str, Saved]
@@ -56,9 +60,24 @@ def labels_of(file: str) -> list[str]:
 def read_saves(text: str) -> Saves:
     """Returns the saves in a machine's text; none if it is damaged."""
     try:
-        return {label: Saved(*map(int, each[:3])) for label, each in json.loads(text).items()}
+        return {label: _saved(*each) for label, each in json.loads(text).items()}
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
         return {}
+
+
+def _saved(
+    step: int, written_at: int, checksum: int, sketch: Sequence[float] = (), *_: object
+) -> Saved:
+    return Saved(int(step), int(written_at), int(checksum), tuple(map(float, sketch)))
+
+
+def _distance(first: Saved, second: Saved) -> str:
+    """Returns a sentence on how much two models differ; "" if their sketches do not tell."""
+    norm = math.hypot(*first.sketch)
+    if len(first.sketch) != len(second.sketch) or not 0 < norm < math.inf:
+        return ""
+    percent = float(f"{100 * math.dist(first.sketch, second.sketch) / norm:.2g}")
+    return f". They differ by about {percent:g} % of their norm"
 
 
 def common_labels(own: Saves, other: Saves) -> list[str]:
@@ -87,7 +106,7 @@ def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) ->
         else:
             text += f"at step {first.written_at:,}, each has weights that no round has shared"
             advice = OTHER_WEIGHTS
-        return f"{text}. {advice.format(noun=noun)}"
+        return f"{text}{_distance(first, second)}. {advice.format(noun=noun)}"
     return ""
 
 

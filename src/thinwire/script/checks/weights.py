@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -17,6 +17,7 @@ from thinwire.replica.site import local
 
 ENTRIES = 1024
 """A tensor's checksum covers about so many entries, evenly spread. A step changes nearly all."""
+SKETCH_SIZE = 32
 MAX_DEPTH = 6
 MAX_WIDTH = 100_000
 """How many levels of an object are searched, and how many entries of each."""
@@ -71,13 +72,29 @@ def sample_of(tensor: Tensor) -> Tensor:
     return tensor.detach().reshape(-1)[:: tensor.numel() // ENTRIES | 1].clone()
 
 
-def checksums_of(samples: Iterable[Tensor]) -> frozenset[int]:
-    """Returns a checksum of each sample; it waits once for each device."""
-    by_device = defaultdict(list)
-    for sample in samples:
-        by_device[sample.device].append(sample.float())
-    checksums: set[int] = set()
-    for alike in by_device.values():
+def on_host(samples: Iterable[Tensor]) -> list[Tensor]:
+    """Returns samples in float32 on the host; it waits once for each device."""
+    moved = [sample.float() for sample in samples]
+    for device in {sample.device for sample in moved} - {host.CPU}:
+        numbers = [n for n, sample in enumerate(moved) if sample.device == device]
+        alike = [moved[n] for n in numbers]
         pieces = torch.split(host.to_cpu(torch.cat(alike)), [len(each) for each in alike])
-        checksums.update(zlib.crc32(piece.numpy().tobytes()) for piece in pieces)
-    return frozenset(checksums)
+        for number, piece in zip(numbers, pieces, strict=True):
+            moved[number] = piece
+    return moved
+
+
+def checksums_of(samples: Iterable[Tensor]) -> frozenset[int]:
+    """Returns a checksum of each sample."""
+    return frozenset(zlib.crc32(sample.numpy().tobytes()) for sample in on_host(samples))
+
+
+def sketch_of(samples: Sequence[Tensor]) -> tuple[float, ...]:
+    """Returns a count sketch of samples on the host, which roughly keeps norms and distances."""
+    if not samples:
+        return ()
+    values = torch.cat(list(samples)).numpy()
+    rng = np.random.RandomState(0)  # Its numbers are the same in all versions of NumPy.
+    signs = 2 * rng.randint(2, size=len(values)) - 1
+    sums = np.bincount(np.arange(len(values)) % SKETCH_SIZE, signs * values, SKETCH_SIZE)
+    return tuple(float(f"{each:.7g}") for each in sums)

@@ -18,8 +18,8 @@ from thinwire.algorithm.routes import MeasuredLink, Route
 from thinwire.algorithm.waits import Wait
 from thinwire.base.backoff import doubling
 from thinwire.base.schedules import Stages, check_schedule
-from thinwire.base.system import System
 from thinwire.bucket.calls import MIN_POLL, Create, Get, Pause, Stopped, StoreCoroutine, get, now
+from thinwire.bucket.driver import Driver
 from thinwire.bucket.link_probe import probe_link
 from thinwire.bucket.manifests import DEFAULT_WAIT
 from thinwire.errors import ConfigError
@@ -36,7 +36,7 @@ def measure_links(
     identity: MachineId,
     route: Route,
     sizes: Sequence[int],
-    system: System,
+    driver: Driver,
     is_running: Callable[[int], bool],
 ) -> StoreCoroutine[Wait | None]:
     """Probes this machine's link unless that is known, and waits a while for the other machines.
@@ -45,7 +45,7 @@ def measure_links(
         identity: this machine's.
         route: how the run's updates travel.
         sizes: of the probe's objects.
-        system: has the random bytes.
+        driver: has the store and the random bytes.
         is_running: returns False for a machine that has ended.
 
     Returns:
@@ -78,8 +78,9 @@ def measure_links(
         takes_turns = route.kind == "listener" and route.N > 2
         is_in_time = yield from await_links(range(identity.machine if takes_turns else 0))
         if is_in_time or _wait_of(route, stored.values()) is None:
-            prefix = f"probes/{system.random_bytes(4).hex()}"
-            link = yield from probe_link(prefix, sizes, system.random_bytes)
+            noise = driver.system.random_bytes
+            prefix = f"probes/{noise(4).hex()}"
+            link = yield from probe_link(prefix, sizes, noise, driver.store.connections)
             yield Create(name, json.dumps(link).encode())
     yield from await_links(range(identity.machines))
     return _wait_of(route, stored.values())

@@ -58,7 +58,8 @@ def protocol_for(phase: Phase) -> JoinProtocol:
         route_kind=_route_kind(command_options()["join"]["where"]),
     )
     protocol = JoinProtocol(identity, phase, environment)
-    protocol.link_meter = _LINK
+    protocol.link_meter = _LINK.for_training()
+    protocol.on_round_end.append(protocol.link_meter.claim)
     _PROTOCOLS.add(protocol)
     if not command_options()["join"]["own_data"]:
         # Round metadata compares the batches, which dropout cannot hide.

@@ -167,7 +167,7 @@ class JoinProtocol(StoreRounds):
         self.left_out: set[int] = set()
         self.stragglers: set[int] = set()
         self.on_metadata: list[Callable[[Metadata], None]] = []
-        self.on_round_end: list[Callable[[], None]] = []
+        self.on_round_end: list[Callable[[], object]] = []
         self._identity = identity
         self._environment = environment
         self._channel = environment.channel
@@ -283,7 +283,7 @@ class JoinProtocol(StoreRounds):
         if self.N > 1 and sizes and worker.settings.auto_stages:
             route = route_of(worker, self.route_kind)
             is_running = partial(_is_running, self._channel)
-            probes = measure_links(self._identity, route, sizes, self.system, is_running)
+            probes = measure_links(self._identity, route, sizes, self.driver, is_running)
             self.state.probed = yield from probes
 
     def _get_model(

@@ -8,13 +8,14 @@ import signal
 import time
 from collections.abc import Callable
 from functools import partial
-from threading import current_thread, main_thread
+from threading import current_thread, get_ident, main_thread
 from types import FrameType
 from typing import Any
 
 from thinwire.script.joined.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.forward_watch import ForwardWatch
 from thinwire.script.joined.phases import own_training
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.status import StatusTracker
@@ -45,6 +46,7 @@ class Reporter:
         self._tracker = StatusTracker(channel)
         self._status = self._tracker.status
         self._losses = LossSum()
+        self._watch: ForwardWatch | None = None
         self._fall = LossFall() if data.machines > 1 else None
         self._end = TotalStepsEstimator(data.batches_of_epoch)
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
@@ -56,6 +58,11 @@ class Reporter:
     def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
         """Records that an optimizer with `taken` steps is about to join its run."""
         self._tracker.reports = is_first
+        if is_first and self._watch is None:
+            self._watch = ForwardWatch(
+                get_ident(), lambda: self._status.taken, self._tracker.shows_life
+            )
+            self._watch.start()
         self._earlier_steps = max(self._earlier_steps, own_training().steps)
         self._channel.mark(f"trains.{os.getpid()}")
         self._wrap_signal_handlers()

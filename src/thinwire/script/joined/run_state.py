@@ -56,6 +56,7 @@ class RunState:
         join_blocks: the `block` of each other machine that has one; None until a round shows them.
         is_stopping: whether this machine was told to stop.
         shares_epochs: whether all machines of the last round end their epoch at the same step.
+        data_error: why this machine must not train on; "" if nothing is wrong with its data.
     """
 
     origin: str = ""
@@ -73,6 +74,7 @@ class RunState:
     join_blocks: list[int] | None = None
     is_stopping: bool = False
     shares_epochs: bool = False
+    data_error: str = ""
 
     def to_json(self) -> dict[str, Any]:
         """Returns what `from_json` takes, also after a trip through `json`."""

@@ -23,8 +23,9 @@ from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import BLOCK_ENDED, IN_BLOCK, RoundMetadata
+from thinwire.errors import ConfigError
 from thinwire.internals.torch import default_store, is_capturing
-from thinwire.replica.held import params_of
+from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.site import local
 from thinwire.script.ending import all_agree
 from thinwire.script.joined.channel import launcher_channel
@@ -32,7 +33,7 @@ from thinwire.script.joined.data.checks import DataChecks, SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.protocol import JoinProtocol
-from thinwire.script.joined.run_state import MostAdvanced, goes_further
+from thinwire.script.joined.run_state import Metadata, MostAdvanced, goes_further
 from thinwire.script.joined.speeds.step_counter import StepCounter
 from thinwire.script.loads import ROUNDS_STATE_KEY, SCRIPT_STEPS_KEY
 from thinwire.script.manual_steps import ManualSteps
@@ -98,7 +99,8 @@ class StateInStore(StateKeeper):
         self.phase = protocol.phase
         self._data = data
         self.checks = DataChecks(data, sample_counts, rounds)
-        protocol.on_metadata.append(self.checks.compare)
+        protocol.on_metadata.append(self._check_data)
+        self._data_error = ""
         self.has_closing_rounds = not rounds.worker.settings.timed
         self.step_counter = StepCounter(data, protocol, rounds)
         self._has_own_schedule = True
@@ -131,17 +133,36 @@ class StateInStore(StateKeeper):
         self._shares_epochs = not (rounds.round or script_steps) and data.sharding_enabled
         began_with_other_weights = protocol.state.began_with_other_weights
         self.origin = protocol.state.origin
-        # A script without an optimizer has taken a few steps before it was found.
-        is_new = not (rounds.round or isinstance(rounds.inner, ManualSteps))
-        warns = began_with_other_weights and is_new and rounds.worker.members.is_first
-        if warns and self._rounds.script_steps and not self.phase.number:
+        self._warn_of_other_start()
+        self.has_other_weights = bool(rounds.round or began_with_other_weights)
+        if self.has_other_weights:
+            # The gradients belong to the weights that the global model has just replaced.
+            for _, p in rounds.worker.named:
+                if p.grad is not None:
+                    p.grad.zero_()
+
+    def _warn_of_other_start(self) -> None:
+        """Warns if the run's model replaces one that the script has meant to train."""
+        rounds = self._rounds
+        protocol = self._protocol
+        script_steps = rounds.script_steps
+        # A script without an optimizer has taken a few steps before it was found. So has an
+        # optimizer that moves the weights in backward hooks.
+        has_stepped = isinstance(rounds.inner, ManualSteps) or (
+            not script_steps and steps_taken(rounds.inner) > 0
+        )
+        is_new = not (rounds.round or has_stepped)
+        warns = (
+            protocol.state.began_with_other_weights and is_new and rounds.worker.members.is_first
+        )
+        if warns and script_steps and not self.phase.number:
             log_warning(
                 "missing-checkpoint",
                 "%s has loaded a checkpoint of step %d, but this new run begins with the weights "
                 "of another machine. To continue from that checkpoint, copy it to all machines, "
-                "and give a new folder", protocol.name, self._rounds.script_steps,
+                "and give a new folder", protocol.name, script_steps,
             )  # fmt: skip
-        elif warns and not self._rounds.script_steps:
+        elif warns and not script_steps:
             log_warning(
                 "different-weights",
                 "%s began with other weights than the run, and now receives the run's. A copy made "
@@ -156,12 +177,6 @@ class StateInStore(StateKeeper):
                 "the old run at round %d, with that run's model. For a new run, stop all machines, "
                 "and name a new folder with --join", protocol.name, rounds.round,
             )  # fmt: skip
-        self.has_other_weights = bool(rounds.round or began_with_other_weights)
-        if self.has_other_weights:
-            # The gradients belong to the weights that the global model has just replaced.
-            for _, p in rounds.worker.named:
-                if p.grad is not None:
-                    p.grad.zero_()
 
     @property
     def is_behind(self) -> bool:
@@ -340,6 +355,11 @@ class StateInStore(StateKeeper):
         self._protocol.metadata = self.step_counter.fill_metadata(metadata)
         rounds.skips.samples = 0
 
+    def _check_data(self, metadata: Metadata) -> None:
+        self.checks.compare(metadata)
+        # This runs on the first rank alone, and perhaps in a round's thread.
+        self._protocol.state.data_error = self.checks.error
+
     def _block_state(self) -> int:
         """Returns the value of `RoundMetadata.block` for this machine."""
         if self._waits_in_block:
@@ -361,6 +381,7 @@ class StateInStore(StateKeeper):
             )
         self.most_advanced = most_advanced
         self._shares_epochs = state.shares_epochs
+        self._data_error = state.data_error
         self._correct_position()
         self.step_counter.apply_run_state()
         self.next_phase = state.next_phase
@@ -403,7 +424,13 @@ class StateInStore(StateKeeper):
     # A script that is behind the run.
 
     def step_begins(self) -> None:
-        """Gives the optimizer the run's learning rates, while the script is behind."""
+        """Gives the optimizer the run's learning rates, while the script is behind.
+
+        Raises:
+            ConfigError: a round has shown that the machines train on the same samples.
+        """
+        if self._data_error:
+            raise ConfigError(self._data_error)
         most_advanced = self.most_advanced
         # The run's rate is as of the last round, so a schedule that keeps up with it is better.
         keeps_own = self._has_own_schedule if self._follows else not self.is_behind

@@ -7,7 +7,7 @@ import inspect
 from functools import partial
 from types import FrameType
 from typing import Any, cast
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -31,13 +31,14 @@ from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.data.roles import is_first_rank
 from thinwire.script.joined.ddp import DDPTracker, store_key
 from thinwire.script.joined.machine import own_identity, own_ranks, protocol_for, stop_threads
 from thinwire.script.joined.phases import Phase, newest_phase, own_training
 from thinwire.script.joined.reporter import Reporter
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
 from thinwire.script.joined.trainings import begin_training
-from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
+from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
 from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
 from thinwire.script.models import models_of
 from thinwire.script.rounds import ScriptRounds
@@ -53,6 +54,12 @@ CHECKPOINT_OF_DDP_MODE = (
     "the optimizer has loaded a checkpoint that was saved without --join. Its state is kept, "
     "and its weights only if this is a new run. Its round, its outer step and what it had not sent "
     "yet are lost"
+)
+CHECKPOINT_OF_ONE = (
+    "the trainer resumes at step %d from a checkpoint that was not saved while machines trained "
+    "together. If one machine has saved it, divide the batch size by %d. Otherwise each of those "
+    "steps now counts for more samples than it had: data is left out, and training ends early or "
+    "takes no step at all"
 )
 MAX_WATCHED_OPTIMIZERS = 8
 """The most optimizers whose models are watched before the first step. Each one costs a search."""
@@ -78,8 +85,8 @@ class JoinedWorld(World):
         self._sample_counts = SampleCounts()
         launcher = launcher_channel()
         self.reporter = Reporter(launcher, data, self._sample_counts) if launcher else None
-        # The optimizers that were made since the last step.
-        self._new: WeakSet[Optimizer] = WeakSet()
+        # The optimizers that were made since the last step, with the backward passes until then.
+        self._new: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._activity.loaded_position = self._loaded
         self.wrappers = DDPTracker(self.follower)
         self._optimizers = 0
@@ -104,14 +111,27 @@ class JoinedWorld(World):
         if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
             self._activity.capture_script_seeds()
             self._activity.has_new_optimizer = True
-            self._new.add(optimizer)
+            self._new[optimizer] = follower.passes
             if has_begun:  # The models of an earlier fold say nothing of what the script does now.
                 self._activity.models.clear()
+
+    def _loaded_steps(self, optimizer: Optimizer) -> int:
+        """Returns the steps in an optimizer's state, but not those that its hooks have taken."""
+        steps = steps_taken(optimizer)
+        passes = self.follower.passes - self._new.get(optimizer, self.follower.passes)
+        return steps if optimizer in WAS_LOADED or steps > passes else 0
+
+    def trainer_resumes(self, step: int) -> None:
+        """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
+        loaded = [each for each in self._new if each in WAS_LOADED]
+        is_ours = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
+        if step and loaded and not is_ours and self._data.sharding_enabled and is_first_rank():
+            log_warning("partial-resume", CHECKPOINT_OF_ONE, step, self._data.machines)
 
     def _loaded(self) -> SavedPosition | None:
         """Returns the position in the data of a checkpoint that no step has followed."""
         states = [
-            {SCRIPT_STEPS_KEY: steps_taken(each), **LOADED_STATES.get(each, {})}
+            {SCRIPT_STEPS_KEY: self._loaded_steps(each), **LOADED_STATES.get(each, {})}
             for each in self._new
         ]
         return max(
@@ -229,7 +249,8 @@ class JoinedWorld(World):
         phase = newest_phase(number, len(params), rank, size)
         own = _indices_of(training_in(optimizer), params)
         if not (
-            phase.trained and (phase.number or optimizer in LOADED_STATES or steps_taken(optimizer))
+            phase.trained
+            and (phase.number or optimizer in LOADED_STATES or self._loaded_steps(optimizer))
         ):
             phase = phase._replace(trained=own)  # So another choice of tensors is refused.
         with phase.applied(params):
@@ -257,7 +278,7 @@ class JoinedWorld(World):
         loaded = LOADED_STATES.pop(optimizer, {})
         if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
-        script_steps = loaded.get(SCRIPT_STEPS_KEY, steps_taken(optimizer))
+        script_steps = loaded.get(SCRIPT_STEPS_KEY, self._loaded_steps(optimizer))
         protocol.metadata = RoundMetadata(step=script_steps + 1)
         protocol.origin = loaded.get(RUN, "" if script_steps or phase.number else None)
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from functools import cache
+from contextlib import ExitStack
+from functools import cache, partial
 from importlib import import_module
 from math import ceil
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ from thinwire.script.libraries.torch import (
     Call,
     after_init,
     follower,
+    joined_world,
     machine_data,
     newest_rounds,
     patch,
@@ -77,20 +79,44 @@ def _set_up_shard(setup_data: Call, loop: Any) -> None:
 
 
 class JoinedCallback:
-    """Skips the steps that a machine has missed, and ends training with a final round."""
+    """Skips missed steps, lets averages follow the global model, and ends with one model."""
 
-    _pace: Pace | None = None
+    def __init__(self) -> None:
+        self._pace: Pace | None = None
+        self._follow_averages: Call = lambda: None
+        self._undo = ExitStack()
 
-    def on_train_start(self, trainer: Any, *_: Any) -> None:
-        """Records whether the fit is limited by epochs or by steps."""
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        """Records what limits the fit, and wraps its averages and its strategy."""
+        from thinwire.trainers.lightning.averages import Averages, step_unless_only_looking
+        from thinwire.trainers.patch import replaced
+
+        self._undo.close()
+        self._pace = None
+        _end_trials(module)
         machine_data().has_trainer = True
         machine_data().counts_epochs = trainer.max_steps == -1
+        if trainer.ckpt_path:
+            joined_world().trainer_resumes(trainer.global_step)
+        averages = Averages()
+        self._follow_averages = partial(
+            averages.follow, follower().rounds, module, trainer.callbacks
+        )
+        self._follow_averages()
+        self._undo.callback(averages.release)
+        strategy = trainer.strategy
+        step = partial(step_unless_only_looking, trainer, strategy.optimizer_step)
+        self._undo.enter_context(replaced(strategy, "optimizer_step", step))
 
-    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+    def on_train_batch_start(self, trainer: Any, _module: Any, _batch: Any, index: int) -> None:
         """Starts to compare the trainer's step with the run's, once the optimizer has rounds."""
         from thinwire.trainers.follow import StepSkipper
-        from thinwire.trainers.lightning.pace import Pace
+        from thinwire.trainers.lightning.pace import Pace, only_looks
 
+        if index == 0:
+            self._follow_averages()  # A callback may make its average when training starts.
+            if only_looks(trainer):  # It has put the average into the model.
+                _run_last_rounds()
         # Lightning adds up the steps of several optimizers, while the run counts them separately.
         if len(trainer.optimizers) != 1:
             return
@@ -135,17 +161,42 @@ class JoinedCallback:
         if scale != 1:
             rounds.script_steps = ceil(trainer.global_step * scale)
 
-    def on_train_end(self, *_: Any) -> None:
-        """Ends training with the same model on all machines."""
+    def on_train_end(self, trainer: Any, *_: Any) -> None:
+        """Runs the last round, before other callbacks put their averages into the model."""
+        from thinwire.trainers.patch import replaced
+
+        _run_last_rounds()
+        # Lightning calls the strategy after all callbacks and the module.
+        end = partial(self._fit_ends, trainer.strategy.on_train_end)
+        self._undo.enter_context(replaced(trainer.strategy, "on_train_end", end))
+
+    def _fit_ends(self, of_strategy: Call) -> None:
+        """Ends training with the same model on all machines, whether trained or written."""
+        of_strategy()
         follower().finish()
         machine_data().has_trainer = False
         if self._pace is not None:
             self._pace.end()
         self._pace = None
+        self._follow_averages = lambda: None
+        self._undo.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
         # "ddp_spawn" pickles the callback, whose class is created at run time by `_callback`.
         return _callback, (type(self).__bases__[-1],)
+
+
+def _run_last_rounds() -> None:
+    for rounds in follower().rounds:
+        rounds.finish()
+
+
+def _end_trials(module: Any) -> None:
+    """Ends the rounds of a tuner's trials, which ran without callbacks, or of a failed fit."""
+    params = set(map(id, module.parameters()))
+    for rounds in list(follower().rounds):
+        if any(id(p) in params for _, p in rounds.worker.named):
+            follower().release(rounds, finish=True)
 
 
 def _callback(base: type) -> Any:

@@ -241,7 +241,7 @@ def install_join_mode() -> None:
     if machine_data().machines > 1:
         _shard_loaders(machine_data())
     _watch_backward()
-    after_init(Optimizer, lambda optimizer: _world().optimizer_made(optimizer))
+    after_init(Optimizer, lambda optimizer: joined_world().optimizer_made(optimizer))
     after_init(nn.parallel.DistributedDataParallel, _on_new_ddp)
 
     # In join mode thinwire does not wrap the model, so `eval()` is the first sign of an evaluation.
@@ -250,14 +250,14 @@ def install_join_mode() -> None:
         result = original(module)
         if not torch.compiler.is_compiling() and follower.cache_info().currsize:
             # Frame 1 is the lambda in `patch`, and frame 2 is the caller of `eval()`.
-            _uncompiled()(_world().mode_is_eval, module, sys._getframe(2))
+            _uncompiled()(joined_world().mode_is_eval, module, sys._getframe(2))
         return result
 
     # In a script that samples its batches without a loader, `train()` is the first sign of its end.
     @patch(nn.Module, "train")
     def patched_train(original: Call, module: nn.Module, mode: bool = True) -> Any:
         if not torch.compiler.is_compiling() and mode and follower.cache_info().currsize:
-            _uncompiled()(_world().mode_is_train, module)
+            _uncompiled()(joined_world().mode_is_train, module)
         return original(module, mode)
 
 
@@ -295,7 +295,8 @@ def _shard_loaders(data: MachineData) -> None:
     )
 
 
-def _world() -> JoinedWorld:
+def joined_world() -> JoinedWorld:
+    """Returns the follower's world, in join mode."""
     return cast("JoinedWorld", follower().world)
 
 
@@ -305,7 +306,7 @@ def step_counter_of(rounds: Any) -> StepCounter:
 
 
 def _on_new_ddp(wrapper: Any) -> None:
-    _world().wrappers.add(wrapper)
+    joined_world().wrappers.add(wrapper)
     if not is_compiled_whole(wrapper):  # Inside a compiled DDP, a patch would break the graph.
         _patch_ddp()
 
@@ -317,6 +318,8 @@ def _patch_ddp() -> None:
     # A rank without inputs must take part in the rounds, and not only shadow DDP's collectives.
     @patch(nn.parallel.DistributedDataParallel, "join_hook")
     def join_hook(original: Call, wrapper: Any, **options: Any) -> Any:
-        return MachineJoinHook(_world().wrappers, wrapper, original(wrapper, **options), options)
+        return MachineJoinHook(
+            joined_world().wrappers, wrapper, original(wrapper, **options), options
+        )
 
-    around_ddp_forward(_world().wrappers.in_forward)
+    around_ddp_forward(joined_world().wrappers.in_forward)

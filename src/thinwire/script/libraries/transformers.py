@@ -13,6 +13,7 @@ from thinwire.base.command import command_options
 from thinwire.script.libraries.torch import (
     after_init,
     follower,
+    joined_world,
     machine_data,
     newest_rounds,
     step_counter_of,
@@ -48,6 +49,7 @@ def _get_dataloader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
         is_training = name == "get_train_dataloader"
         batches_per_step = trainer.args.gradient_accumulation_steps if is_training else 0
         roles.declare(roles.of(base_loader), batches_per_step)
+        roles.of(base_loader).group_size = getattr(trainer, "num_generations", None) or 1
     return loader
 
 
@@ -65,7 +67,7 @@ class JoinedCallback:
             return lambda *_, **__: None
         raise AttributeError(name)
 
-    def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Claims the checkpoint folder, and wraps the trainer's `training_step` and `log`."""
         from thinwire.trainers.huggingface.callback import logged_figures
         from thinwire.trainers.patch import replaced
@@ -74,6 +76,8 @@ class JoinedCallback:
         self._undo.close()
         machine_data().has_trainer = True
         machine_data().counts_epochs = args.max_steps <= 0
+        if not self._trainer.is_deepspeed_enabled:  # Its checkpoints keep our state elsewhere.
+            joined_world().trainer_resumes(state.global_step)
         self._pace = None
         original_step = self._trainer.training_step
         original_log = self._trainer.log

@@ -31,7 +31,7 @@ from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.epochs import trainer_closes_epoch
 from thinwire.trainers.follow import skipper_of
 from thinwire.trainers.lightning import own_files
-from thinwire.trainers.lightning.averages import Averages, leave_agreed
+from thinwire.trainers.lightning.averages import Averages, leave_agreed, step_unless_only_looking
 from thinwire.trainers.lightning.checks import (
     check_apart,
     check_one_optimizer,
@@ -244,10 +244,8 @@ class Strategy(_DDPStrategy):  # type: ignore[misc]
 
     def optimizer_step(self, optimizer: Any, closure: Any, *more: Any, **named: Any) -> Any:
         """Takes a step, unless the trainer only updates BatchNorm's statistics."""
-        if only_looks(self._trainer):
-            # Lightning calls this once at the end, with old gradients.
-            return closure()
-        return super().optimizer_step(optimizer, closure, *more, **named)
+        step = super().optimizer_step
+        return step_unless_only_looking(self._trainer, step, optimizer, closure, *more, **named)
 
     def on_train_end(self) -> None:
         """Makes all ranks end with the same model, whether trained or written by a callback."""

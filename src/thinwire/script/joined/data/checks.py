@@ -2,15 +2,13 @@
 
 Sharding an unchanged script's data relies on heuristics. So each machine's round metadata carries a
 few numbers about its data. A mismatch is reported once, with both values and how to fix it.
-
-A machine without a sharded loader also sends a sketch of its inputs: a short string of bits that is
-equal on machines that train on the same samples.
+One that proves that machines train on the same samples ends the run; see overlap.py.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -20,34 +18,31 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
+from thinwire.base.ending import has_failed
 from thinwire.base.heap import objects_of
 from thinwire.base.warning import WarningName, log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import is_capturing
 from thinwire.script.checks.verdict import OTHER_STEP
+from thinwire.script.joined.data.content import Probe, differing_samples
 from thinwire.script.joined.data.loaders import DataPosition, MachineData
+from thinwire.script.joined.data.overlap import MAX_SKETCH_BITS, SKETCH_SAMPLES_PER_STEP, Overlap
 from thinwire.script.joined.data.roles import OWN_DATA_HINT, is_first_rank
 from thinwire.script.joined.data.split import Shard
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.hooked import innermost
 
-MAX_SKETCH_BITS = 64
-"""The most bits in one round's sketch."""
-SKETCH_SAMPLES_PER_STEP = 8
-"""A sketch has one bit for each of this many samples at the start of a step's batch."""
-MIN_EQUAL_BIT_FRACTION = 0.75
-"""Two sketches match if at least this fraction of their bits is equal."""
-MIN_MATCHING_SKETCHES = 3
-"""Two machines have the same samples if this many consecutive sketches match.
-
-By chance that happens once in 1e13 times.
-"""
 MAX_CHANGING_LR_RATIO = 1.25
 """Changing learning rates may differ by this factor, since a gradient scaler may delay one."""
 STARTUP_STEPS = 6
 """In a script without a loader, what looks like an evaluation is ignored for this many steps."""
 NOT_ABOUT_SHARDING = ("hashes", "rates", "stale", "chosen")
 """The kinds of warnings against which --own-data does not help."""
+SAME_BATCHES = (
+    "machines %s train on the same batches, so all but one add nothing. Read the data with a "
+    "DataLoader, or let the script choose its part, or its seed, by the variables "
+    "THINWIRE_MACHINE and THINWIRE_MACHINES"
+)
 TOTAL_STEPS_ATTRIBUTES = ("T_max", "total_steps", "total_iters")
 """The attributes in which torch's schedulers keep their total number of steps."""
 
@@ -83,6 +78,9 @@ class DataChecks:
         data: this process's `MachineData`.
         tally: this process's sample counts, which all optimizers and phases share.
         rounds: the optimizer's rounds.
+
+    Attributes:
+        error: why this machine must not train on; "" if nothing is wrong.
     """
 
     def __init__(self, data: MachineData, tally: SampleCounts, rounds: ScriptRounds) -> None:
@@ -92,11 +90,9 @@ class DataChecks:
         self._warned: set[str] = set()
         self._sample_means: list[Tensor] = []
         self._position: list[int] = []
-        # For each other machine: the compared and the equal bits of the sketch being collected, the
-        # same counts over the whole run, and whether the latest complete sketches have matched.
-        self._pending_bits: dict[int, tuple[int, int]] = {}
-        self._total_bits: dict[int, Counter[str]] = defaultdict(Counter)
-        self._recent_matches: dict[int, list[bool]] = {}
+        self._overlaps: dict[int, Overlap] = {}
+        self._sent_probe: Probe = []
+        self.error = ""
         self._previous_metadata: Mapping[int, RoundMetadata] = {}
         self._highest_step: Counter[int] = Counter()
         self._streaks: Counter[tuple[str, int]] = Counter()
@@ -116,6 +112,10 @@ class DataChecks:
             if self._data.sharding_enabled and kind not in NOT_ABOUT_SHARDING:
                 text = f"{text}. {OWN_DATA_HINT}"
             log_warning(name, text, *values)
+
+    def _refuse(self, text: str) -> None:
+        """Makes the script's next step raise an error."""
+        self.error = self.error or f"{text}. {OWN_DATA_HINT}"
 
     def _newest_shard(self) -> Shard:
         """Returns this machine's shard of the newest sharded loader, of which there must be one."""
@@ -166,7 +166,17 @@ class DataChecks:
         position = self._position
         self._position = []
         hashes = hash("thinwire") % 997 + 1  # It depends on PYTHONHASHSEED, and is never 0.
+        digests = self._data.digests
+        self._data.digests = []
+        probe = self._newest_probe()
+        metadata = replace(
+            metadata, digests=digests, probe=[] if probe is self._sent_probe else probe
+        )
+        self._sent_probe = probe
         return replace(metadata, data=position, trained=trained, sketch=sketch, hashes=hashes)
+
+    def _newest_probe(self) -> Probe:
+        return next(reversed(self._data.probes.values()), [])
 
     def _take_sketch(self) -> int:
         """Returns this round's sketch behind a leading 1 bit, or 0, and starts the next one."""
@@ -204,7 +214,7 @@ class DataChecks:
             if own.data and other.data:
                 positions = DataPosition(*own.data), DataPosition(*other.data)
                 self._compare_positions(rank, *positions, own.step == other.step)
-            self._compare_sketches(rank, own.sketch, other.sketch)
+            self._compare_samples(rank, own, other)
             self._compare_learning_rates(rank, own, other)
             self._compare_choices(rank, own, other)
         self._previous_metadata = metadata
@@ -259,6 +269,8 @@ class DataChecks:
         has_drifted = same_epoch_step and abs(own.group - other.group) > 1
         heads_are_known = own.head_checksum != 0 and other.head_checksum != 0
         heads_differ = heads_are_known and own.head_checksum != other.head_checksum
+        has_other_ratio = own.batch_size * planned[1] != other.batch_size * planned[0]
+        is_lasting = self._update_streak("batches", rank, has_other_ratio)
         if own.size != other.size:
             self._warn(
                 "machines-differ",
@@ -275,14 +287,18 @@ class DataChecks:
                 "%x on machine %d, and %x on machine %d. Copy the same data to both",
                 own.classes, machine, other.classes, rank,
             )  # fmt: skip
-        elif own.batch_size * planned[1] != other.batch_size * planned[0]:
-            self._warn(
-                "machines-differ",
-                "order",
-                "machine %d has batches of %d, and machine %d of %d, but the data was sharded in "
-                "the ratio %d:%d. So their parts overlap: start a new run, with equal batches",
-                machine, own.batch_size, rank, other.batch_size, *planned,
-            )  # fmt: skip
+        elif has_other_ratio:
+            text = (
+                f"machine {machine} has batches of {own.batch_size}, and machine {rank} of "
+                f"{other.batch_size}, but the data was sharded in the ratio {planned[0]}:"
+                f"{planned[1]}. So their parts overlap: start a new run, with batch sizes that "
+                "fit each machine's memory from the first step on"
+            )
+            # A machine that has kept its batch size has its own shard, and may train on.
+            if is_lasting and own.batch_size != planned[0]:
+                self._refuse(text)
+            else:
+                self._warn("machines-differ", "order", "%s", text)
         elif self._update_streak("position", rank, has_drifted):
             self._warn(
                 "machines-differ",
@@ -301,39 +317,35 @@ class DataChecks:
                 machine, own.head_checksum, rank, other.head_checksum,
             )  # fmt: skip
 
-    def _compare_sketches(self, rank: int, own: int, other: int) -> None:
-        if own.bit_length() != other.bit_length():
-            return
-        # Neither count includes the leading 1 bit.
-        bits = own.bit_length() - 1
-        ones = own.bit_count() - 1
-        # Inputs that are constant, or only grow, give equal sketches even for different data.
-        if not bits / 8 < ones < 7 * bits / 8:
-            return
-        equal_bits = bits - (own ^ other).bit_count()
-        self._total_bits[rank].update(compared=bits, equal=equal_bits)
-        # Short rounds give few bits, so they are collected until they make a complete sketch.
-        compared, equal = self._pending_bits.get(rank, (0, 0))
-        compared += bits
-        equal += equal_bits
-        self._pending_bits[rank] = compared, equal
-        if compared >= MAX_SKETCH_BITS - SKETCH_SAMPLES_PER_STEP:
-            del self._pending_bits[rank]
-            is_match = equal >= MIN_EQUAL_BIT_FRACTION * compared
-            matches = [*self._recent_matches.get(rank, []), is_match][-MIN_MATCHING_SKETCHES:]
-            self._recent_matches[rank] = matches
-            if matches == [True] * MIN_MATCHING_SKETCHES:
-                self._warn_of_same_batches(rank)
+    def _compare_samples(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
+        overlap = self._overlaps.get(rank)
+        if overlap is None or overlap.incarnation != other.incarnation:
+            overlap = self._overlaps[rank] = Overlap(other.incarnation)
+        overlap.add(own, other)
+        if overlap.is_proven and self._data.sharding_enabled:
+            self._refuse(SAME_BATCHES % sorted([self._data.machine, rank]))
+        elif overlap.is_likely:
+            self._warn_of_same_batches(rank)
+        if other.probe and own.data[:1] == other.data[:1]:
+            self._compare_content(rank, other.probe)
+
+    def _compare_content(self, rank: int, other: Probe) -> None:
+        """Warns unless another machine's dataset has the content of one that has trained here."""
+        counts = [differing_samples(own, other) for own in list(self._data.probes.values())]
+        differing, compared = min(counts, default=(0, 0))
+        if 2 * differing >= compared > 0:
+            self._warn(
+                "machines-differ",
+                "content",
+                "the machines' training data differ: of %d samples with the same indices, %d have "
+                "other content on machine %d than on machine %d. If they are the same files in "
+                "another order, as os.listdir and glob return them, each epoch leaves some out "
+                "and has others twice: sort their list. Otherwise copy the same data to both",
+                compared, differing, self._data.machine, rank,
+            )  # fmt: skip
 
     def _warn_of_same_batches(self, rank: int) -> None:
-        self._warn(
-            "same-batches",
-            "twins",
-            "machines %s train on the same batches, so all but one add nothing. Read the data "
-            "with a DataLoader, or let the script choose its part, or its seed, by the variables "
-            "THINWIRE_MACHINE and THINWIRE_MACHINES",
-            sorted([self._data.machine, rank]),
-        )
+        self._warn("same-batches", "twins", SAME_BATCHES, sorted([self._data.machine, rank]))
 
     def _compare_learning_rates(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
         machine = self._data.machine
@@ -470,9 +482,10 @@ class DataChecks:
     def training_ends(self, is_last: bool) -> None:
         """Runs the final checks, and logs the sample count if no other optimizer has rounds."""
         self.check_schedule(None)
-        for rank, bits in self._total_bits.items():
-            # A run that was too short for three sketches needs a closer match.
-            if bits["equal"] >= 0.9 * bits["compared"] >= 40:
+        if self.error and not has_failed():  # No step has followed, or the script has caught it.
+            log_warning("same-batches", "%s", self.error)
+        for rank, overlap in self._overlaps.items():
+            if overlap.was_likely_throughout and not self.error:
                 self._warn_of_same_batches(rank)
         tally = self._tally
         roles = list(self._data.sharded_loaders.values())

@@ -15,6 +15,7 @@ from torch.utils.data import get_worker_info
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.script.joined.data.activity import Activity, SavedPosition
+from thinwire.script.joined.data.content import Probe
 from thinwire.script.joined.data.generators import RNGSwitcher
 from thinwire.script.joined.data.roles import (
     OWN_DATA_HINT,
@@ -118,6 +119,8 @@ class MachineData:
         last_passes: for each loader's role, a weak reference to its most recent pass.
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.
+        probes: of the first dataset of each source line whose loader is sharded.
+        digests: those of the first training batches, until a round takes them.
         absent_machines: the machines that had stopped as of the last round.
         shard_rotations: the `Shard.turn` of each loader's last training pass, by source line.
         plans: the run's plans; empty until `shapes` was called.
@@ -161,6 +164,8 @@ class MachineData:
         self.completed_epochs = 0
         self.compares_batches = self.sharding_enabled
         self.sharded_loaders: dict[str, LoaderRole] = {}
+        self.probes: dict[str, Probe] = {}
+        self.digests: list[int] = []
         self.absent_machines: Sequence[int] = ()
         self.shard_rotations: dict[str, int] = {}
         self.latest_training_pass: Callable[[], OpenPass | None] = lambda: None

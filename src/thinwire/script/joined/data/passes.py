@@ -7,99 +7,34 @@ import inspect
 import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from copy import deepcopy
-from itertools import chain, islice
+from contextlib import contextmanager, suppress
+from itertools import islice
 from operator import length_hint
 from typing import Any, cast
 from weakref import ref
 
 import torch
 
-from thinwire.internals.torch import cloned, is_restoring_loader
+from thinwire.internals.torch import is_restoring_loader
 from thinwire.script.closing.epochs import FETCHES, BatchCount
 from thinwire.script.joined.data.activity import SavedPosition
-from thinwire.script.joined.data.generators import HOST_RNGS, IsolatedRNGState, Seeds, derive_seed
+from thinwire.script.joined.data.content import digest_of, probe_dataset, samples_in
+from thinwire.script.joined.data.generators import IsolatedRNGState, Seeds, derive_seed
 from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, reading_ranks
-from thinwire.script.joined.data.roles import OWN_DATA_HINT, LoaderRole, stack_of_script
-from thinwire.script.joined.data.split import Shard, ShardingSampler, rotated, shard_lengths
+from thinwire.script.joined.data.overlap import DIGESTED_BATCHES
+from thinwire.script.joined.data.roles import (
+    OWN_DATA_HINT,
+    LoaderRole,
+    is_first_rank,
+    stack_of_script,
+)
+from thinwire.script.joined.data.source import SAVED_HEAD_BATCHES, SourceReader
+from thinwire.script.joined.data.split import Shard, ShardingSampler, shard_lengths
 
-SAVED_HEAD_BATCHES = 4
-"""A saved pass stores this many of its first batches. The sampler's own state continues there."""
 MAX_INTERLEAVED_BATCHES = 4
 """If other loaders yield more batches between two of this one's, the steps count as theirs."""
 MAX_BATCHES_WITHOUT_STEP = 64
 """After this many batches without training, a pass is no longer expected to train."""
-
-
-class SourceReader:
-    """Reads a batch sampler or a stream under an RNG state that is equal on all machines.
-
-    Args:
-        source: the batch sampler or the stream.
-        clones_batches: whether to clone each batch before reading the next.
-
-    Attributes:
-        rng_state: that RNG state; None leaves the global RNGs as they are.
-        start_state: how the source started, so that a `StatefulDataLoader` can replay it.
-    """
-
-    def __init__(self, source: Any, clones_batches: bool) -> None:
-        self._source = source
-        self._clones_batches = clones_batches
-        self.rng_state: IsolatedRNGState | None = None
-        self.start_state: dict[str, Any] = {}
-        self._batches: Iterator[Any] | None = None
-
-    def rng_context(self) -> AbstractContextManager[None]:
-        """Returns a context in which the global RNGs hold the source's state."""
-        return nullcontext() if self.rng_state is None else self.rng_state.active()
-
-    def __call__(self, batches: int) -> list[Any]:
-        """Returns this many further batches, or fewer at the end of the source."""
-        with self.rng_context():
-            if self._batches is None:
-                # `chain` never polls an exhausted source again. Some sources would restart.
-                self._batches = chain(self._source)
-            read = islice(self._batches, batches)
-            return list(map(cloned, read) if self._clones_batches and batches > 1 else read)
-
-    def start(self, seeds: Seeds | None, iterator_state: Any = None) -> None:
-        """Starts a sampler, loads its iterator's state if one is given, and sets `start_state`."""
-        with self.rng_context():
-            batches = iter(self._source)
-            if iterator_state is not None:
-                batches.load_state_dict(iterator_state)
-            head = list(islice(batches, SAVED_HEAD_BATCHES))
-        # The states are read only now: until its first batch, a sampler may hold the last epoch's.
-        states = [getattr(each, "state_dict", lambda: None)() for each in (self._source, batches)]
-        self.start_state = {"seed": seeds, "head": head, "states": deepcopy(states)}
-        self._batches = chain(head, batches)
-
-    def replay(self, start_state: dict[str, Any]) -> None:
-        """Starts a sampler in the same way as the call of `start` that gave this state."""
-        source_state, iterator_state = deepcopy(start_state["states"])
-        self.start_state = start_state
-        seeds = start_state["seed"]
-        if isinstance(seeds, int):  # An earlier release saved one seed for all RNGs.
-            seeds = [seeds] * len(HOST_RNGS)
-        self.rng_state = IsolatedRNGState(seeds) if seeds else None
-        with self.rng_context():
-            if source_state is not None:
-                self._source.load_state_dict(source_state)
-            batches = iter(self._source)
-            if iterator_state is not None:
-                batches.load_state_dict(iterator_state)
-            if start_state["states"] == [None, None]:
-                # A stateless sampler starts over, so skip the batches that were saved.
-                list(islice(batches, SAVED_HEAD_BATCHES))
-            self._batches = chain(start_state["head"], list(islice(batches, 1)), batches)
-
-    def rotate(self, length: int, fraction: float) -> None:
-        """Rotates the remaining `length` batches, so that they start at this fraction."""
-        if self._batches is None:
-            self._batches = chain(self._source)
-        self._batches = rotated(self._batches, length, fraction)
 
 
 class LoaderPass(Iterator[Any]):
@@ -122,6 +57,7 @@ class LoaderPass(Iterator[Any]):
         self._data = data
         self._activity = data.activity
         self.role = data.roles.of(loader)
+        self._loader = ref(loader)
         # The grad mode is part of the key, since one source line may both train and evaluate.
         self._stack = (*stack_of_script(), ("", torch.is_grad_enabled()))
         # Without collation or workers, a stream may reuse one buffer for all its batches.
@@ -269,9 +205,21 @@ class LoaderPass(Iterator[Any]):
 
     def __next__(self) -> Any:
         self._start()
+        if self.role.is_stream and not self._sampler.batches_read:
+            self._find_repeats()
         batch = next(self._sampler)
         self._issued += 1
         return batch
+
+    def _find_repeats(self) -> None:
+        """Keeps the copies of a batch on one machine, if a stream repeats each, as in GRPO."""
+        if not (self._is_expected and self.is_sharded):
+            return
+        # A group has at least one batch more than is repeated, so this reads no further.
+        repeats = self._reader.count_repeats()
+        # With other batch sizes, machines might count differently.
+        if len(set(self._data.shapes(self.role))) == 1:
+            self.role.repeats = repeats
 
     def fetch(self, load_next: Callable[[], Any]) -> Any:
         """Returns the script's next batch; `load_next` is the loader's original `__next__`."""
@@ -309,7 +257,7 @@ class LoaderPass(Iterator[Any]):
             self._end(is_complete=True)
             raise
         if not data.is_nested:
-            self._record_fetch()
+            self._record_fetch(batch)
         return batch
 
     def _looks_like_evaluation(self) -> bool:
@@ -386,6 +334,7 @@ class LoaderPass(Iterator[Any]):
         if self.is_sharded:
             data.record_sharded_loader(role, self._full_length, self._drop_last)
             data.samples_trained += self._unconfirmed_samples
+            self._probe_dataset()
         if self.is_sharded and role.is_stream and not self._is_in_order:
             data.roles.warn(
                 role,
@@ -395,7 +344,7 @@ class LoaderPass(Iterator[Any]):
         # An unsharded stream cannot be rotated, so it may be identical on all machines.
         data.compares_batches = role.is_stream and not self.is_sharded
 
-    def _record_fetch(self) -> None:
+    def _record_fetch(self, batch: Any) -> None:
         data = self._data
         role = self.role
         activity = self._activity
@@ -407,7 +356,7 @@ class LoaderPass(Iterator[Any]):
         role.single_batch_pass = (self._stack, activity.counts) if self._fetches == 1 else None
         # Batches before the pass is confirmed are counted at its confirmation. After a resume only
         # the last of them counts, since the script has skipped the others.
-        samples = role.batch_size * reading_ranks(role)
+        samples = self._samples_in(batch) * reading_ranks(role)
         if self._resumed_from is None:
             self._unconfirmed_samples += samples
         else:
@@ -422,8 +371,30 @@ class LoaderPass(Iterator[Any]):
         if self.is_sharded:
             data.samples_trained += samples
             self._warn_if_stream_repeats()
+            if self.epoch == 0 and self._fetches <= DIGESTED_BATCHES and self._is_compared:
+                data.digests.append(digest_of(batch))
         if self._fetches + self._skips == self._length:
             activity.on_epoch_end(immediately=False)
+
+    def _samples_in(self, batch: Any) -> int:
+        """Returns the samples in the batch that has just arrived; an epoch's last may be short."""
+        role = self.role
+        if role.is_stream:
+            return samples_in(batch, role.batch_size)
+        return min(role.batch_size, self._sampler.last_arrived.size or role.batch_size)
+
+    @property
+    def _is_compared(self) -> bool:
+        """Whether this rank tells other machines of its content. Rollouts differ by design."""
+        return is_first_rank() and not self._activity.has_rollouts
+
+    def _probe_dataset(self) -> None:
+        data = self._data
+        loader = self._loader()
+        is_new = self.role.source_line not in data.probes
+        if is_new and loader is not None and self._is_compared and not self.role.is_stream:
+            with data.inside_loader():
+                data.probes[self.role.source_line] = probe_dataset(loader)
 
     @property
     def _length(self) -> int:

@@ -59,7 +59,7 @@ class LoaderRole:
         source_line: the script's file and line that created the loader.
         size: the length of its dataset, or of the subset that its sampler reads; 0 if unknown.
         batch_size: its batch size; 0 if it has none.
-        repeats: how often its sampler repeats each batch.
+        repeats: how often its sampler or its stream repeats each batch.
         shuffles: whether its sampler may yield the data in any order.
         is_stream: whether its dataset is an `IterableDataset`.
         created_at_step: the script's step count when it was created.
@@ -83,6 +83,7 @@ class LoaderRole:
         sharded_length: the last sharded length that it has reported; 0 if there is none.
         told_length: the same, if the script may rely on it and no pass has confirmed it yet.
         has_own_length: whether its class computes that length without torch.
+        group_size: how many samples of a batch belong together, as the answers to a prompt do.
     """
 
     source_line: str
@@ -107,6 +108,7 @@ class LoaderRole:
     sharded_length: int = 0
     told_length: int = 0
     has_own_length: bool = False
+    group_size: int = 1
 
 
 class LoaderRoles:

@@ -221,11 +221,13 @@ class BatchInfo(NamedTuple):
         number: its index in the unsharded pass; -1 for padding.
         is_own: whether it is in this machine's shard.
         group_head: the first batch of its group, which the machines compare.
+        size: its number of indices; 0 if it is no list.
     """
 
     number: int
     is_own: bool
     group_head: Any = None
+    size: int = 0
 
 
 class ShardingSampler(Iterator[Any]):
@@ -292,7 +294,7 @@ class ShardingSampler(Iterator[Any]):
                     raise StopIteration
                 self._ready.append(self._deferred.popleft())
         info, batch = self._ready.popleft()
-        self._in_flight.append(info)
+        self._in_flight.append(info._replace(size=len(batch) if isinstance(batch, list) else 0))
         return batch
 
     def _read_group(self) -> bool:
@@ -360,7 +362,7 @@ class ShardingSampler(Iterator[Any]):
         self._batches_read += len(rest)
         own = shard.batch_indices(self._batches_read, self._drop_last)
         self._in_flight = deque(
-            BatchInfo(info.number, info.number in own) for info in self._in_flight
+            BatchInfo(info.number, info.number in own, size=info.size) for info in self._in_flight
         )
         queued = {info.number: batch for info, batch in self._ready} | dict(enumerate(rest, first))
         self._ready = deque((BatchInfo(n, True), queued[n]) for n in own if n in queued)

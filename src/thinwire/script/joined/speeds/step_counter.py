@@ -18,7 +18,12 @@ from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.phases import open_driver
 from thinwire.script.joined.protocol import JoinProtocol
-from thinwire.script.joined.speeds.batch_size import advice_for, batch_factor, warning_for
+from thinwire.script.joined.speeds.batch_size import (
+    advice_for,
+    batch_factor,
+    note_on_fixed_steps,
+    warning_for,
+)
 from thinwire.script.joined.speeds.review import Rebalancer
 from thinwire.script.joined.speeds.stragglers import Stragglers
 from thinwire.script.loops import counts_epochs
@@ -130,16 +135,19 @@ class StepCounter:
         data = self._data
         role = latest.role
         accumulates = max(role.accumulates, self._batches_per_step)
-        _, batches = latest.remaining_and_total()
-        # A script with a fixed number of steps loses none; it trains on more data.
-        has_whole_epochs = batches > 0 and steps % math.ceil(batches / accumulates) == 0
-        counts_epochs = has_whole_epochs if self.last_step else data.counts_epochs
-        if counts_epochs and latest.is_sharded and self.speed == 1:
-            factor = batch_factor(data.work().samples, self._steps)
-            if advice := advice_for(steps, factor, role.batch_size, accumulates):
+        if not latest.is_sharded or self.speed != 1:
+            return
+        factor = batch_factor(data.work().samples, self._steps)
+        if data.counts_epochs:
+            if advice := advice_for(steps, factor, role.batch_size, accumulates, role.group_size):
                 LOG.info("%s", advice)
             if warning := warning_for(steps, factor):
                 log_warning("short-run", "%s", warning)
+            return
+        # A plain loop may have computed its steps from the loader's length.
+        is_fixed = data.has_trainer or not data.roles.length_was_used
+        if is_fixed and (note := note_on_fixed_steps(steps, factor)):
+            LOG.info("%s", note)
 
     def _follow_plan(self) -> None:
         data = self._data

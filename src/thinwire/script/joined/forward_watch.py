@@ -1,0 +1,60 @@
+"""Notices that a script runs a model which thinwire does not watch, such as its EMA copy.
+
+Hooks on all modules would slow every step, and break compiled graphs. So a thread looks at the
+main thread's stack now and then.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable
+from types import CodeType, FrameType
+
+from torch import nn
+
+INTERVAL = 2.0
+"""Seconds between two looks."""
+Stack = list[tuple[CodeType, int]]
+
+
+class ForwardWatch:
+    """Calls `on_progress` when it finds a thread at another point of a forward pass than before."""
+
+    def __init__(
+        self, thread: int, steps: Callable[[], int], on_progress: Callable[[], None]
+    ) -> None:
+        self._thread = thread
+        self._steps = steps
+        self._last_steps = steps()
+        self._on_progress = on_progress
+        self._last: Stack = []
+
+    def start(self) -> None:
+        """Looks until the main thread ends."""
+        threading.Thread(target=self._run, name="thinwire-forward-watch", daemon=True).start()
+
+    def _run(self) -> None:
+        while threading.main_thread().is_alive():
+            self.look()
+            time.sleep(INTERVAL)
+
+    def look(self) -> None:
+        """Looks once, unless the script's count of `steps` shows its progress."""
+        if self._steps() != self._last_steps:
+            self._last_steps = self._steps()
+            return
+        stack = _stack_of(sys._current_frames().get(self._thread))
+        is_in_module = any(code is nn.Module.__call__.__code__ for code, _ in stack)
+        if is_in_module and stack != self._last:
+            self._on_progress()
+        self._last = stack
+
+
+def _stack_of(frame: FrameType | None) -> Stack:
+    stack = []
+    while frame is not None:
+        stack.append((frame.f_code, frame.f_lasti))
+        frame = frame.f_back
+    return stack
